@@ -24,30 +24,30 @@ use wire::proto::haltgate::admin::v1 as admin;
 /// calls complete first.
 const SINGLE_NODE_FAILPOINTS: [&str; 11] = [
     "EntriesReadable:60",
-    "VoteComes",
+    "BeforeVote",
     "EntriesSynced:60",
     "VoteSynced",
-    "BatchComes:150",
+    "BeforeBatch:150",
     "BatchWritten:150",
     "SnapshotHalfBuilt",
     "SnapshotBuilt",
-    "SnapshotNamed",
-    "PurgeComes",
+    "SnapshotRenamed",
+    "BeforePurge",
     "PurgeSynced",
 ];
 const JOIN_FAILPOINTS: [&str; 10] = [
     "DirectoryHalfMade",
-    "ClusterIdTaken",
+    "ClusterIdStored",
     "ChunkReceived",
     "SnapshotReceived",
     "StateHalfLoaded",
     "StateLoaded",
-    "SnapshotKept",
+    "SnapshotCommitted",
     "StateSwitched",
-    "MembershipComes",
+    "BeforeMembership",
     "MembershipWritten",
 ];
-const TRUNCATION_FAILPOINTS: [&str; 2] = ["TruncationComes", "TruncationSynced"];
+const TRUNCATION_FAILPOINTS: [&str; 2] = ["BeforeTruncation", "TruncationSynced"];
 const ARCHIVE_FAILPOINTS: [&str; 3] = ["EntriesHalfArchived", "EntriesArchived", "EntriesLeftState"];
 const RESTORE_FAILPOINTS: [&str; 3] = ["BackupLoaded", "RestoreHalfDone", "RestoreDone"];
 

@@ -483,7 +483,7 @@ fn foreign_or_incomplete_data_directory_is_rejected() {
             std::fs::remove_file(path).unwrap();
         }
     }
-    assert_startup_fails(&cluster, one, "damaged");
+    assert_startup_fails(&cluster, one, "stored data is corrupt");
     cluster.start(other);
     cluster.leader();
     // After a wipe, the node rejoins as a new member.

@@ -79,7 +79,7 @@ impl Peer for PeerService {
         let knows_sender = status.member(sender.raft_id).is_some();
         let progress = self.replica.progress();
         let digest = |index| {
-            let digest = self.replica.reader.digest_at(index);
+            let digest = self.replica.reader.fingerprint_at(index);
             digest.map_or_else(Default::default, |digest| digest.to_vec().into())
         };
         let uncommitted = self.health.uncommitted_for();

@@ -172,7 +172,7 @@ impl ParamsReplicator {
                 events = subscription.recv() => match events {
                     Ok(events) => for event in events.iter() {
                         if let Event::Approval { id, .. } = event {
-                            for kind in self.store.parts(id) {
+                            for kind in self.store.kinds(id) {
                                 self.remove_if_unneeded(id, kind);
                             }
                         }

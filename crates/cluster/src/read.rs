@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use decision::Timestamp;
 use openraft::ReadPolicy;
-use store::{Bug, Member, StateView};
+use store::{Member, StateView, injected_bug};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
@@ -86,10 +86,10 @@ impl LinearizableReader {
             };
             let mut progress = self.replica.reader.progress();
             let _applied = progress
-                .wait_for(|progress| progress.applied_index >= point.index || Bug::StaleRead.is_planted())
+                .wait_for(|progress| progress.applied_index >= point.index || injected_bug!(StaleRead))
                 .await
                 .map_err(|_closed| Unavailable::Stopped("the state machine stopped".to_owned()))?;
-            let now = match Bug::ReadAtOldTime.is_planted() {
+            let now = match injected_bug!(ReadAtOldTime) {
                 true => self.replica.progress().log_time,
                 false => point.now,
             };

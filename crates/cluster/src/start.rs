@@ -78,7 +78,7 @@ impl Node {
     /// inconsistent.
     pub async fn start(setup: Setup) -> Result<Self, StartError> {
         let (store, entropy, configured) = (setup.store, setup.entropy, setup.configured_members);
-        let identity = LocalIdentity::new(store.owner, setup.member);
+        let identity = LocalIdentity::new(store.identity, setup.member);
         check_data_dir_owner(&store.reader, &identity)?;
         let peers = Peers::new(identity.clone(), setup.connector, store.reader.progress());
         let config = Arc::new(setup.options.raft_config()?);
@@ -92,7 +92,7 @@ impl Node {
         let replica = Replica::start(raft, identity, setup.options, store.reader, &tasks);
         let health = Arc::new(NodeHealth::default());
         let clock = ClusterClock::new(&replica, setup.clock);
-        let disk = DiskAdmission::new(&replica, store.room);
+        let disk = DiskAdmission::new(&replica, store.disk_monitor);
         let transfer = LeaderTransfer::new(&replica, &clock, &disk);
         let failover = FastFailover::new(&replica, &peers, &health, &clock, &disk);
         let (queues, batcher) = Batcher::new(&replica, &clock, &entropy);
@@ -103,7 +103,7 @@ impl Node {
         let heartbeats = Arc::new(HeartbeatBuffer::default());
         let snapshots = SnapshotScheduler::new(&replica, &peers, store.snapshots);
         let archiver = AuditArchiver::new(&replica, &peers, store.archive);
-        let params = ParamsReplicator::new(&replica, &peers, store.held);
+        let params = ParamsReplicator::new(&replica, &peers, store.pending_params);
         let prober = Prober::new(&replica, &peers, &submitter);
         let auth = PeerAuthorizer::new(&replica, &peers, &configured);
         let monitor = Arc::new(Monitor {

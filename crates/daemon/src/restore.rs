@@ -9,7 +9,7 @@ use machine::command::{Principal, RegisterKey};
 use machine::restore::Restore;
 use rustix::fs::Mode;
 use rustix::process::umask;
-use store::{Backup, Restoring, StoreError};
+use store::{Backup, RestoreTarget, StoreError};
 use tokio::net::TcpStream;
 use wire::admin;
 use wire::proto::haltgate::admin::v1 as proto;
@@ -49,7 +49,7 @@ pub async fn restore(
     let authorities = signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
     umask(Mode::RWXG | Mode::RWXO);
     create_private_dir(&config.node.data_dir);
-    let restoring = Restoring::begin(&config.node.data_dir)?;
+    let restoring = RestoreTarget::begin(&config.node.data_dir)?;
     let public = Signer::from_seed(&signing_key::load_or_create(&config.signing_key())?).public();
     let mut random = [0; 8];
     SystemEntropy.fill(&mut random);

@@ -191,7 +191,7 @@ impl Running {
         // Open the store before creating the signing key, because the store detects a new directory
         // by its contents.
         let options = store::Options {
-            room_wanted: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
+            min_free_bytes: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
             ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
         let store = Store::open(&config.node.data_dir, options)?;

@@ -135,7 +135,7 @@ impl ServerState {
         if self.session_owners.contains(&key) {
             return Ok(());
         }
-        let local = self.node.reader().glance().get::<Session>(id);
+        let local = self.node.reader().cached().get::<Session>(id);
         // A session that was just opened through another node may not be applied here yet.
         let session = match local.map_err(storage_error)? {
             Some(session) => Some(session),

@@ -1,4 +1,7 @@
-//! A backup is the file of a snapshot. A restore makes a data directory of it, that of the only node of a new cluster.
+//! Validates and restores backups.
+//!
+//! A backup is a snapshot file. Restoring it creates the data directory for the only node of a new
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,59 +16,61 @@ use machine::{Overlay, Position};
 use openraft::impls::leader_id_adv::LeaderId;
 use sha2::{Digest as _, Sha256};
 
-use crate::data_dir::{DataDir as _, DirectoryHome};
-use crate::error::StoreError;
+use crate::data_dir::{DataDir as _, FsDataDir};
+use crate::error::{BackupError, SnapshotError, StoreError};
 use crate::keys;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::raft::type_config::{LogId, Member, Membership, StoredMembership, Vote};
 use crate::snapshot::{self, MAGIC, SnapshotData};
 use crate::state::current::{CurrentState, Progress};
-use crate::state::row_cache::StateDisk;
-use crate::state::rows::DiskRows;
+use crate::state::row_cache::StateDb;
+use crate::state::rows::DbRows;
 use crate::store::Options;
-use crate::testing::failpoint::Point;
+use crate::testing::fail_point;
 
-/// Where the new log begins: all that a restore does counts as its first entry, which is purged.
-const BEGINS: Position = Position { term: 1, index: 1 };
+/// The log position of a restore. All of its changes count as one log entry, which is already
+/// purged.
+const RESTORE_POSITION: Position = Position { term: 1, index: 1 };
 
-/// A file that is whole, and that this binary can restore.
+/// A backup file that has been verified and that this binary can restore.
 #[derive(Debug)]
 pub struct Backup {
     data: SnapshotData,
-    /// How far the audit chain had come.
+    /// The head of the audit log when the backup was taken.
     pub head: ChainHead,
-    /// Log time of the last thing that it knows.
+    /// The log time of the last command that the backup includes.
     pub time: Timestamp,
-    /// The version of the rules that was active.
+    /// The state machine version that was active.
     pub version: u32,
 }
 
 impl Backup {
-    /// Reads all of it, a chunk at a time.
+    /// Opens a backup and verifies all of its chunks.
     ///
     /// # Errors
-    /// It cannot be read, is cut short or changed, or a newer release made it.
+    /// Fails if the file is unreadable, truncated or corrupt, or if it needs a newer binary.
     pub fn open(file: &Path) -> Result<Self, StoreError> {
-        let refused = |why: String| StoreError::Backup {
+        let refused = |reason| StoreError::Backup {
             file: file.to_owned(),
-            why,
+            reason,
         };
         let data = match SnapshotData::open(file) {
-            Err(StoreError::Damaged(_)) => return Err(refused(why_no_end(file).to_owned())),
+            Err(StoreError::Corrupt(_)) => return Err(refused(diagnose_footer(file))),
             opened => opened?,
         };
-        let mut whole = Sha256::new();
+        let mut hasher = Sha256::new();
         for number in 0..data.info().chunks {
-            whole.update(match data.chunk(number) {
-                Err(StoreError::Snapshot(why)) => return Err(refused(why)),
+            hasher.update(match data.chunk(number) {
+                Err(StoreError::Snapshot(error)) => return Err(refused(BackupError::Contents(error))),
                 chunk => chunk?.sha256,
             });
         }
-        if <[u8; 32]>::from(whole.finalize()) != data.info().sha256 {
-            return Err(refused("its chunks are not those that its end names".to_owned()));
+        if <[u8; 32]>::from(hasher.finalize()) != data.info().sha256 {
+            return Err(refused(BackupError::Contents(SnapshotError::Checksum)));
         }
-        // The cluster's row and the chain's have the least keys.
+        // The cluster row and the chain row have the lowest keys, so they are the first two
+        // records.
         let first = data.chunk(0).and_then(|chunk| snapshot::records(&chunk.bytes));
         let first = first.map(|(records, _)| records).unwrap_or_default();
         let mut rows = first.iter().map(|op| match op {
@@ -75,11 +80,9 @@ impl Backup {
         let (Some(Row::Cluster(cluster)), Some(Row::Chain(chain))) =
             (rows.next().flatten(), rows.next().flatten())
         else {
-            let why =
-                "it is whole, and has no cluster that this binary can read: try the release that made it";
-            return Err(refused(why.to_owned()));
+            return Err(refused(BackupError::UnreadableState));
         };
-        machine::version::check(cluster.version).map_err(|fault| refused(fault.to_string()))?;
+        machine::version::check(cluster.version).map_err(|fault| refused(BackupError::Version(fault)))?;
         Ok(Self {
             data,
             head: chain.head,
@@ -88,108 +91,112 @@ impl Backup {
         })
     }
 
-    /// Names its content: whoever changes a row changes this.
+    /// Returns the hash of the backup's rows and audit entries.
     pub fn digest(&self) -> Digest {
         Digest::new(self.data.info().sha256)
     }
 }
 
-/// What is wrong with a file that does not end as a snapshot does.
-fn why_no_end(file: &Path) -> &'static str {
+/// Determines why a file has no valid snapshot footer.
+fn diagnose_footer(file: &Path) -> BackupError {
     let mut end = [0; MAGIC.len()];
     let read = File::open(file).and_then(|mut file| {
         file.seek(SeekFrom::End(-8))?;
         file.read_exact(&mut end)
     });
     let ([name @ .., format, b'\n'], [own_name @ .., own_format, _]) = (&end, MAGIC) else {
-        return "it is cut short, or is something else";
+        return BackupError::Truncated;
     };
     match read.is_ok() && name == own_name && format > own_format {
-        true => "it has a newer format than this binary knows: take the release that made it",
-        false => "its end is damaged",
+        true => BackupError::NewerFormat,
+        false => BackupError::Footer,
     }
 }
 
-/// A data directory that is being restored into. No node starts on it before that is finished.
+/// A data directory that a backup is being restored into. A node cannot start on it until the
+/// restore has finished.
 #[derive(Debug)]
-pub struct Restoring(DirectoryHome);
+pub struct RestoreTarget(FsDataDir);
 
-impl Restoring {
-    /// # Errors
-    /// The directory is in use, or is not empty.
-    pub fn begin(dir: &Path) -> Result<Self, StoreError> {
-        DirectoryHome::to_restore(dir, Options::default().cache_bytes).map(Self)
-    }
-
-    /// Makes it the directory of this member, the only one of a new cluster.
+impl RestoreTarget {
+    /// Locks the directory and marks it as being restored.
     ///
     /// # Errors
-    /// The disk is full or fails, or the order is refused. Another try begins anew.
-    pub fn finish(self, backup: &Backup, restore: &Restore, member: Member) -> Result<(), StoreError> {
-        let Self(home) = self;
-        // The state, and a snapshot of it.
-        let fits = home.room().fits(backup.data.info().bytes.saturating_mul(2));
-        fits.map_err(StoreError::file("restoring"))?;
-        let state = home.open_state()?;
-        snapshot::load(state.as_ref(), &backup.data, &|_| Ok(()))?;
-        Point::BackupLoaded.reached();
-        renew(state.as_ref(), restore)?;
+    /// Fails if the directory is in use, or if it contains anything but an unfinished restore.
+    pub fn begin(dir: &Path) -> Result<Self, StoreError> {
+        FsDataDir::begin_restore(dir, Options::default().cache_bytes).map(Self)
+    }
 
-        let raft_id = home.identity().raft_id;
+    /// Restores the backup, with `member` as the only member of the new cluster.
+    ///
+    /// # Errors
+    /// Fails if the disk is full or fails, or if the state machine rejects `restore`. Another
+    /// attempt starts from the beginning.
+    pub fn finish(self, backup: &Backup, restore: &Restore, member: Member) -> Result<(), StoreError> {
+        let Self(data_dir) = self;
+        // Space is needed for both the state and a snapshot of it.
+        let fits = data_dir.disk_monitor().fits(backup.data.info().bytes.saturating_mul(2));
+        fits.map_err(StoreError::io("restoring a backup"))?;
+        let state = data_dir.open_state()?;
+        snapshot::load(state.as_ref(), &backup.data, || Ok(()))?;
+        fail_point!(BackupLoaded);
+        convert_rows(state.as_ref(), restore)?;
+
+        let raft_id = data_dir.identity().raft_id;
         let leader_id = LeaderId {
-            term: BEGINS.term,
+            term: RESTORE_POSITION.term,
             node_id: raft_id,
         };
-        let at = LogId {
+        let log_id = LogId {
             leader_id,
-            index: BEGINS.index,
+            index: RESTORE_POSITION.index,
         };
-        let alone = Membership::new(
+        let membership = Membership::new(
             vec![BTreeSet::from([raft_id])],
             BTreeMap::from([(raft_id, member)]),
         );
-        let alone = alone.map_err(|error| StoreError::Restore(error.to_string()))?;
-        let membership = codec::encode_membership(&StoredMembership::new(Some(at), alone));
-        let put = |space, key: &[u8], value| Op::Put(space, key.to_vec(), value);
-        let place = [
-            put(Keyspace::StateMeta, keys::APPLIED, codec::encode_log_id(&at)),
+        let membership = membership.map_err(|error| StoreError::Restore(error.to_string()))?;
+        let membership = codec::encode_membership(&StoredMembership::new(Some(log_id), membership));
+        let put = |keyspace, key: &[u8], value| Op::Put(keyspace, key.to_vec(), value);
+        let meta = [
+            put(Keyspace::StateMeta, keys::APPLIED, codec::encode_log_id(&log_id)),
             put(Keyspace::StateMeta, keys::MEMBERSHIP, membership),
         ];
-        state.write(&place, Durability::Synced)?;
-        let vote = Vote::new(BEGINS.term, raft_id);
+        state.write(&meta, Durability::Synced)?;
+        let vote = Vote::new(RESTORE_POSITION.term, raft_id);
         let log = [
             put(Keyspace::LogMeta, keys::VOTE, codec::encode_vote(&vote)),
-            put(Keyspace::LogMeta, keys::PURGED, codec::encode_log_id(&at)),
+            put(Keyspace::LogMeta, keys::PURGED, codec::encode_log_id(&log_id)),
         ];
-        home.open_log()?.write(&log, Durability::Synced)?;
-        home.set_cluster_id(&restore.chain_id)?;
-        // No log leads to this state: whoever joins needs a snapshot.
-        let live = CurrentState::over(StateDisk::over(state, 0), Some(at), Progress::default());
-        snapshot::build(&live, &home)?;
-        Point::RestoreDone.reached();
-        home.restored()
+        data_dir.open_log()?.write(&log, Durability::Synced)?;
+        data_dir.set_cluster_id(&restore.chain_id)?;
+        // The log cannot reproduce this state, so joining nodes need a snapshot.
+        let current = CurrentState::new(StateDb::new(state, 0), Some(log_id), Progress::default());
+        snapshot::build(&current, &data_dir)?;
+        fail_point!(RestoreDone);
+        data_dir.finish_restore()
     }
 }
 
-/// Makes the old cluster's rows the new one's, and begins its chain.
-fn renew(state: &dyn KvStore, restore: &Restore) -> Result<(), StoreError> {
+/// Converts the old cluster's rows for the new cluster, and starts a new audit log.
+fn convert_rows(state: &dyn KvStore, restore: &Restore) -> Result<(), StoreError> {
     let (first, last) = (keys::number(0), keys::number(u64::MAX));
     let old_chain = Op::DeleteRange(Keyspace::Audit, first.to_vec(), last.to_vec());
     state.write(&[old_chain], Durability::Unsynced)?;
-    let rows = DiskRows(state);
+    let rows = DbRows(state);
     let mut next = Some(Restore::FIRST);
     while let Some(from) = next {
-        let mut working = Overlay::over(&rows);
-        let step = restore.step(&mut working, BEGINS, &from);
+        let mut overlay = Overlay::over(&rows);
+        let step = restore.step(&mut overlay, RESTORE_POSITION, &from);
         let step = step.map_err(|fault| StoreError::Restore(fault.to_string()))?;
         let step = step.map_err(|refusal| StoreError::Restore(refusal.to_string()))?;
-        let mut ops = StateDisk::ops(&mut working.into_changes());
+        let mut ops = StateDb::ops(&mut overlay.into_changes());
         ops.extend(step.entries.iter().map(|entry| {
             let key = keys::number(entry.sequence).to_vec();
             Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
         }));
         state.write(&ops, Durability::Unsynced)?;
-        Point::RestoreHalfDone.reached();
+        fail_point!(RestoreHalfDone);
         next = step.next;
     }
     Ok(())

@@ -1,7 +1,12 @@
-//! Where a node's databases and snapshots rest: a directory, or memory in a simulation.
+//! The data directory, which contains a node's databases, snapshots and identity.
+//!
+//! The [`DataDir`] trait is implemented by a real directory (`fs`) and, for tests, in memory
+//! (`memory`). The `metadata` module documents the layout on disk.
 
 pub(crate) mod disk_space;
 mod fs;
+#[cfg(feature = "testing")]
+pub(crate) mod memory;
 pub(crate) mod metadata;
 
 use std::fmt;
@@ -15,38 +20,43 @@ use crate::kv::KvStore;
 use crate::pending_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
-pub(crate) use fs::DirectoryHome;
+pub(crate) use fs::FsDataDir;
 
+/// The operations on a data directory that span more than one database.
 pub(crate) trait DataDir: fmt::Debug + Send + Sync {
+    /// Returns the node's identity.
     fn identity(&self) -> Identity;
-    /// Joins the cluster, durably.
+    /// Durably records the cluster that this node belongs to.
     fn set_cluster_id(&self, cluster_id: &str) -> Result<(), StoreError>;
 
-    /// Makes an empty state beside the live one, in the place of any that was not finished.
+    /// Creates an empty state database next to the active one, replacing any unfinished one.
     fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError>;
-    /// Makes the new state, which is durable, the one that the next start opens.
-    fn use_new_state(&self) -> Result<(), StoreError>;
+    /// Makes the new state database the one that the next start opens. The caller must have synced
+    /// it.
+    fn activate_new_state(&self) -> Result<(), StoreError>;
 
-    /// Where old audit entries are; made where it is missing.
+    /// Opens the archive database, creating it if necessary.
     fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError>;
 
-    /// Begins a snapshot file; it is not a snapshot before it is kept.
+    /// Starts writing a snapshot to a temporary file.
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError>;
-    /// Makes a finished snapshot the current one, durably, unless a newer one is; gives the current one.
-    fn keep_snapshot(&self, data: &SnapshotData) -> Result<SnapshotData, StoreError>;
+    /// Durably makes a finished snapshot the current one, unless the current one is intact and at
+    /// least as new. Returns the snapshot that is current afterward.
+    fn commit_snapshot(&self, data: &SnapshotData) -> Result<SnapshotData, StoreError>;
+    /// Returns the current snapshot.
     fn snapshot(&self) -> Option<SnapshotData>;
 
-    /// Where the arguments of held calls are.
-    fn held(&self) -> PendingParams;
-    /// How much may still be written.
-    fn room(&self) -> DiskMonitor;
+    /// Returns the store for the parameters of pending calls.
+    fn pending_params(&self) -> PendingParams;
+    /// Returns the monitor for the directory's free disk space.
+    fn disk_monitor(&self) -> DiskMonitor;
 }
 
 /// A snapshot file that is being written.
 pub(crate) trait SnapshotWriter: Send {
-    /// Appends the next chunk: all but the last are full.
+    /// Appends the next chunk. Every chunk except the last must be full.
     fn append(&mut self, chunk: Chunk) -> io::Result<()>;
-    /// Makes it durable.
+    /// Writes the footer and syncs the file.
     fn finish(self: Box<Self>, info: SnapshotInfo) -> io::Result<SnapshotData>;
 }
 

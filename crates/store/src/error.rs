@@ -1,77 +1,207 @@
+//! The errors that the store returns.
+
 use std::io;
 use std::path::PathBuf;
 
+use machine::row::Fault;
+
 use crate::kv::DiskError;
 
-/// Why the store could not do something; each variant says what the caller can do.
+/// An error from the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Stop the other process, or give this one a directory of its own.
-    #[error("{} is in use by process {pid}: stop it first, or choose another data directory", .dir.display())]
-    InUse { dir: PathBuf, pid: String },
-    /// Give the node the directory of its own cluster, or an empty one.
-    #[error("this node belongs to cluster {has:?}, not to {given:?}: choose another data directory")]
-    OtherCluster { has: String, given: String },
-    /// Upgrade the binary.
-    #[error("the data directory has format {found}, this binary knows up to {known}: upgrade it")]
-    NewerFormat { found: u32, known: u32 },
-    /// Nothing was released with it.
+    /// Another process has locked the data directory.
+    #[error("{} is in use by process {pid}; stop that process or choose another data directory", .dir.display())]
+    InUse {
+        /// The data directory.
+        dir: PathBuf,
+        /// The process ID that is recorded in the `LOCK` file.
+        pid: String,
+    },
+    /// The data directory belongs to a different cluster.
+    #[error("this node belongs to cluster {stored:?}, not to {requested:?}; choose another data directory")]
+    OtherCluster {
+        /// The cluster ID in the data directory.
+        stored: String,
+        /// The cluster ID that the caller or the snapshot specified.
+        requested: String,
+    },
+    /// A newer binary wrote the data directory.
     #[error(
-        "the data directory has format {found}, of before the first release, this binary knows {known}: use an empty one"
+        "the data directory has storage format {found}, but this binary supports format {supported}; upgrade Haltgate"
     )]
-    OlderFormat { found: u32, known: u32 },
-    /// Start a binary that has the version; nothing is wrong with the data.
+    NewerFormat {
+        /// The format of the data directory.
+        found: u32,
+        /// The format that this binary reads and writes.
+        supported: u32,
+    },
+    /// The data directory has an obsolete format that cannot be migrated.
+    #[error(
+        "the data directory has the obsolete storage format {found}, but this binary supports format {supported}; \
+         use an empty data directory"
+    )]
+    OlderFormat {
+        /// The format of the data directory.
+        found: u32,
+        /// The format that this binary reads and writes.
+        supported: u32,
+    },
+    /// The data is intact, but this binary does not support its state machine version.
     #[error("{0}")]
-    Version(machine::row::Fault),
-    /// Let the other nodes fill an empty directory, or restore a backup.
+    Version(Fault),
+    /// Stored data is missing, inconsistent or cannot be decoded. The string describes the problem.
     #[error(
-        "the stored data is damaged: {0}. Put the data directory aside. Where the other nodes have a quorum, start this one with an \
-         empty one, and they take it in; where none has its data, `haltgate restore` a backup (docs/operations/overview.md, \"A node is dead\")"
+        "the stored data is corrupt: {0}. Move the data directory aside. If the other nodes have a quorum, start this \
+         node with an empty directory and it will rejoin. If no node has intact data, restore a backup with \
+         `haltgate restore` (see docs/runbooks/node-down.md)"
     )]
-    Damaged(String),
-    /// Try again when what is under way has ended.
-    #[error("{0} is under way: try again later")]
+    Corrupt(String),
+    /// The named operation is already running. The caller can retry when it has finished.
+    #[error("{0} is already in progress; try again later")]
     Busy(&'static str),
-    /// Ask the sender for this chunk, or for the snapshot, again.
-    #[error("the snapshot is refused: {0}; ask for it again")]
-    Snapshot(String),
-    /// Take another backup, or a newer binary.
-    #[error("{} is no backup that can be restored: {why}", .file.display())]
-    Backup { file: PathBuf, why: String },
-    /// Do what it says, and restore again.
-    #[error("nothing is restored: {0}")]
+    /// Storing the parameters of a pending call would exceed a size limit.
+    #[error(
+        "cannot store {0} bytes of parameters for a pending call: the limit for one call, one organization or this \
+         node would be exceeded"
+    )]
+    PendingParamsLimit(usize),
+    /// A snapshot or one of its chunks is invalid. The sender can send it again.
+    #[error("invalid snapshot: {0}")]
+    Snapshot(#[from] SnapshotError),
+    /// A file is not a backup that this binary can restore.
+    #[error("cannot restore the backup {}: {reason}", .file.display())]
+    Backup {
+        /// The backup file.
+        file: PathBuf,
+        /// The problem with the file.
+        reason: BackupError,
+    },
+    /// A restore failed or has not been completed. The string gives the remedy.
+    #[error("restore failed: {0}")]
     Restore(String),
-    /// Ask another node, or this one later: it fetches what it lacks.
-    #[error("audit entry {0} is not on this node yet: ask another")]
-    Elsewhere(u64),
-    /// Ask another node for these entries.
-    #[error("archived audit entries are refused: {0}")]
-    Archive(String),
-    /// Stop the process: what was written cannot be trusted.
+    /// The audit entry with this sequence number exists, but this node has not fetched it yet.
+    #[error("audit entry {0} is not on this node yet; query another node or try again later")]
+    NotBackfilled(u64),
+    /// Audit entries from a peer failed verification. The caller can fetch them from another peer.
+    #[error("rejected archived audit entries from a peer: {0}")]
+    Backfill(#[from] BackfillError),
+    /// A database failed. The process must stop, because recent writes may be lost.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Look at the file system (permissions, space), then start again.
-    #[error("{what}: {source}")]
-    File { what: String, source: io::Error },
+    /// A file operation failed, for example because of permissions or a full disk.
+    #[error("error {operation}: {source}")]
+    Io {
+        /// The operation, such as "building a snapshot".
+        operation: String,
+        /// The error from the operating system.
+        source: io::Error,
+    },
+}
+
+/// The reason why a snapshot or one of its chunks is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    /// The snapshot's metadata cannot be decoded or is inconsistent.
+    #[error("malformed metadata: {0}")]
+    Metadata(String),
+    /// The snapshot has no chunk with this number.
+    #[error("chunk {0} does not exist")]
+    NoSuchChunk(u64),
+    /// The chunk with this number does not match its hash.
+    #[error("chunk {0} does not match its checksum")]
+    ChunkChecksum(u64),
+    /// A chunk arrived out of order. The values are its number and the expected number.
+    #[error("received chunk {0}, but expected chunk {1}")]
+    ChunkOrder(u64, u64),
+    /// A chunk has the wrong size. The values are its number and its size in bytes.
+    #[error("chunk {0} has an unexpected size of {1} bytes")]
+    ChunkSize(u64, usize),
+    /// A transfer ended early. The values are the numbers of received and expected chunks.
+    #[error("received only {0} of {1} chunks")]
+    Incomplete(u64, u64),
+    /// The transfer was abandoned after an earlier error.
+    #[error("the transfer was aborted and must be restarted")]
+    Aborted,
+    /// Each chunk is intact, but together they do not match the hash in the metadata.
+    #[error("the chunks do not match the snapshot's checksum")]
+    Checksum,
+    /// The data ends in the middle of a record.
+    #[error("the last record is truncated")]
+    TruncatedRecord,
+    /// A record starts with this unknown keyspace tag.
+    #[error("a record has the unknown tag {0}")]
+    UnknownTag(u8),
+    /// The snapshot cannot be installed because it is not a file.
+    #[error("the snapshot is not stored in the data directory")]
+    NotAFile,
+}
+
+/// The reason why a file cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The file does not end with a snapshot footer.
+    #[error("the file is truncated or is not a backup")]
+    Truncated,
+    /// The footer is corrupt or does not match the size of the file.
+    #[error("the file's footer is corrupt")]
+    Footer,
+    /// The footer specifies a newer file format.
+    #[error("the file has a newer format than this binary supports; use the Haltgate version that created it")]
+    NewerFormat,
+    /// The contents do not match their checksums.
+    #[error(transparent)]
+    Contents(SnapshotError),
+    /// The file is intact, but it does not start with cluster rows that this binary can decode.
+    #[error("the file contains no cluster state that this binary can read; use the Haltgate version that created it")]
+    UnreadableState,
+    /// This binary does not support the backup's state machine version.
+    #[error("{0}")]
+    Version(Fault),
+}
+
+/// The reason why audit entries from a peer were not added to the archive.
+#[derive(Debug, thiserror::Error)]
+pub enum BackfillError {
+    /// The seal ends at this entry, which is not the end of the newest gap.
+    #[error("the seal ends at entry {0}, which is not the newest missing entry")]
+    NotMissing(u64),
+    /// The seal starts at this entry, which the node already has.
+    #[error("the seal starts at entry {0}, which is already stored")]
+    Overlap(u64),
+    /// The entries that end at this entry do not link to the node's hash chain.
+    #[error("the entries up to {0} do not link to this node's audit log")]
+    OtherChain(u64),
+    /// The seal's key is unknown or a signature is invalid.
+    #[error(transparent)]
+    Seal(#[from] audit::Error),
+    /// The signing key was registered after this entry, and it is not the first key.
+    #[error("entry {0} is sealed with a key that was registered after it")]
+    LateKey(u64),
 }
 
 impl StoreError {
-    /// What a fault of the machine says of the data directory.
-    pub(crate) fn of(fault: machine::row::Fault, place: &str) -> Self {
+    /// Reports corrupt data, as described by `error`.
+    pub(crate) fn corrupt(error: impl ToString) -> Self {
+        Self::Corrupt(error.to_string())
+    }
+
+    /// Converts a state machine fault. `prefix` identifies the data that caused it.
+    pub(crate) fn from_fault(fault: Fault, prefix: &str) -> Self {
         match fault {
-            fault @ machine::row::Fault::Version { .. } => Self::Version(fault),
-            fault => Self::Damaged(format!("{place}{fault}")),
+            fault @ Fault::Version { .. } => Self::Version(fault),
+            fault => Self::Corrupt(format!("{prefix}{fault}")),
         }
     }
 
-    /// Names the file operation that failed, for `map_err`.
-    pub(crate) fn file(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        let what = what.into();
-        move |source| Self::File { what, source }
+    /// Returns a function for `map_err` that adds the failed operation to an I/O error.
+    pub(crate) fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let operation = operation.into();
+        move |source| Self::Io { operation, source }
     }
 }
 
-/// What openraft is told: it stops the node.
+/// openraft's storage traits return `io::Error`, and openraft stops the node when it receives one.
 impl From<StoreError> for io::Error {
     fn from(error: StoreError) -> Self {
         io::Error::other(error)

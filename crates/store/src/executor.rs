@@ -1,3 +1,5 @@
+//! Runs blocking storage work without stalling the async runtime.
+
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -5,54 +7,62 @@ use rustix::process::{getpriority_process, setpriority_process};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{block_in_place, spawn_blocking};
 
-/// Where long work runs: RocksDB's on the blocking threads, the memory twin's in place (a simulation has
-/// one thread).
+/// Determines where blocking work runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Executor {
+    /// Work runs on threads that may block.
     Threads,
+    /// Work runs on the calling thread, because a simulation is single-threaded.
+    #[cfg(feature = "testing")]
     Inline,
 }
 
-/// How nice work is that nobody waits for (`nice`): it gets a third of what a thread of calls gets.
-const NICE_ASIDE: i32 = 10;
+/// The `nice` increment for background work, which lets request threads take precedence.
+const BACKGROUND_NICE: i32 = 10;
 
 impl Executor {
-    pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    /// Runs `job` on Tokio's blocking thread pool.
+    pub async fn run<T: Send + 'static>(self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match self {
-            Self::Threads => spawn_blocking(work).await.map_err(io::Error::other),
-            Self::Inline => Ok(work()),
+            Self::Threads => spawn_blocking(job).await.map_err(io::Error::other),
+            #[cfg(feature = "testing")]
+            Self::Inline => Ok(job()),
         }
     }
 
-    /// Runs what takes seconds behind the calls. The thread is its own: none gets its priority back.
+    /// Runs a job that takes seconds at a low priority. The job gets a dedicated thread, because an
+    /// unprivileged thread cannot raise its priority again.
     pub async fn spawn_low_priority<T: Send + 'static>(
         self,
-        work: impl FnOnce() -> T + Send + 'static,
+        job: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
+        #[cfg(feature = "testing")]
         if self == Self::Inline {
-            return Ok(work());
+            return Ok(job());
         }
-        let thread = std::thread::Builder::new().name("aside".to_owned()).spawn(|| {
-            let own = getpriority_process(None);
-            let _or_as_all = own.and_then(|own| setpriority_process(None, own.saturating_add(NICE_ASIDE)));
-            work()
+        let thread = std::thread::Builder::new().name("background".to_owned()).spawn(|| {
+            // If this fails, the job runs at the normal priority.
+            let _ = getpriority_process(None)
+                .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
+            job()
         })?;
-        let ended = self.run(|| thread.join()).await?;
-        ended.map_err(|_panic| io::Error::other("its thread panicked"))
+        let joined = self.run(|| thread.join()).await?;
+        joined.map_err(|_panic| io::Error::other("the background thread panicked"))
     }
 
-    /// Runs what takes milliseconds in its place, with the runtime's other tasks moved to another thread: a heartbeat
-    /// is answered meanwhile.
-    pub fn in_place<T>(self, work: impl FnOnce() -> T) -> T {
-        let many =
+    /// Runs a job that takes milliseconds on the current thread. Tokio moves this thread's other
+    /// tasks to another thread, so that Raft heartbeats are still answered.
+    pub fn in_place<T>(self, job: impl FnOnce() -> T) -> T {
+        let is_multi_thread =
             Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-        match self {
-            Self::Threads if many => block_in_place(work),
-            Self::Threads | Self::Inline => work(),
+        if self == Self::Threads && is_multi_thread {
+            block_in_place(job)
+        } else {
+            job()
         }
     }
 
-    /// How long work has taken so far; in a simulation no time passes meanwhile.
+    /// Returns a function that reports the time since this call. In a simulation it reports zero.
     pub fn stopwatch(self) -> impl Fn() -> Duration {
         let started = (self == Self::Threads).then(Instant::now);
         move || started.map_or(Duration::ZERO, |started| started.elapsed())

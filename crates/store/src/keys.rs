@@ -1,7 +1,13 @@
-//! Every key's bytes, assigned once. A byte once given to a table or a meta key is never reused.
+//! The encoding of database keys.
 //!
-//! Keys of a table sort as their `Key`s do: numbers are big-endian, texts end in `00 00` and write a zero
-//! byte as `00 FF`, variants are one byte in the order of their declaration.
+//! The first byte of a row's key identifies its table. Within a table, encoded keys sort in the
+//! same order as their `Key` values:
+//!
+//! - Numbers are big-endian.
+//! - Strings end with `00 00`, and a zero byte within a string is escaped as `00 FF`.
+//! - An enum variant is one byte, and these bytes increase in declaration order.
+//!
+//! All of these bytes are part of the storage format. Never reuse one for another purpose.
 
 use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,
@@ -10,7 +16,7 @@ use decision::{
 use machine::row::{Key, Requester, Timer};
 use machine::{AccountId, GuardScope, Scope};
 
-/// Tables of `Space::Rows`, the first byte of a key. Never reuse a number.
+/// The table prefixes in `Keyspace::Rows`.
 pub(crate) mod table {
     pub const CLUSTER: u8 = 1;
     pub const CHAIN: u8 = 2;
@@ -38,40 +44,41 @@ pub(crate) mod table {
     pub const AUTHORITIES: u8 = 24;
 }
 
-/// `Space::LogMeta`. Never reuse a number.
+// The keys in `Keyspace::LogMeta`.
 pub(crate) const VOTE: &[u8] = &[1];
 pub(crate) const COMMITTED: &[u8] = &[2];
 pub(crate) const PURGED: &[u8] = &[3];
 
-/// `Space::StateMeta`. Never reuse a number.
+// The keys in `Keyspace::StateMeta`.
 pub(crate) const APPLIED: &[u8] = &[1];
 pub(crate) const MEMBERSHIP: &[u8] = &[2];
-/// The first log entry that was not on the log's disk when the state went beyond it; absent where none was missing.
+/// Present only if the state was written ahead of the durable log. The value is the index of the
+/// first log entry that was not durable.
 pub(crate) const AHEAD_OF: &[u8] = &[3];
-/// Of the archive: which entries it lacks.
+/// In the archive, the list of ranges of missing audit entries.
 pub(crate) const MISSING: &[u8] = &[4];
 
-/// The least key of due work at this time.
+/// Returns the lower bound for the keys of timers that expire at `time`.
 pub(crate) fn due_at(time: Timestamp) -> Vec<u8> {
     let mut key = Writer(Vec::new());
     key.byte(table::DUE).number(time.nanos());
     key.0
 }
 
-/// The time of a key of due work, or of a bound of a scan.
+/// Returns the expiry time in a timer's key, or in a scan bound for the timer table.
 pub(crate) fn due_time(key: &[u8]) -> Option<Timestamp> {
-    let mut from = Reader(key);
-    let table = from.byte().ok()?;
-    let time = from.number().ok()?;
+    let mut reader = Reader(key);
+    let table = reader.byte().ok()?;
+    let time = reader.number().ok()?;
     (table == table::DUE).then_some(Timestamp::from_nanos(time))
 }
 
-/// The key of a log entry by index, or of an audit entry by sequence.
+/// Encodes a log index or an audit sequence number as a key.
 pub(crate) fn number(number: u64) -> [u8; 8] {
     number.to_be_bytes()
 }
 
-/// Reads what `number` wrote.
+/// Decodes the output of [`number`].
 pub(crate) fn read_number(bytes: &[u8]) -> Result<u64, KeyError> {
     bytes
         .try_into()
@@ -79,103 +86,103 @@ pub(crate) fn read_number(bytes: &[u8]) -> Result<u64, KeyError> {
         .map_err(|_| KeyError::Malformed)
 }
 
-/// Bytes that are no key of any table.
+/// The reason why a key cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum KeyError {
-    #[error("a key with malformed bytes")]
+    #[error("malformed key")]
     Malformed,
-    #[error("a key with an {0}")]
+    #[error("malformed key: {0}")]
     Name(#[from] IdError),
 }
 
 /// Encodes a row's key.
 pub(crate) fn encode(key: &Key) -> Vec<u8> {
-    let mut to = Writer(Vec::with_capacity(KEY_BYTES_TYPICAL));
+    let mut writer = Writer(Vec::with_capacity(KEY_BYTES_TYPICAL));
     match key {
-        Key::Cluster => to.byte(table::CLUSTER),
-        Key::Chain => to.byte(table::CHAIN),
-        Key::Guard(scope) => to.byte(table::GUARD).guard_scope(scope),
-        Key::Halt(scope) => to.byte(table::HALT).scope(scope),
-        Key::Account(id) => to.byte(table::ACCOUNT).account(id),
-        Key::Session(id) => to.byte(table::SESSION).text(id.as_str()),
-        Key::SessionOf(organization, agent, id) => to
+        Key::Cluster => writer.byte(table::CLUSTER),
+        Key::Chain => writer.byte(table::CHAIN),
+        Key::Guard(scope) => writer.byte(table::GUARD).guard_scope(scope),
+        Key::Halt(scope) => writer.byte(table::HALT).scope(scope),
+        Key::Account(id) => writer.byte(table::ACCOUNT).account(id),
+        Key::Session(id) => writer.byte(table::SESSION).text(id.as_str()),
+        Key::SessionOf(organization, agent, id) => writer
             .byte(table::SESSION_OF)
             .text(organization.as_str())
             .text(agent.as_str())
             .text(id.as_str()),
-        Key::Call(id, number) => to.byte(table::CALL).text(id.as_str()).number(*number),
-        Key::Hold(id, number) => to.byte(table::HOLD).text(id.as_str()).number(*number),
-        Key::Nonces(id, block) => to.byte(table::NONCES).text(id.as_str()).number(*block),
-        Key::Request(by, id) => to.byte(table::REQUEST).requester(by).text(id.as_str()),
-        Key::Due(at, work) => to.byte(table::DUE).number(at.nanos()).due_work(work),
-        Key::Keys => to.byte(table::KEYS),
-        Key::Seal(to_sequence) => to.byte(table::SEAL).number(*to_sequence),
-        Key::Approval(id) => to.byte(table::APPROVAL).text(id.as_str()),
-        Key::ApprovalOf(organization, id) => to
+        Key::Call(id, number) => writer.byte(table::CALL).text(id.as_str()).number(*number),
+        Key::Hold(id, number) => writer.byte(table::HOLD).text(id.as_str()).number(*number),
+        Key::Nonces(id, block) => writer.byte(table::NONCES).text(id.as_str()).number(*block),
+        Key::Request(requester, id) => writer.byte(table::REQUEST).requester(requester).text(id.as_str()),
+        Key::Due(time, timer) => writer.byte(table::DUE).number(time.nanos()).timer(timer),
+        Key::Keys => writer.byte(table::KEYS),
+        Key::Seal(last_sequence) => writer.byte(table::SEAL).number(*last_sequence),
+        Key::Approval(id) => writer.byte(table::APPROVAL).text(id.as_str()),
+        Key::ApprovalOf(organization, id) => writer
             .byte(table::APPROVAL_OF)
             .text(organization.as_str())
             .text(id.as_str()),
-        Key::Tally(of) => to.byte(table::TALLY).account(of),
-        Key::Revoked(mark) => to.byte(table::REVOKED).text(mark),
-        Key::Run(organization, agent, name) => to
+        Key::Tally(account) => writer.byte(table::TALLY).account(account),
+        Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
+        Key::Run(organization, agent, name) => writer
             .byte(table::RUN)
             .text(organization.as_str())
             .text(agent.as_str())
             .text(name.as_str()),
-        Key::Credential(id) => to.byte(table::CREDENTIAL).text(id.as_str()),
-        Key::CredentialOf(organization, id) => to
+        Key::Credential(id) => writer.byte(table::CREDENTIAL).text(id.as_str()),
+        Key::CredentialOf(organization, id) => writer
             .byte(table::CREDENTIAL_OF)
             .text(organization.as_str())
             .text(id.as_str()),
-        Key::ConsoleOf(name, id) => to.byte(table::CONSOLE_OF).text(name).text(id.as_str()),
-        Key::Channel(name) => to.byte(table::CHANNEL).text(name),
-        Key::Authorities => to.byte(table::AUTHORITIES),
+        Key::ConsoleOf(name, id) => writer.byte(table::CONSOLE_OF).text(name).text(id.as_str()),
+        Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
+        Key::Authorities => writer.byte(table::AUTHORITIES),
     };
-    to.0
+    writer.0
 }
 
-/// Decodes a row's key, all of the bytes.
+/// Decodes a row's key, which must occupy all of `bytes`.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
-    let mut from = Reader(bytes);
-    let key = match from.byte()? {
+    let mut reader = Reader(bytes);
+    let key = match reader.byte()? {
         table::CLUSTER => Key::Cluster,
         table::CHAIN => Key::Chain,
-        table::GUARD => Key::Guard(from.guard_scope()?),
-        table::HALT => Key::Halt(from.scope()?),
-        table::ACCOUNT => Key::Account(from.account()?),
-        table::SESSION => Key::Session(from.session()?),
-        table::SESSION_OF => Key::SessionOf(from.organization()?, from.agent()?, from.session()?),
-        table::CALL => Key::Call(from.session()?, from.number()?),
-        table::HOLD => Key::Hold(from.session()?, from.number()?),
-        table::NONCES => Key::Nonces(from.session()?, from.number()?),
-        table::REQUEST => Key::Request(from.requester()?, from.request()?),
-        table::DUE => Key::Due(Timestamp::from_nanos(from.number()?), from.due_work()?),
+        table::GUARD => Key::Guard(reader.guard_scope()?),
+        table::HALT => Key::Halt(reader.scope()?),
+        table::ACCOUNT => Key::Account(reader.account()?),
+        table::SESSION => Key::Session(reader.session()?),
+        table::SESSION_OF => Key::SessionOf(reader.organization()?, reader.agent()?, reader.session()?),
+        table::CALL => Key::Call(reader.session()?, reader.number()?),
+        table::HOLD => Key::Hold(reader.session()?, reader.number()?),
+        table::NONCES => Key::Nonces(reader.session()?, reader.number()?),
+        table::REQUEST => Key::Request(reader.requester()?, reader.request()?),
+        table::DUE => Key::Due(Timestamp::from_nanos(reader.number()?), reader.timer()?),
         table::KEYS => Key::Keys,
-        table::SEAL => Key::Seal(from.number()?),
-        table::APPROVAL => Key::Approval(from.approval()?),
-        table::APPROVAL_OF => Key::ApprovalOf(from.organization()?, from.approval()?),
-        table::TALLY => Key::Tally(from.account()?),
-        table::REVOKED => Key::Revoked(from.text()?),
+        table::SEAL => Key::Seal(reader.number()?),
+        table::APPROVAL => Key::Approval(reader.approval()?),
+        table::APPROVAL_OF => Key::ApprovalOf(reader.organization()?, reader.approval()?),
+        table::TALLY => Key::Tally(reader.account()?),
+        table::REVOKED => Key::Revoked(reader.text()?),
         table::RUN => Key::Run(
-            from.organization()?,
-            from.agent()?,
-            SessionKey::parse(&from.text()?)?,
+            reader.organization()?,
+            reader.agent()?,
+            SessionKey::parse(&reader.text()?)?,
         ),
-        table::CREDENTIAL => Key::Credential(from.credential()?),
-        table::CREDENTIAL_OF => Key::CredentialOf(from.organization()?, from.credential()?),
-        table::CONSOLE_OF => Key::ConsoleOf(from.text()?, from.credential()?),
-        table::CHANNEL => Key::Channel(from.text()?),
+        table::CREDENTIAL => Key::Credential(reader.credential()?),
+        table::CREDENTIAL_OF => Key::CredentialOf(reader.organization()?, reader.credential()?),
+        table::CONSOLE_OF => Key::ConsoleOf(reader.text()?, reader.credential()?),
+        table::CHANNEL => Key::Channel(reader.text()?),
         table::AUTHORITIES => Key::Authorities,
         _ => return Err(KeyError::Malformed),
     };
-    if from.0.is_empty() {
+    if reader.0.is_empty() {
         Ok(key)
     } else {
         Err(KeyError::Malformed)
     }
 }
 
-/// Bytes set aside for one key: a table, a session id and a number fit.
+/// The initial capacity of a key buffer, which fits a table prefix, a session ID and a number.
 const KEY_BYTES_TYPICAL: usize = 64;
 
 struct Writer(Vec<u8>);
@@ -240,18 +247,18 @@ impl Writer {
         }
     }
 
-    fn due_work(&mut self, work: &Timer) -> &mut Self {
-        match work {
+    fn timer(&mut self, timer: &Timer) -> &mut Self {
+        match timer {
             Timer::HoldExpiry(id, number) => self.byte(0).text(id.as_str()).number(*number),
             Timer::SessionIdle(id) => self.byte(1).text(id.as_str()),
             Timer::SessionEnd(id) => self.byte(2).text(id.as_str()),
             Timer::SessionRemoval(id) => self.byte(3).text(id.as_str()),
-            Timer::RequestExpiry(by, id) => self.byte(4).requester(by).text(id.as_str()),
+            Timer::RequestExpiry(requester, id) => self.byte(4).requester(requester).text(id.as_str()),
             Timer::ApprovalExpiry(id) => self.byte(5).text(id.as_str()),
             Timer::ApprovalRemoval(id) => self.byte(6).text(id.as_str()),
             Timer::DrainEnd(scope) => self.byte(7).scope(scope),
             Timer::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
-            Timer::LabelsExpiry(of, agent) => self.byte(9).text(of.as_str()).text(agent.as_str()),
+            Timer::LabelsExpiry(organization, agent) => self.byte(9).text(organization.as_str()).text(agent.as_str()),
             Timer::OlderGuards => self.byte(13),
             Timer::PeriodEnd(id) => self.byte(14).account(id),
         }
@@ -355,7 +362,7 @@ impl Reader<'_> {
         }
     }
 
-    fn due_work(&mut self) -> Result<Timer, KeyError> {
+    fn timer(&mut self) -> Result<Timer, KeyError> {
         match self.byte()? {
             0 => Ok(Timer::HoldExpiry(self.session()?, self.number()?)),
             1 => Ok(Timer::SessionIdle(self.session()?)),

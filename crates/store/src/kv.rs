@@ -1,41 +1,47 @@
-//! A small ordered key-value engine, and what a write to it promises.
+//! The interface to an ordered key-value database, and its durability guarantees.
+//!
+//! A node has three databases: the log, the state and the archive. They are stored in RocksDB, or
+//! in memory during tests.
 
+#[cfg(feature = "testing")]
 pub(crate) mod memory;
 pub(crate) mod rocks;
 
 use std::fmt;
 use std::io;
 
-/// Where a key lives; the log's spaces and the state's are on disks of their own.
+/// A separate namespace for keys. In RocksDB, each keyspace is a column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Keyspace {
-    /// Vote, committed and purged log ids.
+    /// The vote, and the committed and purged log IDs.
     LogMeta,
     /// Log entries by index.
     LogEntries,
-    /// Applied log id and membership.
+    /// The applied log ID and the membership.
     StateMeta,
-    /// The machine's rows.
+    /// The state machine's rows.
     Rows,
-    /// Audit entries by sequence.
+    /// Audit entries by sequence number.
     Audit,
 }
 
 impl Keyspace {
+    /// The keyspaces of the log database.
     pub const LOG: &[Self] = &[Self::LogMeta, Self::LogEntries];
+    /// The keyspaces of the state database and of the archive.
     pub const STATE: &[Self] = &[Self::StateMeta, Self::Rows, Self::Audit];
 }
 
-/// One change; a batch of them is written as one.
+/// One operation in an atomic write batch.
 #[derive(Debug, Clone)]
 pub enum Op {
     Put(Keyspace, Vec<u8>, Vec<u8>),
     Delete(Keyspace, Vec<u8>),
-    /// Deletes `from <= key < until`.
+    /// Deletes the keys from the first bound (inclusive) to the second bound (exclusive).
     DeleteRange(Keyspace, Vec<u8>, Vec<u8>),
 }
 
-/// The bytes of their keys and values.
+/// Returns the total size of the operations' keys and values, in bytes.
 pub(crate) fn size(ops: &[Op]) -> usize {
     ops.iter()
         .map(|op| match op {
@@ -46,70 +52,73 @@ pub(crate) fn size(ops: &[Op]) -> usize {
         .fold(0, usize::saturating_add)
 }
 
-/// What holds when a write returns.
+/// The guarantee that holds when a write returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// It, and all before it, survives power loss.
+    /// This write and all earlier writes survive power loss.
     Synced,
-    /// It can be read; a crash may take it back, with all after it.
+    /// The write is visible to readers. A crash may lose it, together with all later writes.
     Unsynced,
 }
 
-/// How far an engine is behind with its own work.
+/// A database's pending background work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backlog {
-    /// About how many bytes it has to rewrite.
+    /// The estimated number of bytes that compaction still has to rewrite.
     pub compaction_bytes: u64,
-    /// It slows writes down, or holds them, until it has caught up.
-    pub stalls: bool,
+    /// Whether writes are delayed or stopped until compaction catches up.
+    pub stalled: bool,
 }
 
 /// A key and its value.
 pub type Record = (Vec<u8>, Vec<u8>);
 
-/// Called with a key and its value; says whether to go on.
+/// A callback that receives a key and its value, and returns `true` to continue the scan.
 pub type Visitor<'v> = &'v mut dyn FnMut(&[u8], &[u8]) -> bool;
 
-/// Reads, from a disk as it is or from a view of it.
+/// Read access to a database, or to a point-in-time view of it.
 pub trait Read {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError>;
-    /// Visits `from <= key < until` in order; no `until` means to the end.
+    /// Returns the value of a key.
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError>;
+    /// Visits the keys in `from..until` in order. If `until` is `None`, there is no upper bound.
     fn visit(
         &self,
-        space: Keyspace,
+        keyspace: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError>;
-    /// Gives the greatest key and its value.
-    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError>;
+    /// Returns the greatest key and its value.
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError>;
 }
 
-/// An ordered key-value engine. Batches are atomic, and a crash keeps a prefix of them in order.
+/// An ordered key-value database. Batches are atomic, and a crash preserves a prefix of them.
 pub trait KvStore: Read + fmt::Debug + Send + Sync {
+    /// Writes a batch atomically.
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError>;
-    /// Makes all that was written survive power loss.
+    /// Makes all earlier writes durable.
     fn flush(&self) -> Result<(), DiskError>;
-    /// About how many bytes its records are.
+    /// Returns the estimated uncompressed size of all records, in bytes.
     fn size(&self) -> u64;
+    /// Returns the pending background work.
     fn backlog(&self) -> Backlog {
         Backlog::default()
     }
-    /// Gives back the room of what was deleted below this key, which may take a while.
-    fn compact(&self, space: Keyspace, until: &[u8]) -> Result<(), DiskError>;
-    /// A view that later writes do not change.
+    /// Reclaims the disk space of deleted records below `until`. This can take a long time.
+    fn compact(&self, keyspace: Keyspace, until: &[u8]) -> Result<(), DiskError>;
+    /// Returns a point-in-time view that later writes do not affect.
     fn view(&self) -> Box<dyn Read + '_>;
-    /// The same for who reads much, once: it pushes nothing out of a cache.
-    fn view_once(&self) -> Box<dyn Read + '_> {
+    /// Returns a view for a single large scan, which does not evict blocks from the cache.
+    fn scan_view(&self) -> Box<dyn Read + '_> {
         self.view()
     }
-    /// Says that this disk was replaced: what it holds goes when its last user does.
+    /// Marks the database as replaced, so that its files are deleted when it is dropped.
     fn retire(&self);
 }
 
-/// The engine failed. Nothing written since the last sync can be trusted: the process must stop.
+/// A database failure. Writes since the last sync may be lost, so the process must stop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("disk: {0}")]
+#[error("database error: {0}")]
 pub struct DiskError(pub String);
 
 impl From<DiskError> for io::Error {

@@ -1,30 +1,39 @@
-//! Everything a node keeps on disk, and the only place that knows RocksDB.
+//! Durable storage for a Haltgate node. This is the only crate that uses RocksDB.
 //!
-//! ```text
-//!   openraft ── append, vote, truncate, purge ──► raft::log_store::LogStore ──► writer (one queue, one synced write) ──► Disk "log"
-//!      │                                             └ tail: the newest entries, in memory
-//!      └─ apply(entries) ──► raft::state_machine::StateMachine ── machine::apply over state::rows::RowCache
-//!                               │ ONE batch: rows + audit entries + applied log id (+ membership) ──────────► Disk "state"
-//!                               ├ plain verdicts leave before that write; progress, events and all other replies after it
-//!                               └ snapshot::{build, receive, install}: chunks with hashes, swapped in as a whole
-//!   archive: sealed entries move on ────────────────────────────────────────────────────────────────────► Disk "archive"
-//!   held: arguments of calls that wait for people ── files of their own, in no log and no snapshot
-//!   everyone else ── reads ──► state::reader::StateReader: one view at one applied index
-//! ```
+//! [`Store::open`] locks a data directory and returns handles to everything in it:
 //!
-//! 1. A proposal is appended: it can be read at once, and is reported only when it is synced.
-//! 2. Committed entries are applied a run at a time; the batch of a run is written unsynced, because the
-//!    synced log is its durable copy: after a crash the state is an earlier one, and the log brings it forward.
-//! 3. Purging the log first makes the state durable, so that the two never leave a gap between them.
+//! | Handle | Contents |
+//! |---|---|
+//! | [`LogStore`] | The Raft log and vote, in the `log` database. |
+//! | [`StateMachine`] | Applies committed log entries to the `state` database. |
+//! | [`StateReader`] | Consistent reads of the state and the audit log. |
+//! | [`Snapshots`] | Snapshot files, which also serve as backups. |
+//! | [`Archive`] | Old audit entries, in the `archive` database. |
+//! | [`PendingParams`] | The parameters of calls that wait for approval, one file each. |
+//! | [`DiskMonitor`] | Free disk space and the thresholds at which writes are refused. |
 //!
-//! A `Disk` is RocksDB, or the twin in memory that keeps synced and unsynced writes apart (simulations).
+//! # Durability
+//!
+//! 1. An appended log entry is readable immediately, but it is reported to openraft as stored only
+//!    after it has been synced.
+//! 2. Committed entries are applied in groups. The rows, audit entries and applied log ID of a group
+//!    are written as one atomic batch. That batch is not synced, because the log is its durable
+//!    copy: after a crash the state may be older, and openraft applies the missing entries again.
+//! 3. The state is synced before the log is purged, so every committed entry is always durable in
+//!    at least one of the two.
+//!
+//! # Cargo features
+//!
+//! - `testing` adds an in-memory backend that simulates power loss, and other hooks for tests.
+//! - `fault-injection` adds failpoints and injected bugs, which environment variables activate.
+
+#![deny(missing_docs)]
 
 mod audit;
 mod backup;
 mod data_dir;
 mod error;
 mod executor;
-mod guarded;
 mod keys;
 mod kv;
 mod pending_params;
@@ -34,25 +43,30 @@ mod state;
 mod store;
 mod testing;
 
-pub use audit::archive::{Archive, Gap, RECENT_ENTRIES};
-pub use backup::{Backup, Restoring};
-pub use data_dir::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
-pub use data_dir::metadata::Identity;
-pub use error::StoreError;
-pub use kv::memory::{CrashSurvival, MemoryDisk, MemoryNode};
-pub use pending_params::{HELD_BYTES_MAX, ParamsKind, PendingParams};
-pub use raft::codec::decode_entry;
-pub use raft::log_store::{LogReader, LogStore};
-pub use raft::state_machine::StateMachine;
-pub use raft::type_config::{
-    ApplyResponse, Entry, LogId, Member, Membership, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership,
-    Vote,
+pub use crate::audit::archive::{Archive, Gap, RECENT_ENTRIES};
+pub use crate::backup::{Backup, RestoreTarget};
+pub use crate::data_dir::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
+#[cfg(feature = "testing")]
+pub use crate::data_dir::memory::MemoryNode;
+pub use crate::data_dir::metadata::Identity;
+pub use crate::error::{BackfillError, BackupError, SnapshotError, StoreError};
+#[cfg(feature = "testing")]
+pub use crate::kv::memory::{CrashSurvival, MemoryDisk};
+pub use crate::pending_params::{PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
+pub use crate::raft::codec::{DecodeError, decode_entry};
+pub use crate::raft::log_store::{LogReader, LogStore};
+pub use crate::raft::state_machine::StateMachine;
+pub use crate::raft::type_config::{
+    ApplyResponse, Entry, LogId, Member, Membership, Payload, Raft, SnapshotMeta, StoredMembership, Vote,
 };
-pub use snapshot::{
-    CHUNK_BYTES, Chunk, Receiving, SnapshotBuilder, SnapshotData, SnapshotInfo, Snapshots, Stage,
+#[cfg(feature = "testing")]
+pub use crate::snapshot::InstallStage;
+pub use crate::snapshot::{
+    CHUNK_BYTES, Chunk, Snapshot, SnapshotBuilder, SnapshotData, SnapshotInfo, SnapshotReceiver, Snapshots,
 };
-pub use state::current::Progress;
-pub use state::reader::{StateHash, StateReader, StateView};
-pub use state::row_cache::CachedReader;
-pub use store::{IdentityHandle, Options, Store};
-pub use testing::injected_bugs::Bug;
+pub use crate::state::current::Progress;
+pub use crate::state::reader::{StateHash, StateReader, StateView};
+pub use crate::state::row_cache::CachedReader;
+pub use crate::store::{IdentityHandle, Options, Store};
+#[cfg(feature = "fault-injection")]
+pub use crate::testing::injected_bugs::Bug;

@@ -1,37 +1,43 @@
-//! The arguments of calls that wait for people: beside the state, never in the log, a snapshot or a hash, and gone
-//! with the decision. A crash may lose them; whoever asks again brings them again, and other nodes have them.
+//! Stores the parameters of calls that wait for approval.
+//!
+//! Parameters may be sensitive, so they are never written to the log, the state or a snapshot. Each
+//! set is a separate file, which is deleted when the approval is decided.
+//!
+//! The files are not synced. If a crash loses one, other nodes have a copy, and the agent sends the
+//! parameters again when it retries the call.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use decision::{ApprovalId, Digest, OrganizationId};
+use parking_lot::Mutex;
 
-use crate::data_dir::metadata;
 use crate::error::StoreError;
-use crate::guarded::Guarded;
 
-/// Bytes of one call's arguments, or of its successor's.
-pub const HELD_BYTES_MAX: usize = 64 << 10;
-/// Bytes that one organization's calls may take on a node. Another's are never let go of for them.
+/// The maximum size of the parameters of one call or successor, in bytes.
+pub const PENDING_PARAMS_BYTES_MAX: usize = 64 << 10;
+/// The limit for one organization on one node. One organization's parameters never evict another's.
 const ORGANIZATION_BYTES_MAX: usize = 32 << 20;
-/// Bytes in all: eight organizations at their largest.
+/// The limit for the whole node, which is enough for eight organizations at their limit.
 const BYTES_MAX: usize = 256 << 20;
 
-/// Whose arguments they are.
+/// Identifies one set of parameters that belongs to an approval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ParamsKind {
-    /// Of the call that was asked about.
+    /// The parameters of the original call.
     Call,
-    /// Of the call that a person put in its place, by their digest: each of two who edit at once has theirs kept before
-    /// it is known who was first.
+    /// The parameters of a successor, which an approver creates by editing the call. They are keyed
+    /// by digest, because concurrent edits are stored before the log determines which one wins.
     Successor(Digest),
 }
 
 impl ParamsKind {
-    /// The successor that has these arguments; none where no call can have them.
+    /// Returns the kind for a successor with these parameters, or `None` if they have no canonical
+    /// digest.
     pub fn successor(params: &[u8]) -> Option<Self> {
         decision::params::inspect(params).digest.map(Self::Successor)
     }
@@ -44,142 +50,127 @@ impl ParamsKind {
     }
 }
 
-/// What waits for a decision on this node.
+/// A handle to the parameters of pending calls on this node.
 #[derive(Debug, Clone)]
-pub struct PendingParams(Arc<Guarded<Kept>>);
+pub struct PendingParams(Arc<Mutex<Inner>>);
 
 #[derive(Debug)]
-struct Kept {
-    place: Place,
-    known: BTreeMap<(ApprovalId, ParamsKind), Known>,
+struct Inner {
+    backend: Backend,
+    index: BTreeMap<(ApprovalId, ParamsKind), IndexEntry>,
     total: usize,
     by_organization: BTreeMap<OrganizationId, usize>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct IndexEntry {
     organization: OrganizationId,
     bytes: usize,
 }
 
 #[derive(Debug)]
-enum Place {
-    /// A file each; the organization's name is its first line.
+enum Backend {
+    /// Each set of parameters is a file, whose first line is the organization ID.
     Directory(PathBuf),
+    #[cfg(feature = "testing")]
     Memory(BTreeMap<(ApprovalId, ParamsKind), Vec<u8>>),
 }
 
 impl PendingParams {
-    /// Opens the directory, or makes it, and takes in what is there.
+    /// Opens or creates the directory and indexes its files.
     pub(crate) fn in_directory(dir: PathBuf) -> Result<Self, StoreError> {
-        fs::create_dir_all(&dir).map_err(StoreError::file(format!("making {}", dir.display())))?;
-        let mut kept = Kept::new(Place::Directory(dir.clone()));
-        let list = fs::read_dir(&dir).map_err(StoreError::file(format!("listing {}", dir.display())))?;
-        // Whole, before a file has another name and is listed twice.
-        for entry in Vec::from_iter(list) {
-            let path = entry
-                .map_err(StoreError::file(format!("listing {}", dir.display())))?
-                .path();
+        fs::create_dir_all(&dir).map_err(StoreError::io(format!("creating {}", dir.display())))?;
+        let mut inner = Inner::new(Backend::Directory(dir.clone()));
+        let listing_failed = || StoreError::io(format!("listing {}", dir.display()));
+        for entry in fs::read_dir(&dir).map_err(listing_failed())? {
+            let path = entry.map_err(listing_failed())?.path();
             match read(&path) {
-                Some((key, organization, bytes)) => {
-                    if let Some(named) = kept.path(&key).filter(|named| *named != path) {
-                        fs::rename(&path, named)
-                            .map_err(StoreError::file("naming arguments by their digest"))?;
-                    }
-                    kept.note(key, organization, bytes.len());
-                }
-                // Cut off by a crash, or nothing of ours.
-                None => fs::remove_file(&path).map_err(StoreError::file("removing cut-off arguments"))?,
+                Some((key, organization, bytes)) => inner.add_to_index(key, organization, bytes.len()),
+                // The file was truncated by a crash, or it was not written by this module.
+                None => fs::remove_file(&path).map_err(StoreError::io(format!("removing {}", path.display())))?,
             }
         }
-        Ok(Self(Arc::new(Guarded::new(kept))))
+        Ok(Self(Arc::new(Mutex::new(inner))))
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn in_memory() -> Self {
-        Self(Arc::new(Guarded::new(Kept::new(Place::Memory(BTreeMap::new())))))
+        Self(Arc::new(Mutex::new(Inner::new(Backend::Memory(BTreeMap::new())))))
     }
 
-    /// Keeps arguments, in the place of any that were there.
+    /// Stores parameters, replacing any that have the same approval and kind.
     ///
     /// # Errors
-    /// They are too large, there is no room for this organization's, or the disk refuses.
+    /// Fails if a size limit would be exceeded or if the file cannot be written.
     pub fn put(
         &self,
         organization: &OrganizationId,
         approval: &ApprovalId,
-        part: ParamsKind,
+        kind: ParamsKind,
         bytes: &[u8],
     ) -> Result<(), StoreError> {
-        let mut kept = self.0.lock();
-        let key = (approval.clone(), part);
-        kept.remove(&key);
-        let of_organization = kept.by_organization.get(organization).copied().unwrap_or(0);
-        if bytes.len() > HELD_BYTES_MAX
-            || of_organization.saturating_add(bytes.len()) > ORGANIZATION_BYTES_MAX
-            || kept.total.saturating_add(bytes.len()) > BYTES_MAX
+        let mut inner = self.0.lock();
+        let key = (approval.clone(), kind);
+        inner.remove(&key);
+        let organization_bytes = inner.by_organization.get(organization).copied().unwrap_or(0);
+        if bytes.len() > PENDING_PARAMS_BYTES_MAX
+            || organization_bytes.saturating_add(bytes.len()) > ORGANIZATION_BYTES_MAX
+            || inner.total.saturating_add(bytes.len()) > BYTES_MAX
         {
-            return Err(StoreError::Busy(
-                "keeping the arguments of as many calls as there is room for",
-            ));
+            return Err(StoreError::PendingParamsLimit(bytes.len()));
         }
-        kept.write(&key, organization, bytes)
-            .map_err(StoreError::file("keeping a call's arguments"))?;
-        kept.note(key, organization.clone(), bytes.len());
+        inner.write(&key, organization, bytes)
+            .map_err(StoreError::io("storing the parameters of a pending call"))?;
+        inner.add_to_index(key, organization.clone(), bytes.len());
         Ok(())
     }
 
-    /// Gives arguments back; none where this node has none. Whoever shows them compares them with their digest.
-    pub fn get(&self, approval: &ApprovalId, part: ParamsKind) -> Option<Vec<u8>> {
-        let kept = self.0.lock();
-        let key = (approval.clone(), part);
-        kept.known.get(&key)?;
-        match &kept.place {
-            Place::Memory(all) => all.get(&key).cloned(),
-            Place::Directory(_) => read(&kept.path(&key)?).map(|(_, _, bytes)| bytes),
+    /// Returns the stored parameters, or `None` if this node does not have them. A crash may have
+    /// truncated them, so the caller must verify their digest.
+    pub fn get(&self, approval: &ApprovalId, kind: ParamsKind) -> Option<Vec<u8>> {
+        let inner = self.0.lock();
+        let key = (approval.clone(), kind);
+        inner.index.get(&key)?;
+        match &inner.backend {
+            #[cfg(feature = "testing")]
+            Backend::Memory(all) => all.get(&key).cloned(),
+            Backend::Directory(dir) => read(&file_path(dir, &key)).map(|(_, _, bytes)| bytes),
         }
     }
 
-    /// What this node has of an approval.
-    pub fn parts(&self, approval: &ApprovalId) -> Vec<ParamsKind> {
-        let kept = self.0.lock();
-        let keys = kept.known.range((approval.clone(), ParamsKind::Call)..);
-        keys.map_while(|((of, part), _)| (of == approval).then_some(*part))
+    /// Returns the kinds of parameters that this node stores for an approval.
+    pub fn kinds(&self, approval: &ApprovalId) -> Vec<ParamsKind> {
+        let inner = self.0.lock();
+        let keys = inner.index.range((approval.clone(), ParamsKind::Call)..);
+        keys.map_while(|((id, kind), _)| (id == approval).then_some(*kind))
             .collect()
     }
 
-    /// Lets go of a part.
-    pub fn remove(&self, approval: &ApprovalId, part: ParamsKind) {
-        self.0.lock().remove(&(approval.clone(), part));
+    /// Deletes one set of parameters.
+    pub fn remove(&self, approval: &ApprovalId, kind: ParamsKind) {
+        self.0.lock().remove(&(approval.clone(), kind));
     }
 
-    /// Lets go of everything that this says no to.
+    /// Deletes all parameters for which `keep` returns `false`.
     pub fn retain(&self, mut keep: impl FnMut(&ApprovalId, ParamsKind) -> bool) {
-        let mut kept = self.0.lock();
-        let over: Vec<_> = kept
-            .known
+        let mut inner = self.0.lock();
+        let obsolete: Vec<_> = inner
+            .index
             .keys()
-            .filter(|(approval, part)| !keep(approval, *part))
+            .filter(|(approval, kind)| !keep(approval, *kind))
             .cloned()
             .collect();
-        over.iter().for_each(|key| kept.remove(key));
+        obsolete.iter().for_each(|key| inner.remove(key));
     }
 }
 
-impl Kept {
-    fn new(place: Place) -> Self {
+impl Inner {
+    fn new(backend: Backend) -> Self {
         Self {
-            place,
-            known: BTreeMap::new(),
+            backend,
+            index: BTreeMap::new(),
             total: 0,
             by_organization: BTreeMap::new(),
-        }
-    }
-
-    fn path(&self, (approval, part): &(ApprovalId, ParamsKind)) -> Option<PathBuf> {
-        match &self.place {
-            // An approval's id is letters, digits, dots and hyphens, and does not begin with a dot.
-            Place::Directory(dir) => Some(dir.join(format!("{approval}.{}", part.suffix()))),
-            Place::Memory(_) => None,
         }
     }
 
@@ -189,53 +180,61 @@ impl Kept {
         organization: &OrganizationId,
         bytes: &[u8],
     ) -> io::Result<()> {
-        let path = self.path(key);
-        match &mut self.place {
-            Place::Memory(all) => {
+        match &mut self.backend {
+            #[cfg(feature = "testing")]
+            Backend::Memory(all) => {
                 all.insert(key.clone(), bytes.to_vec());
                 Ok(())
             }
-            Place::Directory(_) => {
-                let path = path.ok_or_else(|| io::Error::other("no path"))?;
+            Backend::Directory(dir) => {
                 let mut text = format!("{organization}\n").into_bytes();
                 text.extend_from_slice(bytes);
-                metadata::write_private(&path, &text)
+                let mut options = OpenOptions::new();
+                options.create(true).truncate(true).write(true).mode(0o600);
+                options.open(file_path(dir, key))?.write_all(&text)
             }
         }
     }
 
-    fn note(&mut self, key: (ApprovalId, ParamsKind), organization: OrganizationId, bytes: usize) {
+    fn add_to_index(&mut self, key: (ApprovalId, ParamsKind), organization: OrganizationId, bytes: usize) {
         self.total = self.total.saturating_add(bytes);
-        let of_organization = self.by_organization.entry(organization.clone()).or_default();
-        *of_organization = of_organization.saturating_add(bytes);
-        self.known.insert(key, Known { organization, bytes });
+        let organization_bytes = self.by_organization.entry(organization.clone()).or_default();
+        *organization_bytes = organization_bytes.saturating_add(bytes);
+        self.index.insert(key, IndexEntry { organization, bytes });
     }
 
     fn remove(&mut self, key: &(ApprovalId, ParamsKind)) {
-        let Some(Known { organization, bytes }) = self.known.remove(key) else {
+        let Some(IndexEntry { organization, bytes }) = self.index.remove(key) else {
             return;
         };
         self.total = self.total.saturating_sub(bytes);
-        if let Some(of_organization) = self.by_organization.get_mut(&organization) {
-            *of_organization = of_organization.saturating_sub(bytes);
-            if *of_organization == 0 {
+        if let Some(organization_bytes) = self.by_organization.get_mut(&organization) {
+            *organization_bytes = organization_bytes.saturating_sub(bytes);
+            if *organization_bytes == 0 {
                 self.by_organization.remove(&organization);
             }
         }
-        let path = self.path(key);
-        match (&mut self.place, path) {
-            (Place::Memory(all), _) => drop(all.remove(key)),
-            (Place::Directory(_), Some(path)) => {
+        match &mut self.backend {
+            #[cfg(feature = "testing")]
+            Backend::Memory(all) => drop(all.remove(key)),
+            Backend::Directory(dir) => {
+                let path = file_path(dir, key);
                 if let Err(error) = fs::remove_file(&path) {
-                    tracing::error!(%error, path = %path.display(), "a decided call's arguments stay on disk");
+                    tracing::error!(%error, path = %path.display(), "could not delete the parameters of a pending call");
                 }
             }
-            (Place::Directory(_), None) => {}
         }
     }
 }
 
-/// What a file holds; none where it is not a whole one of ours.
+fn file_path(dir: &Path, (approval, kind): &(ApprovalId, ParamsKind)) -> PathBuf {
+    // An approval ID is a safe file name: it has only letters, digits, dots and hyphens, and it
+    // does not start with a dot.
+    dir.join(format!("{approval}.{}", kind.suffix()))
+}
+
+/// Reads and parses a file. Returns `None` if it is unreadable, or if its name or first line is
+/// invalid.
 fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8>)> {
     let name = path.file_name()?.to_str()?;
     let (approval, suffix) = name.rsplit_once('.')?;
@@ -245,18 +244,18 @@ fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8
     let organization = OrganizationId::parse(std::str::from_utf8(organization).ok()?).ok()?;
     let approval = ApprovalId::parse(approval).ok()?;
     let bytes = bytes.get(1..)?;
-    let part = match suffix {
+    let kind = match suffix {
         "call" => ParamsKind::Call,
         digest => ParamsKind::Successor(Digest::from_hex(digest)?),
     };
-    Some(((approval, part), organization, bytes.to_vec()))
+    Some(((approval, kind), organization, bytes.to_vec()))
 }
 
 #[cfg(test)]
 mod tests {
     use decision::{ApprovalId, OrganizationId};
 
-    use super::{HELD_BYTES_MAX, ORGANIZATION_BYTES_MAX, ParamsKind, PendingParams};
+    use super::{PENDING_PARAMS_BYTES_MAX, ORGANIZATION_BYTES_MAX, ParamsKind, PendingParams};
 
     fn approval(number: usize) -> ApprovalId {
         ApprovalId::parse(&format!("appr-{number}.x")).unwrap()
@@ -267,70 +266,70 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_there_after_a_restart_and_gone_when_it_is_let_go_of() {
-        let dir = std::env::temp_dir().join(format!("haltgate-held-{}", std::process::id()));
+    fn params_survive_restart_until_removed() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().to_owned();
         let acme = organization("acme");
-        let held = PendingParams::in_directory(dir.clone()).unwrap();
-        held.put(&acme, &approval(1), ParamsKind::Call, b"{\"a\":1}\n{}")
+        let pending_params = PendingParams::in_directory(dir.clone()).unwrap();
+        pending_params.put(&acme, &approval(1), ParamsKind::Call, b"{\"a\":1}\n{}")
             .unwrap();
         let [edit, older] =
             ["{}", "{\"a\":2}"].map(|params| ParamsKind::successor(params.as_bytes()).unwrap());
-        held.put(&acme, &approval(1), edit, b"{}").unwrap();
-        held.put(&acme, &approval(1), older, b"{\"a\":2}").unwrap();
-        held.put(&acme, &approval(2), ParamsKind::Call, b"").unwrap();
-        std::fs::write(dir.join("appr-3.call"), "cut off").unwrap();
+        pending_params.put(&acme, &approval(1), edit, b"{}").unwrap();
+        pending_params.put(&acme, &approval(1), older, b"{\"a\":2}").unwrap();
+        pending_params.put(&acme, &approval(2), ParamsKind::Call, b"").unwrap();
+        std::fs::write(dir.join("appr-3.call"), "no line break").unwrap();
 
-        let held = PendingParams::in_directory(dir.clone()).unwrap();
+        let pending_params = PendingParams::in_directory(dir.clone()).unwrap();
         assert_eq!(
-            held.get(&approval(1), ParamsKind::Call).as_deref(),
+            pending_params.get(&approval(1), ParamsKind::Call).as_deref(),
             Some(b"{\"a\":1}\n{}".as_slice())
         );
         assert_eq!(
-            held.get(&approval(2), ParamsKind::Call).as_deref(),
+            pending_params.get(&approval(2), ParamsKind::Call).as_deref(),
             Some(b"".as_slice())
         );
-        assert_eq!(held.get(&approval(3), ParamsKind::Call), None);
-        assert_eq!(held.get(&approval(1), edit).unwrap(), b"{}");
-        assert_eq!(held.get(&approval(1), older).unwrap(), b"{\"a\":2}");
-        assert_eq!(held.parts(&approval(1)).len(), 3);
-        held.remove(&approval(1), older);
-        held.remove(&approval(1), ParamsKind::Call);
-        held.retain(|approval, _| approval.as_str() == "appr-1.x");
+        assert_eq!(pending_params.get(&approval(3), ParamsKind::Call), None);
+        assert_eq!(pending_params.get(&approval(1), edit).unwrap(), b"{}");
+        assert_eq!(pending_params.get(&approval(1), older).unwrap(), b"{\"a\":2}");
+        assert_eq!(pending_params.kinds(&approval(1)).len(), 3);
+        pending_params.remove(&approval(1), older);
+        pending_params.remove(&approval(1), ParamsKind::Call);
+        pending_params.retain(|approval, _| approval.as_str() == "appr-1.x");
         let names: Vec<_> = std::fs::read_dir(&dir)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
             .collect();
         assert_eq!(names, [format!("appr-1.x.{}", edit.suffix()).as_str()]);
-        std::fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
-    fn one_organization_fills_its_share_and_nobody_elses() {
-        let held = PendingParams::in_memory();
+    fn limits_apply_per_call_and_per_organization() {
+        let pending_params = PendingParams::in_memory();
         let (acme, other) = (organization("acme"), organization("other"));
-        let large = vec![0; HELD_BYTES_MAX];
-        let fit = ORGANIZATION_BYTES_MAX / HELD_BYTES_MAX;
+        let large = vec![0; PENDING_PARAMS_BYTES_MAX];
+        let fit = ORGANIZATION_BYTES_MAX / PENDING_PARAMS_BYTES_MAX;
         for number in 0..fit {
-            held.put(&acme, &approval(number), ParamsKind::Call, &large)
+            pending_params.put(&acme, &approval(number), ParamsKind::Call, &large)
                 .unwrap();
         }
-        assert!(held.put(&acme, &approval(fit), ParamsKind::Call, b"{}").is_err());
-        held.put(&other, &approval(fit), ParamsKind::Call, &large)
+        assert!(pending_params.put(&acme, &approval(fit), ParamsKind::Call, b"{}").is_err());
+        pending_params.put(&other, &approval(fit), ParamsKind::Call, &large)
             .unwrap();
         assert!(
-            held.put(
+            pending_params.put(
                 &other,
                 &approval(fit + 1),
                 ParamsKind::Call,
-                &vec![0; HELD_BYTES_MAX + 1]
+                &vec![0; PENDING_PARAMS_BYTES_MAX + 1]
             )
             .is_err()
         );
-        held.remove(&approval(0), ParamsKind::Call);
-        held.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
+        pending_params.remove(&approval(0), ParamsKind::Call);
+        pending_params.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
             .unwrap();
-        // The same again takes no more room.
-        held.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
+        // Replacing parameters does not count twice toward the limit.
+        pending_params.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
             .unwrap();
     }
 }

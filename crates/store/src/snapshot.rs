@@ -1,18 +1,20 @@
-//! A snapshot: the state at one applied log id as a stream of records, cut into chunks with a hash each.
+//! Snapshots: copies of the state at one applied log ID.
+//!
+//! A snapshot is a stream of key-value records, split into chunks that each have a SHA-256 hash.
+//! The hash of the whole snapshot is computed over the chunk hashes. Snapshots are built,
+//! transferred and installed one chunk at a time, so they can be larger than memory.
 //!
 //! ```text
-//!   file:    [ SHA-256 | chunk ] …  all chunks but the last have CHUNK_BYTES
-//!            [ info | length of info, 4 bytes | SHA-256 of info | MAGIC ]
-//!   stream:  [ space, 1 byte | length of key, 4 | length of value, 4 | key | value ] …  in key order
+//!   file:    [ SHA-256 | chunk ] ...    every chunk except the last has CHUNK_BYTES bytes
+//!            [ metadata | metadata length (4 bytes) | SHA-256 of the metadata | MAGIC ]
+//!   stream:  [ keyspace tag (1) | key length (4) | value length (4) | key | value ] ...  in key order
 //! ```
-//!
-//! The whole is hashed over the hashes of its chunks. It is never in memory at once, but for the twin's.
 
 mod build;
 mod install;
 mod receive;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -22,30 +24,37 @@ use std::time::SystemTime;
 
 use minicbor::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
+use tempfile::TempPath;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::error::StoreError;
+use crate::error::{SnapshotError, StoreError};
 use crate::raft::codec::{self, LogIdRecord, StoredMembershipRecord};
-use crate::raft::type_config::{LogId, SnapshotMeta, StoredMembership};
+use crate::raft::type_config::{LogId, Raft, SnapshotMeta, StoredMembership};
 
 pub use build::SnapshotBuilder;
 pub(crate) use build::build;
-pub use install::Stage;
+#[cfg(feature = "testing")]
+pub use install::InstallStage;
 pub(crate) use install::{install, load, records};
-pub use receive::{Receiving, Snapshots};
+pub use receive::{SnapshotReceiver, Snapshots};
 
-/// The size of a chunk: what is in memory of a snapshot, and what one message to a peer carries.
+/// A snapshot and its Raft metadata, as openraft handles them.
+pub type Snapshot = openraft::alias::SnapshotOf<Raft, SnapshotData>;
+
+/// The size of a chunk, which is the unit of buffering and of transfer to a peer.
 pub const CHUNK_BYTES: usize = 512 << 10;
 
-/// Ends a file; its digit is that of the format.
+/// The last bytes of a snapshot file. The digit is the file format version.
 pub(crate) const MAGIC: &[u8; 8] = b"hgsnap1\n";
 
-/// A piece of a snapshot.
+/// One part of a snapshot's record stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// Counted from 0.
+    /// The position of the chunk, starting at 0.
     pub number: u64,
+    /// The SHA-256 hash of `bytes`.
     pub sha256: [u8; 32],
+    /// The contents of the chunk.
     pub bytes: Vec<u8>,
 }
 
@@ -58,28 +67,30 @@ impl Chunk {
         }
     }
 
-    /// # Errors
-    /// The bytes are not those that were hashed.
+    /// Verifies the chunk's hash.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         if <[u8; 32]>::from(Sha256::digest(&self.bytes)) == self.sha256 {
             Ok(())
         } else {
-            Err(StoreError::Snapshot(format!("chunk {} is damaged", self.number)))
+            Err(SnapshotError::ChunkChecksum(self.number).into())
         }
     }
 }
 
-/// What a snapshot is; sent to a peer before its chunks.
+/// A snapshot's metadata, which is sent to a peer before the chunks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// The cluster whose state it is.
+    /// The cluster that the state belongs to.
     pub cluster_id: String,
+    /// The last log entry that the snapshot includes.
     pub applied: Option<LogId>,
+    /// The cluster membership as of that entry.
     pub membership: StoredMembership,
+    /// The number of chunks.
     pub chunks: u64,
-    /// Bytes of all chunks.
+    /// The total size of the chunks, in bytes.
     pub bytes: u64,
-    /// SHA-256 over the hashes of the chunks, in order.
+    /// The SHA-256 hash of the concatenated chunk hashes.
     pub sha256: [u8; 32],
 }
 
@@ -100,43 +111,41 @@ struct InfoRecord {
 }
 
 impl SnapshotInfo {
-    /// Encodes it for a peer.
+    /// Encodes the metadata as CBOR.
     pub fn encode(&self) -> Vec<u8> {
         machine::row::bytes(&InfoRecord {
             cluster_id: self.cluster_id.clone(),
-            applied: self.applied.as_ref().map(LogIdRecord::of),
-            membership: StoredMembershipRecord::of(&self.membership),
+            applied: self.applied.as_ref().map(LogIdRecord::new),
+            membership: StoredMembershipRecord::new(&self.membership),
             chunks: self.chunks,
             bytes: self.bytes,
             sha256: self.sha256,
         })
     }
 
-    /// Reads what `encode` wrote.
+    /// Decodes the output of [`encode`](Self::encode).
     ///
     /// # Errors
-    /// The bytes are not that, or describe what no snapshot can be.
+    /// Fails if the bytes are malformed, or if the size does not match the number of chunks.
     pub fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
-        let read = || {
-            let record: InfoRecord = codec::exact(bytes)?;
-            let info = Self {
-                cluster_id: record.cluster_id,
-                applied: record.applied.as_ref().map(LogIdRecord::value),
-                membership: record.membership.value()?,
-                chunks: record.chunks,
-                bytes: record.bytes,
-                sha256: record.sha256,
-            };
-            if info.bytes.div_ceil(chunk_bytes()) == info.chunks {
-                Ok(info)
-            } else {
-                Err(format!("{} bytes are not {} chunks", info.bytes, info.chunks))
-            }
+        let malformed = |error: codec::DecodeError| SnapshotError::Metadata(error.to_string());
+        let record: InfoRecord = codec::exact(bytes).map_err(malformed)?;
+        let info = Self {
+            cluster_id: record.cluster_id,
+            applied: record.applied.as_ref().map(LogIdRecord::value),
+            membership: record.membership.value().map_err(malformed)?,
+            chunks: record.chunks,
+            bytes: record.bytes,
+            sha256: record.sha256,
         };
-        read().map_err(|what| StoreError::Snapshot(format!("its description: {what}")))
+        if info.bytes.div_ceil(chunk_bytes()) != info.chunks {
+            let problem = format!("a size of {} bytes does not match {} chunks", info.bytes, info.chunks);
+            return Err(SnapshotError::Metadata(problem).into());
+        }
+        Ok(info)
     }
 
-    /// What openraft is told of it.
+    /// Returns the part of the metadata that openraft uses.
     pub fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
             last_log_id: self.applied,
@@ -144,7 +153,7 @@ impl SnapshotInfo {
         }
     }
 
-    /// A file name that sorts by age.
+    /// Returns a file name that sorts by log index.
     pub(crate) fn name(&self) -> String {
         match self.applied {
             Some(LogId { leader_id, index }) => {
@@ -154,7 +163,7 @@ impl SnapshotInfo {
         }
     }
 
-    /// The bytes after the last chunk.
+    /// Returns the bytes that follow the last chunk in a file.
     pub(crate) fn footer(&self) -> Vec<u8> {
         let mut footer = self.encode();
         let length = u32::try_from(footer.len()).unwrap_or(u32::MAX).to_be_bytes();
@@ -165,23 +174,24 @@ impl SnapshotInfo {
         footer
     }
 
-    /// The size of a chunk by its number; none where there is no such chunk.
+    /// Returns the expected size of a chunk, or `None` if there is no such chunk.
     pub(crate) fn chunk_size(&self, number: u64) -> Option<usize> {
-        let before = number.checked_mul(chunk_bytes())?;
-        let left = self.bytes.checked_sub(before).filter(|left| *left > 0)?;
-        usize::try_from(left.min(chunk_bytes())).ok()
+        let offset = number.checked_mul(chunk_bytes())?;
+        let remaining = self.bytes.checked_sub(offset).filter(|remaining| *remaining > 0)?;
+        usize::try_from(remaining.min(chunk_bytes())).ok()
     }
 }
 
-/// A snapshot that can be read; it stays readable when a newer one takes its place.
+/// A handle to a snapshot. It remains readable after a newer snapshot has replaced it.
 #[derive(Debug, Clone)]
 pub struct SnapshotData {
     info: Arc<SnapshotInfo>,
     content: Content,
-    /// Set once a chunk of it could not be read.
-    damaged: Arc<AtomicBool>,
-    /// Held by one that was received until it is installed or let go of: one at a time.
-    _received: Option<Arc<OwnedSemaphorePermit>>,
+    /// Set when reading a chunk fails.
+    corrupt: Arc<AtomicBool>,
+    /// A received snapshot holds this permit until it is installed or dropped, so that only one is
+    /// pending at a time.
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 #[derive(Debug, Clone)]
@@ -189,42 +199,46 @@ enum Content {
     File {
         file: Arc<File>,
         path: PathBuf,
-        _part: Option<Arc<Part>>,
+        /// Deletes the file on drop, unless it has been renamed by then.
+        _temp_path: Option<Arc<TempPath>>,
     },
+    /// A placeholder has no chunks.
+    Placeholder,
+    #[cfg(feature = "testing")]
     Memory(Arc<Vec<Chunk>>),
 }
 
 impl SnapshotData {
+    /// Returns the snapshot's metadata.
     pub fn info(&self) -> &SnapshotInfo {
         &self.info
     }
 
-    /// Whether a chunk of it could not be read: another must take its place.
-    pub fn is_damaged(&self) -> bool {
-        self.damaged.load(Ordering::Relaxed)
+    /// Returns whether the snapshot is known to be unreadable, in which case a new one must be
+    /// built.
+    pub fn is_corrupt(&self) -> bool {
+        self.corrupt.load(Ordering::Relaxed)
     }
 
-    /// When its file was written last.
-    pub(crate) fn made(&self) -> Option<SystemTime> {
-        match &self.content {
-            Content::File { file, .. } => file.metadata().ok()?.modified().ok(),
-            Content::Memory(_) => None,
-        }
+    /// Returns the modification time of the snapshot's file.
+    pub(crate) fn modified(&self) -> Option<SystemTime> {
+        self.open_file()?.0.metadata().ok()?.modified().ok()
     }
 
-    /// Reads one chunk and checks its hash.
+    /// Reads one chunk and verifies its hash.
     ///
     /// # Errors
-    /// There is no such chunk, or it is damaged.
+    /// Fails if the chunk does not exist, cannot be read or is corrupt.
     pub fn chunk(&self, number: u64) -> Result<Chunk, StoreError> {
         let read = self.read(number);
         if read.is_err() {
-            self.damaged.store(true, Ordering::Relaxed);
+            self.corrupt.store(true, Ordering::Relaxed);
         }
         read
     }
 
-    /// Its file, a chunk at a time and then its end.
+    /// Returns the contents of the snapshot file in parts: each chunk with its hash, and then the
+    /// footer.
     pub fn file(self) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> + Send {
         let footer = self.info.footer();
         let frames = (0..self.info.chunks).map(move |number| {
@@ -235,20 +249,22 @@ impl SnapshotData {
     }
 
     fn read(&self, number: u64) -> Result<Chunk, StoreError> {
-        let none = || StoreError::Snapshot(format!("there is no chunk {number}"));
+        let no_such_chunk = || SnapshotError::NoSuchChunk(number);
         let chunk = match &self.content {
+            Content::Placeholder => return Err(no_such_chunk().into()),
+            #[cfg(feature = "testing")]
             Content::Memory(chunks) => {
-                let number = usize::try_from(number).map_err(|_| none())?;
-                chunks.get(number).cloned().ok_or_else(none)?
+                let number = usize::try_from(number).map_err(|_| no_such_chunk())?;
+                chunks.get(number).cloned().ok_or_else(no_such_chunk)?
             }
             Content::File { file, .. } => {
-                let size = self.info.chunk_size(number).ok_or_else(none)?;
+                let size = self.info.chunk_size(number).ok_or_else(no_such_chunk)?;
                 let mut sha256 = [0; 32];
                 let mut bytes = vec![0; size];
-                let at = number.saturating_mul(frame_bytes());
-                file.read_exact_at(&mut sha256, at)
-                    .and_then(|()| file.read_exact_at(&mut bytes, at.saturating_add(HASH_BYTES)))
-                    .map_err(StoreError::file("reading a snapshot"))?;
+                let offset = number.saturating_mul(frame_bytes());
+                file.read_exact_at(&mut sha256, offset)
+                    .and_then(|()| file.read_exact_at(&mut bytes, offset.saturating_add(HASH_BYTES)))
+                    .map_err(StoreError::io("reading a snapshot"))?;
                 Chunk {
                     number,
                     sha256,
@@ -260,52 +276,47 @@ impl SnapshotData {
         Ok(chunk)
     }
 
-    /// Opens a snapshot file and reads its description.
-    pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
-        let file = File::open(path).map_err(StoreError::file(format!("opening {}", path.display())))?;
-        let info = read_footer(&file)
-            .map_err(StoreError::file(format!("reading {}", path.display())))?
-            .ok_or_else(|| StoreError::Damaged(format!("the snapshot {}", path.display())))?;
-        let content = Content::File {
-            file: Arc::new(file),
-            path: path.to_owned(),
-            _part: None,
-        };
-        Ok(Self {
-            info: Arc::new(info),
-            content,
-            damaged: Arc::default(),
-            _received: None,
-        })
-    }
-
-    /// A file that is whole and not kept yet.
-    pub(crate) fn of_part(part: Part, info: SnapshotInfo) -> io::Result<Self> {
-        let file = Arc::new(File::open(&part.0)?);
-        let content = Content::File {
-            file,
-            path: part.0.clone(),
-            _part: Some(Arc::new(part)),
-        };
-        Ok(Self {
-            info: Arc::new(info),
-            content,
-            damaged: Arc::default(),
-            _received: None,
-        })
-    }
-
-    pub(crate) fn in_memory(chunks: Vec<Chunk>, info: SnapshotInfo) -> Self {
+    fn new(info: SnapshotInfo, content: Content) -> Self {
         Self {
             info: Arc::new(info),
-            content: Content::Memory(Arc::new(chunks)),
-            damaged: Arc::default(),
-            _received: None,
+            content,
+            corrupt: Arc::default(),
+            _permit: None,
         }
     }
 
-    /// One that is still to be built. It counts as damaged, and no peer would take it: its hash is that of nothing there is.
-    pub(crate) fn missing(cluster_id: String, applied: Option<LogId>, membership: StoredMembership) -> Self {
+    /// Opens a snapshot file and reads its metadata.
+    pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
+        let file = File::open(path).map_err(StoreError::io(format!("opening {}", path.display())))?;
+        let info = read_footer(&file)
+            .map_err(StoreError::io(format!("reading {}", path.display())))?
+            .ok_or_else(|| StoreError::Corrupt(format!("snapshot {} has no valid footer", path.display())))?;
+        let content = Content::File {
+            file: Arc::new(file),
+            path: path.to_owned(),
+            _temp_path: None,
+        };
+        Ok(Self::new(info, content))
+    }
+
+    /// Opens a complete snapshot that has not been committed yet.
+    pub(crate) fn from_temp_file(temp_path: TempPath, info: SnapshotInfo) -> io::Result<Self> {
+        let content = Content::File {
+            file: Arc::new(File::open(&temp_path)?),
+            path: temp_path.to_path_buf(),
+            _temp_path: Some(Arc::new(temp_path)),
+        };
+        Ok(Self::new(info, content))
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn in_memory(chunks: Vec<Chunk>, info: SnapshotInfo) -> Self {
+        Self::new(info, Content::Memory(Arc::new(chunks)))
+    }
+
+    /// Returns a placeholder for a snapshot that has not been built yet. It is marked as corrupt,
+    /// and a peer would reject it because its hash is invalid.
+    pub(crate) fn placeholder(cluster_id: String, applied: Option<LogId>, membership: StoredMembership) -> Self {
         let info = SnapshotInfo {
             cluster_id,
             applied,
@@ -315,60 +326,43 @@ impl SnapshotData {
             sha256: [0; 32],
         };
         Self {
-            damaged: Arc::new(AtomicBool::new(true)),
-            ..Self::in_memory(Vec::new(), info)
+            corrupt: Arc::new(AtomicBool::new(true)),
+            ..Self::new(info, Content::Placeholder)
         }
     }
 
     pub(crate) fn path(&self) -> Option<&Path> {
+        Some(self.open_file()?.1)
+    }
+
+    fn open_file(&self) -> Option<(&File, &Path)> {
         match &self.content {
-            Content::File { path, .. } => Some(path),
-            Content::Memory(_) => None,
+            Content::File { file, path, .. } => Some((file, path)),
+            _ => None,
         }
     }
 
-    /// The same, free of what it held while it waited to be installed.
-    pub(crate) fn kept(&self) -> Self {
+    /// Returns a handle that does not hold the receive permit.
+    #[cfg(feature = "testing")]
+    pub(crate) fn without_permit(&self) -> Self {
         Self {
-            _received: None,
+            _permit: None,
             ..self.clone()
         }
     }
 
-    pub(crate) fn holding(self, permit: OwnedSemaphorePermit) -> Self {
+    pub(crate) fn with_permit(self, permit: OwnedSemaphorePermit) -> Self {
         Self {
-            _received: Some(Arc::new(permit)),
+            _permit: Some(Arc::new(permit)),
             ..self
         }
     }
 }
 
-/// A snapshot file under a name that is not a snapshot's; removed unless it was kept under another.
-#[derive(Debug)]
-pub(crate) struct Part(PathBuf);
-
-impl Part {
-    pub fn new(path: PathBuf) -> Self {
-        Self(path)
-    }
-}
-
-impl Drop for Part {
-    fn drop(&mut self) {
-        match fs::remove_file(&self.0) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                // Removed at the next start.
-                tracing::warn!(path = %self.0.display(), %error, "an unfinished snapshot was not removed");
-            }
-            Ok(()) | Err(_) => {}
-        }
-    }
-}
-
 const HASH_BYTES: u64 = 32;
-/// Length, hash and magic at the end of a file.
-const ENDING_BYTES: usize = 4 + 32 + 8;
-/// A description is small: members and their addresses.
+/// The size of the metadata length, the metadata hash and the magic bytes.
+const TRAILER_BYTES: usize = 4 + 32 + 8;
+/// The limit on the size of the metadata, most of which is the members and their addresses.
 const INFO_BYTES_MAX: u64 = 1 << 20;
 
 fn chunk_bytes() -> u64 {
@@ -379,29 +373,30 @@ fn frame_bytes() -> u64 {
     chunk_bytes().saturating_add(HASH_BYTES)
 }
 
-/// Reads the description at the end; none where the file is not a whole snapshot.
+/// Reads the metadata from the end of a file. Returns `None` if the file is not a complete
+/// snapshot.
 fn read_footer(file: &File) -> io::Result<Option<SnapshotInfo>> {
     let size = file.metadata()?.len();
-    let mut ending = [0; ENDING_BYTES];
-    let Some(at) = size.checked_sub(u64::try_from(ENDING_BYTES).unwrap_or(u64::MAX)) else {
+    let mut trailer = [0; TRAILER_BYTES];
+    let Some(offset) = size.checked_sub(u64::try_from(TRAILER_BYTES).unwrap_or(u64::MAX)) else {
         return Ok(None);
     };
-    file.read_exact_at(&mut ending, at)?;
-    let Some((length, rest)) = ending.split_first_chunk::<4>() else {
+    file.read_exact_at(&mut trailer, offset)?;
+    let Some((length, rest)) = trailer.split_first_chunk::<4>() else {
         return Ok(None);
     };
     let Some((hash, magic)) = rest.split_first_chunk::<32>() else {
         return Ok(None);
     };
     let length = u64::from(u32::from_be_bytes(*length));
-    let Some(begin) = at
+    let Some(info_offset) = offset
         .checked_sub(length)
         .filter(|_| magic == MAGIC && length <= INFO_BYTES_MAX)
     else {
         return Ok(None);
     };
     let mut info = vec![0; usize::try_from(length).unwrap_or(0)];
-    file.read_exact_at(&mut info, begin)?;
+    file.read_exact_at(&mut info, info_offset)?;
     if <[u8; 32]>::from(Sha256::digest(&info)) != *hash {
         return Ok(None);
     }
@@ -409,5 +404,5 @@ fn read_footer(file: &File) -> io::Result<Option<SnapshotInfo>> {
         return Ok(None);
     };
     let chunks = info.chunks.saturating_mul(HASH_BYTES).saturating_add(info.bytes);
-    Ok((chunks == begin).then_some(info))
+    Ok((chunks == info_offset).then_some(info))
 }

@@ -1,184 +1,198 @@
+//! Opens a data directory and assembles the parts of the store.
+
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::audit::archive::{Archive, RECENT_ENTRIES};
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
-use crate::data_dir::{DataDir, DirectoryHome};
+use crate::data_dir::{DataDir, FsDataDir};
 use crate::error::StoreError;
 use crate::executor::Executor;
 use crate::kv::KvStore;
-use crate::kv::memory::MemoryNode;
 use crate::pending_params::PendingParams;
 use crate::raft::log_store::LogStore;
 use crate::raft::log_writer::Writer;
 use crate::raft::state_machine::StateMachine;
-use crate::snapshot::{Snapshots, Stage};
+use crate::snapshot::Snapshots;
 use crate::state::current::{CurrentState, Progress, read_meta};
 use crate::state::reader::StateReader;
-use crate::state::row_cache::{ROW_BYTES, StateDisk};
-use crate::state::rows::DiskRows;
+use crate::state::row_cache::{ROW_BYTES, StateDb};
+use crate::state::rows::DbRows;
 
-/// Everything a node keeps: what openraft takes (`log`, `state`), and what everyone else uses.
+/// Handles to all of a node's storage.
+///
+/// The data directory stays locked until the last handle that uses a database is dropped.
 #[derive(Debug)]
 pub struct Store {
+    /// The Raft log, for openraft.
     pub log: LogStore,
+    /// The state machine, for openraft.
     pub state: StateMachine,
+    /// Read access to the state and the audit log.
     pub reader: StateReader,
+    /// Builds and receives snapshots.
     pub snapshots: Snapshots,
+    /// The archive of old audit entries.
     pub archive: Archive,
-    pub held: PendingParams,
-    pub room: DiskMonitor,
-    pub owner: IdentityHandle,
+    /// The parameters of calls that wait for approval.
+    pub pending_params: PendingParams,
+    /// Monitors the free disk space.
+    pub disk_monitor: DiskMonitor,
+    /// The node's Raft ID and cluster ID.
+    pub identity: IdentityHandle,
 }
 
-/// How much memory the store may use.
+/// Memory and disk space limits for the store.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Log entries kept in memory: what followers that keep up, and apply, read.
+    /// The size of the in-memory cache of recent log entries, in bytes. It serves the state machine
+    /// and followers that are up to date.
     pub log_memory_bytes: usize,
-    /// Rows kept decoded; one of more than 1 KiB counts as several.
+    /// The capacity of the decoded row cache. A row counts once for each started KiB.
     pub rows_max: usize,
-    /// Audit entries that stay with the state, and go with a snapshot; older ones are archived.
+    /// The number of recent audit entries that stay in the state, and therefore in snapshots. Older
+    /// entries are archived.
     pub recent_entries: u64,
-    /// RocksDB's caches of blocks, and its buffers of writes, are parts of this (`rocks`).
+    /// The memory budget in bytes. RocksDB's block caches and write buffers are fractions of it.
     pub cache_bytes: usize,
-    /// Bytes that must be free for agents' calls; none: a part of the disk (`room`).
-    pub room_wanted: Option<u64>,
-    /// Stops an install there, as a crash would; for tests.
-    pub stop_install_at: Option<Stage>,
+    /// The free disk space in bytes below which agent calls are refused. `None` derives the
+    /// threshold from the size of the disk.
+    pub min_free_bytes: Option<u64>,
+    /// Aborts every snapshot installation at this stage, to simulate a crash.
+    #[cfg(feature = "testing")]
+    pub stop_install_at: Option<crate::snapshot::InstallStage>,
 }
 
 impl Options {
-    /// Shares so much memory out among all that is kept there and is on the disk as well.
+    /// Returns options that divide a memory budget of `bytes` among all caches.
     pub const fn with_cache(bytes: usize) -> Self {
         Self {
             log_memory_bytes: bytes / 16,
             rows_max: bytes / 8 / ROW_BYTES,
             recent_entries: RECENT_ENTRIES,
             cache_bytes: bytes,
-            room_wanted: None,
+            min_free_bytes: None,
+            #[cfg(feature = "testing")]
             stop_install_at: None,
         }
     }
 }
 
 impl Default for Options {
-    /// The newest log entries are then those of a second or two at full rate.
+    /// Uses 1 GiB, with which the log cache holds one or two seconds of entries at full load.
     fn default() -> Self {
         Self::with_cache(1 << 30)
     }
 }
 
-/// Whose the data is.
+/// Access to the identity that is stored in the data directory.
 #[derive(Debug, Clone)]
 pub struct IdentityHandle(Arc<dyn DataDir>);
 
 impl IdentityHandle {
+    /// Returns the current identity.
     pub fn identity(&self) -> Identity {
         self.0.identity()
     }
 
-    /// Joins a cluster, once and durably; the same id again changes nothing.
+    /// Durably records the cluster that this node belongs to. Setting the same ID again has no
+    /// effect.
     ///
     /// # Errors
-    /// The data belongs to another cluster.
+    /// Fails if the data directory belongs to another cluster or cannot be written.
     pub fn set_cluster_id(&self, cluster_id: &str) -> Result<(), StoreError> {
         self.0.set_cluster_id(cluster_id)
     }
 }
 
 impl Store {
-    /// Opens a data directory, or makes one where there is none.
+    /// Opens a data directory, creating it if it does not exist.
     ///
     /// # Errors
-    /// Another process uses it, it is damaged, or a newer version wrote it.
+    /// Fails if another process uses the directory, if the data is corrupt, or if this binary does
+    /// not support its format or state machine version.
     pub fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
-        let home = Arc::new(DirectoryHome::open(
+        let data_dir = Arc::new(FsDataDir::open(
             dir,
             options.cache_bytes,
-            options.room_wanted,
+            options.min_free_bytes,
         )?);
-        let log = home.open_log()?;
-        let state = home.open_state()?;
+        let log = data_dir.open_log()?;
+        let state = data_dir.open_state()?;
         let writer =
-            Writer::on_thread(Arc::clone(&log)).map_err(StoreError::file("starting the log's writer"))?;
-        Self::over(home, [log, state], writer, Executor::Threads, options)
+            Writer::on_thread(Arc::clone(&log)).map_err(StoreError::io("starting the log writer thread"))?;
+        Self::assemble(data_dir, [log, state], writer, Executor::Threads, options)
     }
 
-    /// Opens a simulated node: no threads, no clock, no runtime of its own.
+    /// Opens a simulated node, which uses no threads and no separate runtime.
     ///
     /// # Errors
-    /// What is on its disks is damaged.
-    pub fn in_memory(node: &MemoryNode, options: Options) -> Result<Self, StoreError> {
+    /// Fails if the data on the simulated disks is corrupt.
+    #[cfg(feature = "testing")]
+    pub fn in_memory(node: &crate::data_dir::memory::MemoryNode, options: Options) -> Result<Self, StoreError> {
         let log = node.log().attach();
         let writer = Writer::inline(log.clone());
         let disks: [Arc<dyn KvStore>; 2] = [Arc::new(log), Arc::new(node.state().attach())];
-        Self::over(Arc::new(node.clone()), disks, writer, Executor::Inline, options)
+        Self::assemble(Arc::new(node.clone()), disks, writer, Executor::Inline, options)
     }
 
-    fn over(
-        home: Arc<dyn DataDir>,
+    fn assemble(
+        data_dir: Arc<dyn DataDir>,
         [log, state]: [Arc<dyn KvStore>; 2],
         writer: Writer,
-        work: Executor,
+        executor: Executor,
         options: Options,
     ) -> Result<Self, StoreError> {
         let (applied, _) = read_meta(state.view().as_ref())?;
-        let progress = Progress::of(&DiskRows(state.view().as_ref()), applied)
-            .map_err(|fault| StoreError::Damaged(fault.to_string()))?;
-        let live = Arc::new(CurrentState::over(
-            StateDisk::over(state, options.rows_max),
+        let progress = Progress::load(&DbRows(state.view().as_ref()), applied).map_err(StoreError::corrupt)?;
+        let current = Arc::new(CurrentState::new(
+            StateDb::new(state, options.rows_max),
             applied,
             progress,
         ));
-        let Options {
-            log_memory_bytes,
-            rows_max,
-            recent_entries,
-            stop_install_at,
-            ..
-        } = options;
-        let archived = home.archive()?;
+        let archived = data_dir.archive()?;
         let archive = Archive::open(
-            Arc::clone(&live),
+            Arc::clone(&current),
             Arc::clone(&archived),
-            Arc::clone(&home),
-            work,
-            recent_entries,
+            Arc::clone(&data_dir),
+            executor,
+            options.recent_entries,
         )?;
         let reader = StateReader::new(
-            Arc::clone(&live),
+            Arc::clone(&current),
             Arc::clone(&archived),
             Arc::clone(&log),
-            Arc::clone(&home),
-            work,
+            Arc::clone(&data_dir),
+            executor,
         );
         let log = LogStore::open(
             log,
             writer,
-            Arc::clone(&live),
-            Arc::clone(&home),
-            work,
-            log_memory_bytes,
+            Arc::clone(&current),
+            Arc::clone(&data_dir),
+            executor,
+            options.log_memory_bytes,
         )?;
+        let state = StateMachine::open(
+            Arc::clone(&current),
+            Arc::clone(&data_dir),
+            executor,
+            archive.clone(),
+            log.begins_after(applied),
+            options.rows_max,
+        )?;
+        #[cfg(feature = "testing")]
+        let state = state.with_install_stop(options.stop_install_at);
         Ok(Self {
-            state: StateMachine::open(
-                Arc::clone(&live),
-                Arc::clone(&home),
-                work,
-                archive.clone(),
-                log.begins_after(applied),
-                rows_max,
-                stop_install_at,
-            )?,
-            snapshots: Snapshots::new(Arc::clone(&home), live, log.growth(), work),
+            state,
+            snapshots: Snapshots::new(Arc::clone(&data_dir), current, log.growth(), executor),
             log,
             archive,
             reader,
-            held: home.held(),
-            room: home.room(),
-            owner: IdentityHandle(home),
+            pending_params: data_dir.pending_params(),
+            disk_monitor: data_dir.disk_monitor(),
+            identity: IdentityHandle(data_dir),
         })
     }
 }

@@ -60,7 +60,7 @@ impl Host {
             ..store::Options::default()
         };
         let store = Store::in_memory(&disk, options)?;
-        let raft_id = store.owner.identity().raft_id;
+        let raft_id = store.identity.identity().raft_id;
         let machine_version = self.shared.newest_version(&self.name);
         let rng = StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.initial_raft_id << 32) ^ start);
         let node = Node::start(Setup {

@@ -48,7 +48,7 @@ pub enum DiskSpaceError {
     /// This node's disk is too full.
     #[error(
         "disk space is low: {} MiB free of {} MiB, but agent calls require {} MiB; free up space",
-        .0.free_bytes >> 20, .0.total_bytes >> 20, .0.wanted_bytes >> 20
+        .0.free_bytes >> 20, .0.total_bytes >> 20, .0.min_free_bytes >> 20
     )]
     Local(DiskSpace),
     /// No majority of the voters has enough space.
@@ -79,9 +79,9 @@ impl DiskAdmission {
     /// Measures the local disk and updates the quorum's pressure level until the node stops.
     /// Returns immediately in a simulation, which has no disk.
     pub async fn run(self: Arc<Self>) {
-        while self.replica.is_running() && self.local.has_an_end() {
+        while self.replica.is_running() && self.local.is_bounded() {
             let local = self.local.clone();
-            local.look();
+            local.refresh();
             // Writing the reserve file can be slow. A failure only leaves less space for
             // emergencies.
             let _done = tokio::task::spawn_blocking(move || local.create_reserve()).await;

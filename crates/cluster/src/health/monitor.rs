@@ -183,7 +183,7 @@ impl Monitor {
     /// that index, at this node's applied index.
     fn compare_digests(&self, comparison: &mut Comparison, hello: &peer::HelloResponse) {
         let compare = |index: u64, remote: &[u8]| {
-            let local = self.replica.reader.digest_at(index)?;
+            let local = self.replica.reader.fingerprint_at(index)?;
             (!remote.is_empty()).then(|| (index, local.as_slice() == remote))
         };
         let at_remote_index = compare(hello.applied_index, &hello.digest);

@@ -13,7 +13,7 @@ use machine::{Command, Refusal, Reply};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use store::{Archive, Bug, Member};
+use store::{Archive, Member, injected_bug};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
@@ -312,7 +312,7 @@ impl Membership {
             tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
             if self.replica.leadership.is_leader()
                 && self.replica.status().membership_changing
-                && !Bug::JointStepLost.is_planted()
+                && !injected_bug!(JointStepLost)
                 && let Err(error) = self.finish_change().await
             {
                 tracing::warn!(%error, "failed to complete an interrupted membership change; retrying");
@@ -359,7 +359,7 @@ impl Membership {
         for (known, supported) in members.iter().zip(responses) {
             let (member, required) = (known.member.clone(), version);
             match supported {
-                Some(supported) if supported >= version || Bug::VersionGateOff.is_planted() => {}
+                Some(supported) if supported >= version || injected_bug!(VersionGateOff) => {}
                 Some(supported) => return Err(Rejection::UnsupportedVersion { member, supported, required }.into()),
                 None => {
                     let reason = format!("cannot confirm that it supports state machine version {version}");
@@ -386,7 +386,7 @@ impl Membership {
     pub async fn poll(&self, timeout: Duration) -> Vec<MemberReport> {
         let poll_one = |known: MemberStatus| async move {
             let response = if known.raft_id == self.replica.raft_id() {
-                Some((self.replica.progress().halt_epoch, self.archive.lacks()))
+                Some((self.replica.progress().halt_epoch, self.archive.missing_count()))
             } else {
                 let hello = self.peers.hello_member(&known, timeout).await;
                 hello.map(|hello| (hello.halt_epoch, hello.missing_entries))

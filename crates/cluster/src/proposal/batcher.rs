@@ -16,7 +16,7 @@ use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use machine::{Batch, Command, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
-use store::{Bug, Payload};
+use store::{Payload, injected_bug};
 use tokio::time::{Instant, sleep_until};
 
 use crate::error::{ProposeError, Unavailable};
@@ -126,7 +126,7 @@ pub(crate) struct Batcher {
 impl Batcher {
     pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>, entropy: &Arc<dyn Entropy>) -> (Queues, Self) {
         let options = &replica.options;
-        let max_entry_bytes = match Bug::BatchBoundOff.is_planted() {
+        let max_entry_bytes = match injected_bug!(BatchBoundOff) {
             true => usize::MAX >> 16,
             false => options.entry_bytes,
         };
@@ -204,7 +204,7 @@ impl Batcher {
             fail_all(responders, || Unavailable::NoClock.into());
             return None;
         };
-        let (raft, payload) = (self.replica.raft.clone(), Payload::of(&batch));
+        let (raft, payload) = (self.replica.raft.clone(), Payload::encode(&batch));
         Some(async move {
             match raft.client_write(payload).await {
                 Ok(response) => {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use machine::{Command, Refusal, Reply};
 use prost::bytes::Bytes;
-use store::{Bug, Member};
+use store::{Member, injected_bug};
 use tokio::time::Instant;
 use tonic::Response;
 use wire::proto::haltgate::peer::v1 as peer;
@@ -293,7 +293,7 @@ impl Submitter {
 /// without a request ID or session key cannot either, because it would leave an orphaned session.
 fn is_idempotent(command: &Command) -> bool {
     match command {
-        Command::PreExec(call) => call.request.is_some() || Bug::DecidedTwice.is_planted(),
+        Command::PreExec(call) => call.request.is_some() || injected_bug!(DecidedTwice),
         Command::Register(register) => register.request.is_some() || register.session_key.is_some(),
         _ => true,
     }

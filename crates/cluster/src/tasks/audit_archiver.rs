@@ -47,7 +47,7 @@ impl AuditArchiver {
 
     /// Returns the number of entries that this node has yet to fetch.
     pub fn missing_entries(&self) -> u64 {
-        self.archive.lacks()
+        self.archive.missing_count()
     }
 
     /// Archives and backfills entries until the node stops. A repeated error is logged only once.
@@ -68,9 +68,9 @@ impl AuditArchiver {
     }
 
     async fn archive_and_backfill(&self) -> Result<(), StoreError> {
-        self.archive.settle().await?;
+        self.archive.archive_sealed().await?;
         for other in self.replica.other_members() {
-            let Some(gap) = self.archive.missing()? else {
+            let Some(gap) = self.archive.newest_gap()? else {
                 break;
             };
             if let Err(error) = self.fetch(&other, gap).await {
@@ -99,9 +99,9 @@ impl AuditArchiver {
             .await
             .map_err(timed_out)??
         {
-            self.archive.fill(seal, entries).await.map_err(malformed)?;
+            self.archive.backfill(seal, entries).await.map_err(malformed)?;
             // Keep archiving new entries during a long backfill.
-            self.archive.settle().await.map_err(malformed)?;
+            self.archive.archive_sealed().await.map_err(malformed)?;
         }
         Ok(())
     }

@@ -109,7 +109,7 @@ impl SnapshotScheduler {
             let purged = self.replica.status().purged;
             if purged > reclaimed {
                 reclaimed = purged;
-                if let Err(error) = self.store.give_back_purged().await {
+                if let Err(error) = self.store.compact_log().await {
                     tracing::warn!(%error, "failed to reclaim the disk space of purged log entries");
                 }
             }
@@ -133,7 +133,7 @@ impl SnapshotScheduler {
 
     fn is_due(&self) -> bool {
         let status = self.replica.status();
-        let usable = self.store.current().filter(|current| !current.is_damaged());
+        let usable = self.store.current().filter(|current| !current.is_corrupt());
         let covered = usable.and_then(|usable| usable.info().applied);
         let new_entries = status.applied.saturating_sub(status.snapshot);
         new_entries >= self.replica.options.snapshot_every

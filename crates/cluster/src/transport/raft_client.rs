@@ -189,7 +189,7 @@ impl RaftNetworkV2<Raft> for Target {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
-        if snapshot.snapshot.is_damaged() {
+        if snapshot.snapshot.is_corrupt() {
             return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Damaged)));
         }
         let header = SnapshotHeader {

@@ -13,7 +13,7 @@ use cluster::Node;
 use decision::CredentialId;
 use machine::query;
 use rustls_pki_types::CertificateDer;
-use store::Bug;
+use store::injected_bug;
 
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::tls::{Tls, unix_now};
@@ -97,7 +97,7 @@ impl RevocationChecker {
         chain: &[CertificateDer<'static>],
         verified_at: &AtomicU64,
     ) -> Result<(), CredentialError> {
-        if not_after < unix_now() && !Bug::StreamNotAskedAgain.is_planted() {
+        if not_after < unix_now() && !injected_bug!(StreamNotRevalidated) {
             return Err(CredentialError::CertificateExpired);
         }
         let generation = self.tls.generation();

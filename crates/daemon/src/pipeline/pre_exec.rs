@@ -105,7 +105,7 @@ async fn decide(
     let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
         // This cached read is not a consistent snapshot. The state machine returns inconsistent
         // facts as stale.
-        evaluate::evaluate_rules(&state.metrics, &state.node.reader().glance(), request).unwrap_or_default()
+        evaluate::evaluate_rules(&state.metrics, &state.node.reader().cached(), request).unwrap_or_default()
     } else {
         None
     };

@@ -59,7 +59,7 @@ pub fn refresh_gauges(state: &ServerState) {
     let disk = state.node.disk_space();
     metrics.disk_free_bytes.set(gauge(disk.free_bytes));
     metrics.disk_bytes.set(gauge(disk.total_bytes));
-    metrics.disk_min_free_bytes.set(gauge(disk.wanted_bytes));
+    metrics.disk_min_free_bytes.set(gauge(disk.min_free_bytes));
     metrics
         .disk_space_low
         .set(i64::from(state.node.check_disk_space().is_err()));
@@ -124,7 +124,7 @@ fn collect_process(metrics: &Metrics) {
 fn collect_storage(node: &Node, metrics: &Metrics) {
     for (database, backlog) in node.reader().backlogs() {
         let stalled = metrics.storage_stalled.with_label_values(&[database]);
-        stalled.set(i64::from(backlog.stalls));
+        stalled.set(i64::from(backlog.stalled));
         let pending = &metrics.storage_compaction_pending_bytes;
         pending
             .with_label_values(&[database])

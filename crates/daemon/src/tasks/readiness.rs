@@ -95,11 +95,11 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
         found.push(warning.to_owned());
     }
     let disk = state.node.disk_space();
-    if disk.free_bytes < disk.wanted_bytes.saturating_add(disk.wanted_bytes / 2) {
+    if disk.free_bytes < disk.min_free_bytes.saturating_add(disk.min_free_bytes / 2) {
         found.push(format!(
             "its disk has {} MiB free, and agent calls are rejected below {} MiB; free some disk space",
             disk.free_bytes >> 20,
-            disk.wanted_bytes >> 20
+            disk.min_free_bytes >> 20
         ));
     }
     for channel in &state.channels {

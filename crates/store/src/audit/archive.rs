@@ -1,146 +1,162 @@
-//! Old entries of the audit chain with their seals, on a disk of their own: neither the state nor a snapshot grows with what
-//! happened long ago. What a node that joined lacks comes from others, newest first (`cluster/archive`).
+//! The archive: a separate database for old audit entries and their seals.
+//!
+//! Moving sealed entries out of the state keeps the state and its snapshots from growing with the
+//! history of the cluster. Each node archives independently.
+//!
+//! A node that has installed a snapshot lacks the entries that the sender had already archived. The
+//! archive tracks these gaps, and the `cluster` crate backfills them from peers. It fetches the
+//! newest entries first, so that each range can be verified against the hash chain that follows it.
 
 use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use audit::{Entry, Seal, chain};
-use machine::row::{Fault, Key, Read as _, Row, Rows as _};
+use machine::row::{Key, Read as _, Row, Rows as _};
+use parking_lot::Mutex;
 
 use crate::audit::reader::{ChainView, first};
 use crate::data_dir::DataDir;
-use crate::error::StoreError;
+use crate::error::{BackfillError, StoreError};
 use crate::executor::Executor;
-use crate::guarded::Guarded;
 use crate::keys;
 use crate::kv::{Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
 use crate::state::current::CurrentState;
-use crate::state::rows::DiskRows;
-use crate::testing::failpoint::Point;
+use crate::state::rows::DbRows;
+use crate::testing::fail_point;
 
-/// The archive of one node.
+/// A handle to a node's archive of old audit entries.
 #[derive(Clone)]
 pub struct Archive {
-    // Dropped in this order: the databases close, the directory is unlocked.
-    live: Arc<CurrentState>,
-    disk: Arc<dyn KvStore>,
-    home: Arc<dyn DataDir>,
-    work: Executor,
-    /// So many of the newest entries stay with the state.
+    // Fields are dropped in order, so the databases are closed before the directory is unlocked.
+    current: Arc<CurrentState>,
+    db: Arc<dyn KvStore>,
+    data_dir: Arc<dyn DataDir>,
+    executor: Executor,
+    /// The number of recent entries that stay in the state.
     recent: u64,
-    /// One change at a time: each reads what is missing, and writes it anew.
-    turn: Arc<Guarded<()>>,
-    /// How many entries were missing when somebody looked last.
-    lacks: Arc<AtomicU64>,
+    /// Serializes changes, because each one reads and rewrites the list of gaps.
+    write_lock: Arc<Mutex<()>>,
+    /// The number of missing entries at the last check.
+    missing_count: Arc<AtomicU64>,
 }
 
-/// What was copied from a state.
+/// The result of copying entries from the state to the archive.
 struct Copied {
-    /// The first entry that was not.
+    /// The first entry that was not copied.
     next: u64,
     bytes: usize,
-    /// Keys of the seals.
+    /// The keys of the copied seals.
     seals: Vec<Vec<u8>>,
 }
 
-/// Entries that this node has not got, both ends included.
+/// A range of audit entries that this node does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
+    /// The sequence number of the first missing entry.
     pub from: u64,
+    /// The sequence number of the last missing entry.
     pub to: u64,
 }
 
-/// So many of the newest entries stay with the state, and go with a snapshot: some seconds at full rate, and ten megabytes.
+/// The default number of recent audit entries that stay in the state, and therefore in snapshots.
+/// This is about 10 MB, or a few seconds at full load.
 pub const RECENT_ENTRIES: u64 = 16_384;
-/// Seals that are moved in one write, with all their entries.
-const SEALS: usize = 16;
-/// Bytes after which what was moved leaves the state: what is there twice fills the disk.
+/// The number of seals that one write copies, together with their entries.
+const SEALS_PER_WRITE: usize = 16;
+/// Copied entries are deleted from the state after this many bytes, which limits the disk space
+/// used by duplicates.
 const STEP_BYTES: usize = 64 << 20;
 
 impl Archive {
     pub(crate) fn open(
-        live: Arc<CurrentState>,
-        disk: Arc<dyn KvStore>,
-        home: Arc<dyn DataDir>,
-        work: Executor,
+        current: Arc<CurrentState>,
+        db: Arc<dyn KvStore>,
+        data_dir: Arc<dyn DataDir>,
+        executor: Executor,
         recent: u64,
     ) -> Result<Self, StoreError> {
         let archive = Self {
-            live,
-            disk,
-            home,
-            work,
+            current,
+            db,
+            data_dir,
+            executor,
             recent,
-            turn: Arc::default(),
-            lacks: Arc::default(),
+            write_lock: Arc::default(),
+            missing_count: Arc::default(),
         };
-        archive.missing()?;
+        archive.newest_gap()?;
         Ok(archive)
     }
 
-    /// Takes in what is sealed, but for the newest entries: many at once, seldom. Half of the disk's time is left to others.
+    /// Moves sealed entries, except for the most recent ones, from the state to the archive.
+    ///
+    /// After each step it sleeps for as long as the step took, to leave half of the disk's time to
+    /// other writers.
     ///
     /// # Errors
-    /// The disk is full or fails. The entries stay where they are.
-    pub async fn settle(&self) -> Result<(), StoreError> {
+    /// Fails if the disk is full or fails. No entries are lost.
+    pub async fn archive_sealed(&self) -> Result<(), StoreError> {
         loop {
-            let took = self.work.stopwatch();
-            if !self.run(Self::take_sealed).await? {
+            let elapsed = self.executor.stopwatch();
+            if !self.run(Self::archive_step).await? {
                 return Ok(());
             }
-            tokio::time::sleep(took()).await;
+            tokio::time::sleep(elapsed()).await;
         }
     }
 
-    /// The newest entries that are missing, where any are.
+    /// Returns the newest range of missing entries, and updates
+    /// [`missing_count`](Self::missing_count).
     ///
     /// # Errors
-    /// The disk fails, or what it holds is damaged.
-    pub fn missing(&self) -> Result<Option<Gap>, StoreError> {
-        let state = self.live.state();
-        let gaps = self.gaps(state.disk.view().as_ref())?;
+    /// Fails if a database fails or is corrupt.
+    pub fn newest_gap(&self) -> Result<Option<Gap>, StoreError> {
+        let state = self.current.state();
+        let gaps = self.gaps(state.db.view().as_ref())?;
         let counts = gaps
             .iter()
             .map(|gap| gap.to.saturating_sub(gap.from).saturating_add(1));
-        self.lacks
+        self.missing_count
             .store(counts.fold(0, u64::saturating_add), Ordering::Relaxed);
         Ok(gaps.last().copied())
     }
 
-    /// How many entries were missing when this node looked last, a moment ago.
-    pub fn lacks(&self) -> u64 {
-        self.lacks.load(Ordering::Relaxed)
+    /// Returns the number of missing entries as of the last call to
+    /// [`newest_gap`](Self::newest_gap).
+    pub fn missing_count(&self) -> u64 {
+        self.missing_count.load(Ordering::Relaxed)
     }
 
-    /// Takes in what a state holds that is about to go, before the first entry of the one that follows it.
+    /// Archives the sealed entries of the active state that precede the first entry of `new_state`,
+    /// which is about to replace it.
     ///
     /// # Errors
-    /// The disk is full or fails.
-    pub(crate) fn keep_before(&self, follows: &dyn Read) -> Result<(), StoreError> {
-        let _turn = self.turn.lock();
-        let state = self.live.state();
-        let view = state.disk.view();
-        let until = first(follows)?.unwrap_or(u64::MAX).saturating_sub(1);
+    /// Fails if the disk is full or fails.
+    pub(crate) fn archive_before(&self, new_state: &dyn Read) -> Result<(), StoreError> {
+        let _guard = self.write_lock.lock();
+        let state = self.current.state();
+        let view = state.db.view();
+        let until = first(new_state)?.unwrap_or(u64::MAX).saturating_sub(1);
         match first(view.as_ref())? {
             Some(first) if first <= until => self.copy(view.as_ref(), first, until, usize::MAX).map(drop),
             _ => Ok(()),
         }
     }
 
-    /// The seal that ends with this entry, and its entries; none where they are not here.
+    /// Returns the seal that ends at entry `to` and the entries that it covers, or `None` if this
+    /// node does not have them.
     ///
     /// # Errors
-    /// As `missing`.
+    /// Fails if a database fails or is corrupt.
     pub async fn sealed(&self, to: u64) -> Result<Option<(Seal, Vec<Entry>)>, StoreError> {
         self.run(move |archive| {
-            let state = archive.live.state();
-            let view = state.disk.view();
+            let state = archive.current.state();
+            let view = state.db.view();
             let chain = archive.chain(view.as_ref());
             let found = match chain.seals_from(to, 1) {
-                Err(StoreError::Elsewhere(_)) => return Ok(None),
+                Err(StoreError::NotBackfilled(_)) => return Ok(None),
                 found => found?.into_iter().find(|seal| seal.to == to),
             };
             let Some(seal) = found else { return Ok(None) };
@@ -150,25 +166,26 @@ impl Archive {
         .await
     }
 
-    /// Takes in the end of the newest gap.
+    /// Verifies and stores sealed entries from a peer. They must be at the end of the newest gap.
     ///
     /// # Errors
-    /// They are not the entries that lead to those that are here, or the seal does not hold; or the disk is full or fails.
-    pub async fn fill(&self, seal: Seal, entries: Vec<Entry>) -> Result<(), StoreError> {
-        self.run(move |archive| archive.take_in(&seal, &entries)).await
+    /// Fails if the entries do not link to the stored ones, if the seal is invalid, or if the disk
+    /// is full or fails.
+    pub async fn backfill(&self, seal: Seal, entries: Vec<Entry>) -> Result<(), StoreError> {
+        self.run(move |archive| archive.verify_and_store(&seal, &entries)).await
     }
 
-    /// Takes in some of it; says whether there is more.
-    fn take_sealed(&self) -> Result<bool, StoreError> {
-        let _turn = self.turn.lock();
-        let state = self.live.state();
-        let view = state.disk.view();
-        let rows = DiskRows(view.as_ref());
-        let (Some(chain), Some(first)) = (rows.chain().map_err(damaged)?, first(view.as_ref())?) else {
+    /// Archives up to about `STEP_BYTES`. Returns whether more entries may remain.
+    fn archive_step(&self) -> Result<bool, StoreError> {
+        let _guard = self.write_lock.lock();
+        let state = self.current.state();
+        let view = state.db.view();
+        let rows = DbRows(view.as_ref());
+        let (Some(chain), Some(first)) = (rows.chain().map_err(StoreError::corrupt)?, first(view.as_ref())?) else {
             return Ok(false);
         };
         let until = chain.head.sequence.saturating_sub(self.recent);
-        // A range that is deleted costs every later read a look: so they are few.
+        // Every range tombstone slows down later reads, so archive rarely and in bulk.
         if until < first.saturating_add(self.recent) {
             return Ok(false);
         }
@@ -177,8 +194,8 @@ impl Archive {
         if copied.next == first {
             return Ok(false);
         }
-        Point::EntriesArchived.reached();
-        // INVARIANT: an entry leaves the state only once the archive has it durably.
+        fail_point!(EntriesArchived);
+        // INVARIANT: An entry is deleted from the state only after it is durable in the archive.
         let (from, until) = (keys::number(0), keys::number(copied.next));
         let seals = copied
             .seals
@@ -186,23 +203,24 @@ impl Archive {
             .map(|seal| Op::Delete(Keyspace::Rows, seal));
         let entries = Op::DeleteRange(Keyspace::Audit, from.to_vec(), until.to_vec());
         let ops: Vec<Op> = seals.chain([entries]).collect();
-        state.disk.write(&ops, Durability::Unsynced)?;
-        Point::EntriesLeftState.reached();
+        state.db.write(&ops, Durability::Unsynced)?;
+        fail_point!(EntriesLeftState);
         let has_more = copied.bytes >= STEP_BYTES;
         if has_more {
-            // What was written long ago meets no new table that would take it out.
-            state.disk.compact(Keyspace::Audit, &until)?;
+            // Automatic compaction would not reach these old tables.
+            state.db.compact(Keyspace::Audit, &until)?;
         }
         Ok(has_more)
     }
 
-    /// Copies sealed entries, durably: from the first that a state has to this one, or so many bytes.
-    fn copy(&self, recent: &dyn Read, first: u64, until: u64, most: usize) -> Result<Copied, StoreError> {
+    /// Durably copies the sealed entries in `first..=until`, stopping after about `bytes_max`
+    /// bytes.
+    fn copy(&self, recent: &dyn Read, first: u64, until: u64, bytes_max: usize) -> Result<Copied, StoreError> {
         let (mut next, mut bytes, mut seals) = (first, 0, Vec::new());
-        let mut ops = vec![missing(&self.gaps(recent)?)];
-        while bytes < most {
-            let found = DiskRows(recent).scan(&Key::Seal(next), &Key::Seal(until.saturating_add(1)), SEALS);
-            let found = found.map_err(damaged)?;
+        let mut ops = vec![put_gaps(&self.gaps(recent)?)];
+        while bytes < bytes_max {
+            let found = DbRows(recent).scan(&Key::Seal(next), &Key::Seal(until.saturating_add(1)), SEALS_PER_WRITE);
+            let found = found.map_err(StoreError::corrupt)?;
             let Some((Key::Seal(to), _)) = found.last() else {
                 break;
             };
@@ -220,46 +238,40 @@ impl Archive {
                 seals.push(key);
             }
             self.write(&std::mem::take(&mut ops))?;
-            Point::EntriesHalfArchived.reached();
+            fail_point!(EntriesHalfArchived);
         }
-        self.disk.flush()?;
+        self.db.flush()?;
         Ok(Copied { next, bytes, seals })
     }
 
-    fn take_in(&self, seal: &Seal, entries: &[Entry]) -> Result<(), StoreError> {
-        let _turn = self.turn.lock();
-        let state = self.live.state();
-        let view = state.disk.view();
+    fn verify_and_store(&self, seal: &Seal, entries: &[Entry]) -> Result<(), StoreError> {
+        let _guard = self.write_lock.lock();
+        let state = self.current.state();
+        let view = state.db.view();
         let mut gaps = self.gaps(view.as_ref())?;
-        let refused = |what: String| StoreError::Archive(what);
         let gap = gaps.last_mut().filter(|gap| gap.to == seal.to);
-        let gap = gap.ok_or_else(|| refused(format!("entry {} is not the one that is missing", seal.to)))?;
+        let gap = gap.ok_or(BackfillError::NotMissing(seal.to))?;
         let next = self.chain(view.as_ref()).entry(seal.to.saturating_add(1))?;
-        let begins = entries.first().map(|entry| entry.sequence);
+        let first_sequence = entries.first().map(|entry| entry.sequence);
         if seal.from < gap.from {
-            return Err(refused(format!("entry {} is here", seal.from)));
+            return Err(BackfillError::Overlap(seal.from).into());
         }
-        if begins != Some(seal.from) || !next.is_some_and(|next| chain::lead_to(entries, &next)) {
-            return Err(refused(format!(
-                "what ends with entry {} is another chain",
-                seal.to
-            )));
+        if first_sequence != Some(seal.from) || !next.is_some_and(|next| chain::lead_to(entries, &next)) {
+            return Err(BackfillError::OtherChain(seal.to).into());
         }
-        let keys = DiskRows(view.as_ref())
+        let keys = DbRows(view.as_ref())
             .keys()
-            .map_err(damaged)?
+            .map_err(StoreError::corrupt)?
             .unwrap_or_default();
-        let holds = keys
+        let verified = keys
             .signing(&seal.key_id, seal.to)
             .and_then(|key| seal.verify(key, entries).map(|()| key.registered_at));
-        let registered_at = holds.map_err(|error| refused(error.to_string()))?;
-        // Whoever verifies the chain reads it from its beginning: only its first key may sign what was before it.
+        let registered_at = verified.map_err(BackfillError::Seal)?;
+        // A verifier reads the log from the start, so only the first key may sign entries that
+        // precede its own registration.
         let first_key = keys.iter().map(|key| key.registered_at).min();
         if registered_at > seal.to && Some(registered_at) != first_key {
-            return Err(refused(format!(
-                "the key that seals entry {} came after it",
-                seal.to
-            )));
+            return Err(BackfillError::LateKey(seal.to).into());
         }
         if seal.from > gap.from {
             gap.to = seal.from.saturating_sub(1);
@@ -272,25 +284,24 @@ impl Archive {
         });
         let key = keys::encode(&Key::Seal(seal.to));
         let seal = Op::Put(Keyspace::Rows, key, machine::row::bytes(&Row::Seal(seal.clone())));
-        self.write(&puts.chain([seal, missing(&gaps)]).collect::<Vec<_>>())
+        self.write(&puts.chain([seal, put_gaps(&gaps)]).collect::<Vec<_>>())
     }
 
-    /// What is missing, the oldest first. Between the archive and the state nobody has noted it yet: a snapshot was installed.
+    /// Returns all gaps, oldest first. These are the recorded gaps, plus any gap that installing a
+    /// snapshot has left between the archive and the state.
     fn gaps(&self, recent: &dyn Read) -> Result<Vec<Gap>, StoreError> {
-        let noted = self.disk.get(Keyspace::StateMeta, keys::MISSING)?;
-        let noted: Option<Vec<(u64, u64)>> = noted
+        let recorded = self.db.get(Keyspace::StateMeta, keys::MISSING)?;
+        let recorded: Option<Vec<(u64, u64)>> = recorded
             .map(|bytes| codec::exact(&bytes))
             .transpose()
-            .map_err(|what| StoreError::Damaged(format!("what the archive lacks: {what}")))?;
-        let noted = noted.unwrap_or_default().into_iter();
-        let mut gaps: Vec<Gap> = noted.map(|(from, to)| Gap { from, to }).collect();
+            .map_err(|error| StoreError::Corrupt(format!("cannot decode the archive's list of gaps: {error}")))?;
+        let recorded = recorded.unwrap_or_default().into_iter();
+        let mut gaps: Vec<Gap> = recorded.map(|(from, to)| Gap { from, to }).collect();
         let newest = self
-            .disk
+            .db
             .last(Keyspace::Audit)?
             .map(|(key, _)| keys::read_number(&key));
-        let newest = newest
-            .transpose()
-            .map_err(|error| StoreError::Damaged(error.to_string()))?;
+        let newest = newest.transpose().map_err(StoreError::corrupt)?;
         let from = newest.map_or(1, |newest| newest.saturating_add(1));
         if let Some(to) = first(recent)?.map(|first| first.saturating_sub(1))
             && from <= to
@@ -303,46 +314,40 @@ impl Archive {
     fn chain<'v>(&'v self, recent: &'v dyn Read) -> ChainView<'v> {
         ChainView {
             recent,
-            archive: self.disk.as_ref(),
+            archive: self.db.as_ref(),
         }
     }
 
     fn write(&self, ops: &[Op]) -> Result<(), StoreError> {
-        let fits = self.home.room().fits(0);
-        fits.map_err(StoreError::file("archiving audit entries"))?;
-        Ok(self.disk.write(ops, Durability::Unsynced)?)
+        let fits = self.data_dir.disk_monitor().fits(0);
+        fits.map_err(StoreError::io("archiving audit entries"))?;
+        Ok(self.db.write(ops, Durability::Unsynced)?)
     }
 
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+        job: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let archive = self.clone();
-        let ended = |source: io::Error| StoreError::File {
-            what: "archiving audit entries".to_owned(),
-            source,
-        };
-        self.work.run(move || work(&archive)).await.map_err(ended)?
+        let result = self.executor.run(move || job(&archive)).await;
+        result.map_err(StoreError::io("archiving audit entries"))?
     }
 }
 
 impl fmt::Debug for Archive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Archive")
-            .field("disk", &self.disk)
+            .field("db", &self.db)
             .finish_non_exhaustive()
     }
 }
 
-fn missing(gaps: &[Gap]) -> Op {
+/// Returns the operation that records the list of gaps.
+fn put_gaps(gaps: &[Gap]) -> Op {
     let gaps: Vec<(u64, u64)> = gaps.iter().map(|gap| (gap.from, gap.to)).collect();
     Op::Put(
         Keyspace::StateMeta,
         keys::MISSING.to_vec(),
         machine::row::bytes(&gaps),
     )
-}
-
-fn damaged(fault: Fault) -> StoreError {
-    StoreError::Damaged(fault.to_string())
 }

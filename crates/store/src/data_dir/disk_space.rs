@@ -1,6 +1,11 @@
-//! The room on the data directory's disk. A database whose write fails is the end of its node, so writing stops before
-//! the disk is full: first agents' calls, then all but people's orders. Some room is kept back by a file, for a start
-//! and for orders when somebody else has filled the disk.
+//! Monitors the free space on the data directory's disk.
+//!
+//! A node cannot make progress once its database writes fail, so it refuses writes in stages before
+//! the disk is full. Agent calls are refused first, and then everything except admin commands.
+//!
+//! The monitor also maintains a reserve file, which it deletes when the disk is almost full. The
+//! node can then still start and accept admin commands, even if another program has filled the
+//! disk.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -9,188 +14,199 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
-use crate::guarded::Guarded;
-
-/// What there is still room for.
+/// Which writes the free disk space permits, in order of increasing pressure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskPressure {
+    /// All writes are permitted.
     #[default]
     Everything,
-    /// People's orders, and what the cluster must write to go on; no calls.
+    /// Agent calls are refused. Admin commands and the cluster's maintenance writes are permitted.
     NoCalls,
-    /// People's orders alone.
+    /// Only admin commands are permitted.
     AdminOnly,
 }
 
-/// The disk as it was looked at last.
+/// A measurement of the disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskSpace {
+    /// Which writes are permitted.
     pub disk_pressure: DiskPressure,
+    /// The space that is available to unprivileged processes, in bytes.
     pub free_bytes: u64,
+    /// The size of the file system, in bytes.
     pub total_bytes: u64,
-    /// Calls are refused below this.
-    pub wanted_bytes: u64,
+    /// The free space in bytes below which agent calls are refused.
+    pub min_free_bytes: u64,
 }
 
-/// Watches the disk of a data directory. Clones are handles of the same one.
+/// Monitors the disk of a data directory. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct DiskMonitor(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// None in a simulation: there is always room.
+    /// The data directory, or `None` in a simulation, where space is unlimited.
     dir: Option<PathBuf>,
-    /// Instead of a part of the disk.
-    wanted: Option<u64>,
-    space: Guarded<DiskSpace>,
+    /// The configured threshold, which overrides the one derived from the size of the disk.
+    configured_min_free: Option<u64>,
+    space: Mutex<DiskSpace>,
     closing: AtomicBool,
 }
 
-/// Calls stop below this part of a disk, or below so much of a large one: some minutes of full load, and what RocksDB
-/// needs to rewrite its tables meanwhile.
-const WANTED_PART: u64 = 5;
-const WANTED_BYTES_MAX: u64 = 2 << 30;
-/// The part of what is wanted that the file keeps back; on a large disk so much, the tables that a start writes.
-const KEPT_PART: u64 = 4;
-const KEPT_BYTES_MAX: u64 = 96 << 20;
-/// The file that keeps it.
+/// By default, the threshold is a fifth of the disk and at most 2 GiB. That is enough for several
+/// minutes of full load and for the compactions that run meanwhile.
+const MIN_FREE_DISK_DIVISOR: u64 = 5;
+const MIN_FREE_BYTES_MAX: u64 = 2 << 30;
+/// The reserve is a quarter of the threshold and at most 96 MiB, which is enough for the tables
+/// that RocksDB writes at startup.
+const RESERVE_DIVISOR: u64 = 4;
+const RESERVE_BYTES_MAX: u64 = 96 << 20;
+/// The name of the reserve file.
 pub(crate) const RESERVE: &str = "reserve";
-/// The pause before a write that found no room is tried again.
-const AGAIN: Duration = Duration::from_millis(250);
+/// The delay before retrying a write that failed because the disk was full.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 impl DiskMonitor {
-    /// Looks at the disk, and gives back what was kept where a start needs it.
-    pub(crate) fn of(dir: &Path, wanted: Option<u64>) -> Self {
-        let room = Self(Arc::new(Inner {
+    /// Creates a monitor and takes the first measurement, which releases the reserve if necessary.
+    pub(crate) fn new(dir: &Path, configured_min_free: Option<u64>) -> Self {
+        let disk_monitor = Self(Arc::new(Inner {
             dir: Some(dir.to_owned()),
-            wanted,
-            space: Guarded::default(),
+            configured_min_free,
+            space: Mutex::default(),
             closing: AtomicBool::new(false),
         }));
-        room.look();
-        room
+        disk_monitor.refresh();
+        disk_monitor
     }
 
-    pub(crate) fn without_end() -> Self {
+    /// Creates a monitor for a simulated disk that never fills up.
+    #[cfg(feature = "testing")]
+    pub(crate) fn unbounded() -> Self {
         Self(Arc::new(Inner {
             dir: None,
-            wanted: None,
-            space: Guarded::default(),
+            configured_min_free: None,
+            space: Mutex::default(),
             closing: AtomicBool::new(false),
         }))
     }
 
-    /// Whether there is a disk at all.
-    pub fn has_an_end(&self) -> bool {
+    /// Returns `true` for a real disk and `false` for a simulated one.
+    pub fn is_bounded(&self) -> bool {
         self.0.dir.is_some()
     }
 
-    /// The disk as it was looked at last.
+    /// Returns the most recent measurement.
     pub fn space(&self) -> DiskSpace {
         *self.0.space.lock()
     }
 
-    /// Looks at the disk. Gives back what the file keeps where little else is left.
-    pub fn look(&self) -> DiskSpace {
+    /// Measures the disk, and releases the reserve if the free space is smaller than the reserve.
+    pub fn refresh(&self) -> DiskSpace {
         let Some(dir) = &self.0.dir else {
             return DiskSpace::default();
         };
         let mut space = self.0.space.lock();
-        let Ok(found) = statvfs(dir) else {
-            // What reads and writes there says so itself.
+        let Ok(stats) = statvfs(dir) else {
+            // Keep the previous measurement. Reads and writes will report the underlying problem.
             return *space;
         };
-        let free_bytes = found.f_bavail.saturating_mul(found.f_frsize);
-        let total_bytes = found.f_blocks.saturating_mul(found.f_frsize);
-        let wanted_bytes = wanted(total_bytes, self.0.wanted);
-        let disk_pressure = space.disk_pressure.next(free_bytes, wanted_bytes);
+        let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
+        let total_bytes = stats.f_blocks.saturating_mul(stats.f_frsize);
+        let min_free_bytes = min_free(total_bytes, self.0.configured_min_free);
+        let disk_pressure = space.disk_pressure.next(free_bytes, min_free_bytes);
         if disk_pressure != space.disk_pressure {
             tracing::warn!(
                 ?disk_pressure,
                 free_bytes,
-                wanted_bytes,
-                "the room on disk has changed"
+                min_free_bytes,
+                "disk pressure changed"
             );
         }
         *space = DiskSpace {
             disk_pressure,
             free_bytes,
             total_bytes,
-            wanted_bytes,
+            min_free_bytes,
         };
-        if free_bytes < kept(wanted_bytes) {
-            give_back(&dir.join(RESERVE));
+        if free_bytes < reserve_bytes(min_free_bytes) {
+            release_reserve(&dir.join(RESERVE));
         }
         *space
     }
 
-    /// Keeps room back again where there is enough; may take as long as writing so much.
+    /// Creates the reserve file if it is missing and there is enough free space. This blocks, and
+    /// it may have to write the whole file.
     pub fn create_reserve(&self) {
         let space = self.space();
         let Some(dir) = &self.0.dir else { return };
-        let (path, bytes) = (dir.join(RESERVE), kept(space.wanted_bytes));
-        let with_it = grown(space.wanted_bytes).saturating_add(bytes);
-        let there = fs::metadata(&path).is_ok_and(|file| file.len() >= bytes);
-        if there || space.disk_pressure != DiskPressure::Everything || space.free_bytes < with_it {
+        let (path, bytes) = (dir.join(RESERVE), reserve_bytes(space.min_free_bytes));
+        let needed = with_hysteresis(space.min_free_bytes).saturating_add(bytes);
+        let exists = fs::metadata(&path).is_ok_and(|file| file.len() >= bytes);
+        if exists || space.disk_pressure != DiskPressure::Everything || space.free_bytes < needed {
             return;
         }
-        if let Err(error) = reserve(&path, bytes) {
-            tracing::warn!(%error, "no room could be kept back on the disk");
-            give_back(&path);
+        if let Err(error) = allocate(&path, bytes) {
+            tracing::warn!(%error, "could not create the disk space reserve");
+            release_reserve(&path);
         }
     }
 
+    /// Checks that writing `bytes` more would leave at least half of the threshold free.
+    ///
     /// # Errors
-    /// So much more would leave too little: it must not be begun.
+    /// Returns `StorageFull` if it would not.
     pub(crate) fn fits(&self, bytes: u64) -> io::Result<()> {
-        if !self.has_an_end() {
+        if !self.is_bounded() {
             return Ok(());
         }
         let DiskSpace {
             free_bytes,
-            wanted_bytes,
+            min_free_bytes,
             ..
-        } = self.look();
-        if free_bytes >= bytes.saturating_add(wanted_bytes / 2) {
+        } = self.refresh();
+        if free_bytes >= bytes.saturating_add(min_free_bytes / 2) {
             return Ok(());
         }
-        let why = format!("{bytes} bytes more would leave too little: {free_bytes} are free");
-        Err(io::Error::new(io::ErrorKind::StorageFull, why))
+        let reason = format!("not enough disk space to write {bytes} bytes and keep a safety margin: {free_bytes} bytes are free");
+        Err(io::Error::new(io::ErrorKind::StorageFull, reason))
     }
 
-    /// Waits before a write that found no room is tried again; says whether it should be.
-    pub(crate) fn wait_for_more(&self) -> bool {
+    /// Releases the reserve and sleeps after a write has failed on a full disk. Returns whether the
+    /// write should be retried.
+    pub(crate) fn wait_for_space(&self) -> bool {
         if let Some(dir) = &self.0.dir {
-            give_back(&dir.join(RESERVE));
+            release_reserve(&dir.join(RESERVE));
         }
-        std::thread::sleep(AGAIN);
+        std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
         !self.0.closing.load(Ordering::Acquire)
     }
 
-    /// Lets writes that wait for room fail from now on: the node ends.
+    /// Makes writes that are waiting for free space fail, so that the node can shut down.
     pub fn close(&self) {
         self.0.closing.store(true, Ordering::Release);
     }
 
-    /// A size that suits a large disk, made to suit this one.
-    pub(crate) fn scaled(&self, bytes: u64, part: u64) -> u64 {
+    /// Limits `bytes` to the size of the disk divided by `divisor`.
+    pub(crate) fn scaled(&self, bytes: u64, divisor: u64) -> u64 {
         match self.space().total_bytes {
             0 => bytes,
-            total => bytes.min(total / part),
+            total => bytes.min(total / divisor),
         }
     }
 }
 
 impl DiskPressure {
-    /// What there is room for now. A quarter more must be free before more is allowed again.
-    fn next(self, free: u64, wanted: u64) -> Self {
-        let is_below = |line: u64, was: bool| free < if was { grown(line) } else { line };
-        if is_below(wanted / 2, self == Self::AdminOnly) {
+    /// Returns the pressure for the given free space. To avoid flapping, a level is left only when
+    /// the free space exceeds its threshold by 25%.
+    fn next(self, free: u64, min_free: u64) -> Self {
+        let is_below = |threshold: u64, is_active: bool| free < if is_active { with_hysteresis(threshold) } else { threshold };
+        if is_below(min_free / 2, self == Self::AdminOnly) {
             Self::AdminOnly
-        } else if is_below(wanted, self != Self::Everything) {
+        } else if is_below(min_free, self != Self::Everything) {
             Self::NoCalls
         } else {
             Self::Everything
@@ -198,54 +214,55 @@ impl DiskPressure {
     }
 }
 
-fn grown(line: u64) -> u64 {
-    line.saturating_add(line / 4)
+fn with_hysteresis(threshold: u64) -> u64 {
+    threshold.saturating_add(threshold / 4)
 }
 
-fn wanted(total: u64, configured: Option<u64>) -> u64 {
-    configured.unwrap_or_else(|| (total / WANTED_PART).min(WANTED_BYTES_MAX))
+fn min_free(total: u64, configured: Option<u64>) -> u64 {
+    configured.unwrap_or_else(|| (total / MIN_FREE_DISK_DIVISOR).min(MIN_FREE_BYTES_MAX))
 }
 
-fn kept(wanted: u64) -> u64 {
-    (wanted / KEPT_PART).min(KEPT_BYTES_MAX)
+fn reserve_bytes(min_free: u64) -> u64 {
+    (min_free / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX)
 }
 
-fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
+fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     let mut file = File::create(path)?;
     match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-        // Not every file system can.
+        // Write zeros if the file system does not support fallocate.
         Err(Errno::OPNOTSUPP) => {
             let zeros = vec![0; 1 << 20];
-            let mut left = usize::try_from(bytes).unwrap_or(usize::MAX);
-            while left > 0 {
-                let now = zeros.get(..left).unwrap_or(&zeros);
-                file.write_all(now)?;
-                left = left.saturating_sub(now.len());
+            let mut remaining = usize::try_from(bytes).unwrap_or(usize::MAX);
+            while remaining > 0 {
+                let chunk = zeros.get(..remaining).unwrap_or(&zeros);
+                file.write_all(chunk)?;
+                remaining = remaining.saturating_sub(chunk.len());
             }
             file.sync_all()
         }
-        made => Ok(made?),
+        result => Ok(result?),
     }
 }
 
-fn give_back(path: &Path) {
+fn release_reserve(path: &Path) {
     match fs::remove_file(path) {
-        Ok(()) => tracing::warn!("the room that was kept back on the disk is given back"),
+        Ok(()) => tracing::warn!("released the disk space reserve because the disk is almost full"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
-            tracing::warn!(%error, "the room that was kept back on the disk could not be given back")
+            tracing::warn!(%error, "could not release the disk space reserve")
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DiskPressure, kept, wanted};
+    use super::{DiskPressure, reserve_bytes, min_free};
 
     #[test]
-    fn calls_stop_first_and_come_back_last() {
+    fn pressure_follows_thresholds_with_hysteresis() {
         use DiskPressure::{Everything, NoCalls, AdminOnly};
-        // before, free of 100 that are wanted, after
+        // The columns are the previous pressure, the free space and the new pressure. The threshold
+        // is 100.
         let rows = [
             (Everything, 100, Everything),
             (Everything, 99, NoCalls),
@@ -265,13 +282,13 @@ mod tests {
     }
 
     #[test]
-    fn lines_suit_small_disks_and_large_ones() {
+    fn thresholds_scale_with_disk_size() {
         let mib = |bytes: u64| bytes >> 20;
-        // total, wanted, kept back; in MiB
-        for (total, calls, back) in [(130, 26, 6), (10 << 10, 2 << 10, 96), (1 << 20, 2 << 10, 96)] {
-            let line = wanted(total << 20, None);
-            assert_eq!((mib(line), mib(kept(line))), (calls, back), "{total} MiB");
+        // The columns are the disk size, the threshold and the reserve, in MiB.
+        for (total, expected, reserve) in [(130, 26, 6), (10 << 10, 2 << 10, 96), (1 << 20, 2 << 10, 96)] {
+            let threshold = min_free(total << 20, None);
+            assert_eq!((mib(threshold), mib(reserve_bytes(threshold))), (expected, reserve), "{total} MiB");
         }
-        assert_eq!(wanted(1 << 40, Some(5)), 5);
+        assert_eq!(min_free(1 << 40, Some(5)), 5);
     }
 }

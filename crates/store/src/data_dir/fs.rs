@@ -1,135 +1,148 @@
-use std::fs::{self, File};
+//! A data directory on the file system.
+//!
+//! Every change that involves several files is ordered so that a crash at any point leaves a
+//! directory that can be opened. Opening it removes the remains of interrupted operations.
+
+use std::fs::{self, File, Permissions};
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+
+use tempfile::TempPath;
+use parking_lot::Mutex;
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::{self, Identity, Lock};
 use crate::data_dir::{DataDir, SnapshotWriter};
-use crate::error::StoreError;
-use crate::guarded::Guarded;
-use crate::kv::rocks::{Kind, Missing, RocksDisk};
+use crate::error::{SnapshotError, StoreError};
+use crate::kv::rocks::{Kind, Missing, RocksStore};
 use crate::kv::{Keyspace, KvStore, Read};
 use crate::pending_params::PendingParams;
-use crate::snapshot::{Chunk, Part, SnapshotData, SnapshotInfo};
-use crate::testing::failpoint::Point;
+use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
+use crate::testing::fail_point;
 
-/// A data directory, held by this process.
+/// A data directory that this process has locked.
 #[derive(Debug)]
-pub(crate) struct DirectoryHome {
+pub(crate) struct FsDataDir {
     dir: PathBuf,
     cache_bytes: usize,
-    identity: Guarded<Identity>,
-    state: Guarded<u64>,
-    snapshot: Guarded<Option<SnapshotData>>,
-    held: PendingParams,
-    room: DiskMonitor,
-    parts: AtomicU64,
+    identity: Mutex<Identity>,
+    /// The number of the active state database.
+    state: Mutex<u64>,
+    snapshot: Mutex<Option<SnapshotData>>,
+    pending_params: PendingParams,
+    disk_monitor: DiskMonitor,
     _lock: Lock,
 }
 
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshot";
 const ARCHIVE: &str = "archive";
-const HELD: &str = "held";
-/// Is there until a restore is whole: half of one lacks what makes it safe.
+const PENDING_PARAMS: &str = "held";
+/// A marker that exists until a restore is complete. A partly restored node is unsafe to start,
+/// because its kill switch may not be engaged yet.
 const RESTORING: &str = "RESTORING";
-/// Ends the name of a snapshot; whatever else is in their directory was not finished.
+/// The suffix of a committed snapshot. All other files in the snapshot directory are temporary.
 const SNAPSHOT_SUFFIX: &str = ".snapshot";
 
-impl DirectoryHome {
-    /// Opens the directory, or makes it: locks it, clears what a crash left, and finds the current snapshot.
-    pub fn open(dir: &Path, cache_bytes: usize, room_wanted: Option<u64>) -> Result<Self, StoreError> {
+impl FsDataDir {
+    /// Opens or creates the directory, locks it, cleans up after a crash and finds the current
+    /// snapshot.
+    pub fn open(dir: &Path, cache_bytes: usize, min_free_bytes: Option<u64>) -> Result<Self, StoreError> {
         let lock = lock(dir)?;
         if dir.join(RESTORING).exists() {
-            let why = format!(
-                "`haltgate restore` did not finish in {}: run it again",
+            let reason = format!(
+                "`haltgate restore` did not finish in {}; run it again",
                 dir.display()
             );
-            return Err(StoreError::Restore(why));
+            return Err(StoreError::Restore(reason));
         }
-        Self::locked(dir, lock, cache_bytes, room_wanted)
+        Self::open_locked(dir, lock, cache_bytes, min_free_bytes)
     }
 
-    /// Makes the directory anew, for a restore; no node opens it before `restored`. It must be empty, or have what an earlier
-    /// try left.
-    pub fn to_restore(dir: &Path, cache_bytes: usize) -> Result<Self, StoreError> {
+    /// Creates a directory for a restore. It cannot be opened normally until `finish_restore` is
+    /// called.
+    ///
+    /// The directory must be empty, or contain only the remains of an unfinished restore, which are
+    /// deleted.
+    pub fn begin_restore(dir: &Path, cache_bytes: usize) -> Result<Self, StoreError> {
         let lock = lock(dir)?;
-        let was_tried = dir.join(RESTORING).exists();
-        for name in names(dir)? {
+        let is_retry = dir.join(RESTORING).exists();
+        for name in list_dir(dir)? {
             let path = dir.join(&name);
             match name.as_str() {
                 "LOCK" | RESTORING => {}
-                _ if !was_tried => {
-                    let why = format!(
-                        "{} is not empty: put it aside, it may have what no backup has",
+                _ if !is_retry => {
+                    let reason = format!(
+                        "{} is not empty; move it aside instead of deleting it, because it may contain data that is not in any backup",
                         dir.display()
                     );
-                    return Err(StoreError::Restore(why));
+                    return Err(StoreError::Restore(reason));
                 }
                 _ if path.is_dir() => remove_dir(&path)?,
                 _ => remove_file(&path)?,
             }
         }
-        File::create(dir.join(RESTORING)).map_err(StoreError::file("beginning a restore"))?;
+        File::create(dir.join(RESTORING)).map_err(StoreError::io("creating the restore marker"))?;
         metadata::sync_dir(dir)?;
-        Self::locked(dir, lock, cache_bytes, None)
+        Self::open_locked(dir, lock, cache_bytes, None)
     }
 
-    pub fn restored(&self) -> Result<(), StoreError> {
+    /// Durably removes the restore marker.
+    pub fn finish_restore(&self) -> Result<(), StoreError> {
         remove_file(&self.dir.join(RESTORING))?;
         metadata::sync_dir(&self.dir)
     }
 
-    fn locked(
+    fn open_locked(
         dir: &Path,
         lock: Lock,
         cache_bytes: usize,
-        room_wanted: Option<u64>,
+        min_free_bytes: Option<u64>,
     ) -> Result<Self, StoreError> {
-        // Before the databases: each writes a table when it is opened.
-        let room = DiskMonitor::of(dir, room_wanted);
+        // This may release the reserve file. It must happen first, because opening a database
+        // writes a table.
+        let disk_monitor = DiskMonitor::new(dir, min_free_bytes);
         let identity = match Identity::read(dir)? {
             Some(identity) => identity,
-            None => make(dir, cache_bytes, &room)?,
+            None => initialize(dir, cache_bytes, &disk_monitor)?,
         };
         let state = metadata::read_current(dir)?
-            .ok_or_else(|| StoreError::Damaged("CURRENT is missing".to_owned()))?;
-        let home = Self {
+            .ok_or_else(|| StoreError::Corrupt("CURRENT is missing".to_owned()))?;
+        let data_dir = Self {
             dir: dir.to_owned(),
             cache_bytes,
-            identity: Guarded::new(identity),
-            state: Guarded::new(state),
-            snapshot: Guarded::new(None),
-            held: PendingParams::in_directory(dir.join(HELD))?,
-            room,
-            parts: AtomicU64::new(0),
+            identity: Mutex::new(identity),
+            state: Mutex::new(state),
+            snapshot: Mutex::new(None),
+            pending_params: PendingParams::in_directory(dir.join(PENDING_PARAMS))?,
+            disk_monitor,
             _lock: lock,
         };
-        home.clear_replaced_states(state)?;
-        *home.snapshot.lock() = home.find_snapshot()?;
-        Ok(home)
+        data_dir.remove_inactive_states(state)?;
+        *data_dir.snapshot.lock() = data_dir.find_snapshot()?;
+        Ok(data_dir)
     }
 
     pub fn open_log(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        Ok(Arc::new(RocksDisk::open(
+        Ok(Arc::new(RocksStore::open(
             &self.dir.join(LOG),
             Kind::Log,
             Missing::Refuse,
             self.cache_bytes,
-            &self.room,
+            &self.disk_monitor,
         )?))
     }
 
     pub fn open_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         let path = self.state_path(*self.state.lock());
-        Ok(Arc::new(RocksDisk::open(
+        Ok(Arc::new(RocksStore::open(
             &path,
             Kind::State,
             Missing::Refuse,
             self.cache_bytes,
-            &self.room,
+            &self.disk_monitor,
         )?))
     }
 
@@ -137,32 +150,34 @@ impl DirectoryHome {
         self.dir.join(state_name(number))
     }
 
-    fn clear_replaced_states(&self, live: u64) -> Result<(), StoreError> {
-        let (names, live) = (names(&self.dir)?, state_name(live));
-        if !names.contains(&live) {
-            return Err(StoreError::Damaged(format!(
-                "CURRENT names {live}, which is missing"
+    /// Deletes all state databases except the active one, after checking that the active one
+    /// exists.
+    fn remove_inactive_states(&self, active: u64) -> Result<(), StoreError> {
+        let (names, active) = (list_dir(&self.dir)?, state_name(active));
+        if !names.contains(&active) {
+            return Err(StoreError::Corrupt(format!(
+                "CURRENT refers to {active}, which does not exist"
             )));
         }
         for name in names {
-            if name.starts_with("state-") && name != live {
+            if name.starts_with("state-") && name != active {
                 remove_dir(&self.dir.join(name))?;
             }
         }
         Ok(())
     }
 
-    /// Opens the newest snapshot, and removes all other files beside it.
+    /// Opens the newest valid snapshot, and removes all other files from the snapshot directory.
     fn find_snapshot(&self) -> Result<Option<SnapshotData>, StoreError> {
         let dir = self.dir.join(SNAPSHOTS);
         let mut found: Option<(PathBuf, SnapshotData)> = None;
-        for name in names(&dir)? {
+        for name in list_dir(&dir)? {
             let path = dir.join(&name);
             let data = match SnapshotData::open(&path) {
                 Ok(data) if name.ends_with(SNAPSHOT_SUFFIX) => Some(data),
-                // The state does not need it, and another is built when one is asked for.
+                // The state does not depend on the snapshot, and a new one is built on demand.
                 Err(error) if name.ends_with(SNAPSHOT_SUFFIX) => {
-                    tracing::error!(%error, "a damaged snapshot is removed");
+                    tracing::error!(%error, "removing a corrupt snapshot");
                     None
                 }
                 Ok(_) | Err(_) => None,
@@ -181,7 +196,7 @@ impl DirectoryHome {
     }
 }
 
-impl DataDir for DirectoryHome {
+impl DataDir for FsDataDir {
     fn identity(&self) -> Identity {
         self.identity.lock().clone()
     }
@@ -191,7 +206,7 @@ impl DataDir for DirectoryHome {
         let joined = identity.joined(cluster_id)?;
         if joined != *identity {
             joined.write(&self.dir)?;
-            Point::ClusterIdTaken.reached();
+            fail_point!(ClusterIdStored);
             *identity = joined;
         }
         Ok(())
@@ -202,16 +217,16 @@ impl DataDir for DirectoryHome {
         if path.exists() {
             remove_dir(&path)?;
         }
-        Ok(Arc::new(RocksDisk::open(
+        Ok(Arc::new(RocksStore::open(
             &path,
             Kind::State,
             Missing::Create,
             self.cache_bytes,
-            &self.room,
+            &self.disk_monitor,
         )?))
     }
 
-    fn use_new_state(&self) -> Result<(), StoreError> {
+    fn activate_new_state(&self) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         let next = state.saturating_add(1);
         metadata::sync_dir(&self.dir)?;
@@ -221,87 +236,89 @@ impl DataDir for DirectoryHome {
     }
 
     fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        let archive = RocksDisk::open(
+        let archive = RocksStore::open(
             &self.dir.join(ARCHIVE),
             Kind::Archive,
             Missing::Create,
             self.cache_bytes,
-            &self.room,
+            &self.disk_monitor,
         )?;
         metadata::sync_dir(&self.dir)?;
         Ok(Arc::new(archive))
     }
 
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {
-        let number = self.parts.fetch_add(1, Ordering::Relaxed);
-        let path = self.dir.join(SNAPSHOTS).join(format!("{number}.part"));
-        let file = File::create(&path).map_err(StoreError::file("making a snapshot file"))?;
-        Ok(Box::new(FileSink {
-            room: self.room.clone(),
+        // As for any other file in the directory, the umask determines the permissions.
+        let file = tempfile::Builder::new()
+            .suffix(".part")
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(self.dir.join(SNAPSHOTS));
+        let (file, temp_path) = file.map_err(StoreError::io("creating a snapshot file"))?.into_parts();
+        Ok(Box::new(FileSnapshotWriter {
+            disk_monitor: self.disk_monitor.clone(),
             file: BufWriter::new(file),
-            part: Part::new(path),
+            temp_path,
         }))
     }
 
-    fn keep_snapshot(&self, data: &SnapshotData) -> Result<SnapshotData, StoreError> {
+    fn commit_snapshot(&self, data: &SnapshotData) -> Result<SnapshotData, StoreError> {
         let mut current = self.snapshot.lock();
         if let Some(current) = current.as_ref()
             && current.info().applied >= data.info().applied
-            && !current.is_damaged()
+            && !current.is_corrupt()
         {
             return Ok(current.clone());
         }
-        let Some(part) = data.path() else {
-            return Err(StoreError::Snapshot("it is not in this directory".to_owned()));
-        };
+        let temp_path = data.path().ok_or(SnapshotError::NotAFile)?;
         let dir = self.dir.join(SNAPSHOTS);
         let path = dir.join(format!("{}{SNAPSHOT_SUFFIX}", data.info().name()));
-        fs::rename(part, &path).map_err(StoreError::file("keeping a snapshot"))?;
+        fs::rename(temp_path, &path).map_err(StoreError::io("renaming a snapshot"))?;
         metadata::sync_dir(&dir)?;
-        Point::SnapshotNamed.reached();
-        let kept = SnapshotData::open(&path)?;
-        let older = current.replace(kept.clone());
-        // Gigabytes take a while to go, and Raft asks for the current one meanwhile.
+        fail_point!(SnapshotRenamed);
+        let committed = SnapshotData::open(&path)?;
+        let older = current.replace(committed.clone());
+        // Deleting a large file is slow, and openraft may request the current snapshot meanwhile.
         drop(current);
         if let Some(older) = older
             && let Some(older) = older.path()
             && older != path
         {
-            // Whoever reads it has it open.
+            // Readers of the old snapshot have the file open, so they are not affected.
             remove_file(older)?;
         }
-        Ok(kept)
+        Ok(committed)
     }
 
     fn snapshot(&self) -> Option<SnapshotData> {
         self.snapshot.lock().clone()
     }
 
-    fn held(&self) -> PendingParams {
-        self.held.clone()
+    fn pending_params(&self) -> PendingParams {
+        self.pending_params.clone()
     }
 
-    fn room(&self) -> DiskMonitor {
-        self.room.clone()
+    fn disk_monitor(&self) -> DiskMonitor {
+        self.disk_monitor.clone()
     }
 }
 
-/// A sync of the log waits behind all that the disk was given before: so it gets a snapshot 2 MiB at a time.
-const CHUNKS_A_SYNC: u64 = 4;
+/// A snapshot is synced every 2 MiB, because a sync of the Raft log may have to wait for all data
+/// that is queued for the disk.
+const CHUNKS_PER_SYNC: u64 = 4;
 
-struct FileSink {
-    room: DiskMonitor,
+struct FileSnapshotWriter {
+    disk_monitor: DiskMonitor,
     file: BufWriter<File>,
-    part: Part,
+    temp_path: TempPath,
 }
 
-impl SnapshotWriter for FileSink {
+impl SnapshotWriter for FileSnapshotWriter {
     fn append(&mut self, chunk: Chunk) -> io::Result<()> {
-        // Others write to the disk meanwhile, and must go on doing so.
-        self.room.fits(0)?;
+        // Give up before the snapshot uses the space that the databases need.
+        self.disk_monitor.fits(0)?;
         self.file.write_all(&chunk.sha256)?;
         self.file.write_all(&chunk.bytes)?;
-        if chunk.number % CHUNKS_A_SYNC == CHUNKS_A_SYNC - 1 {
+        if chunk.number % CHUNKS_PER_SYNC == CHUNKS_PER_SYNC - 1 {
             self.file.get_ref().sync_data()?;
         }
         Ok(())
@@ -311,17 +328,18 @@ impl SnapshotWriter for FileSink {
         self.file.write_all(&info.footer())?;
         let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
-        SnapshotData::of_part(self.part, info)
+        SnapshotData::from_temp_file(self.temp_path, info)
     }
 }
 
 fn lock(dir: &Path) -> Result<Lock, StoreError> {
-    fs::create_dir_all(dir).map_err(StoreError::file(format!("making {}", dir.display())))?;
-    Lock::take(dir)
+    fs::create_dir_all(dir).map_err(StoreError::io(format!("creating {}", dir.display())))?;
+    Lock::acquire(dir)
 }
 
-/// Makes the directory's content. IDENTITY comes last: without it, the directory was not finished.
-fn make(dir: &Path, cache_bytes: usize, room: &DiskMonitor) -> Result<Identity, StoreError> {
+/// Creates the contents of a new data directory. `IDENTITY` is written last, so its absence means
+/// that initialization was interrupted.
+fn initialize(dir: &Path, cache_bytes: usize, disk_monitor: &DiskMonitor) -> Result<Identity, StoreError> {
     let known = [
         "LOCK",
         "IDENTITY.part",
@@ -330,40 +348,40 @@ fn make(dir: &Path, cache_bytes: usize, room: &DiskMonitor) -> Result<Identity, 
         LOG,
         SNAPSHOTS,
         ARCHIVE,
-        HELD,
+        PENDING_PARAMS,
         RESTORING,
         "state-1",
     ];
-    if let Some(other) = names(dir)?
+    if let Some(other) = list_dir(dir)?
         .into_iter()
         .find(|name| !known.contains(&name.as_str()))
     {
-        return Err(StoreError::Damaged(format!(
-            "there is {other:?} in the data directory, but no IDENTITY"
+        return Err(StoreError::Corrupt(format!(
+            "the data directory contains {other:?}, but no IDENTITY file"
         )));
     }
-    let log = RocksDisk::open(&dir.join(LOG), Kind::Log, Missing::Create, cache_bytes, room)?;
-    let state = RocksDisk::open(
+    let log = RocksStore::open(&dir.join(LOG), Kind::Log, Missing::Create, cache_bytes, disk_monitor)?;
+    let state = RocksStore::open(
         &dir.join(state_name(1)),
         Kind::State,
         Missing::Create,
         cache_bytes,
-        room,
+        disk_monitor,
     )?;
-    // A node that forgot its vote would vote twice.
+    // Refuse to give existing data a new identity: a node that forgets its vote could vote twice.
     if log.last(Keyspace::LogMeta)?.is_some()
         || log.last(Keyspace::LogEntries)?.is_some()
         || state.last(Keyspace::StateMeta)?.is_some()
     {
-        return Err(StoreError::Damaged(
-            "there is data in the data directory, but no IDENTITY".to_owned(),
+        return Err(StoreError::Corrupt(
+            "the data directory contains Raft data, but no IDENTITY file".to_owned(),
         ));
     }
     let snapshots = dir.join(SNAPSHOTS);
-    fs::create_dir_all(&snapshots).map_err(StoreError::file("making the snapshot directory"))?;
+    fs::create_dir_all(&snapshots).map_err(StoreError::io("creating the snapshot directory"))?;
     metadata::write_current(dir, 1)?;
-    Point::DirectoryHalfMade.reached();
-    let identity = Identity::mint()?;
+    fail_point!(DirectoryHalfMade);
+    let identity = Identity::generate()?;
     identity.write(dir)?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         metadata::sync_dir(parent)?;
@@ -375,7 +393,7 @@ fn state_name(number: u64) -> String {
     format!("state-{number}")
 }
 
-fn names(dir: &Path) -> Result<Vec<String>, StoreError> {
+fn list_dir(dir: &Path) -> Result<Vec<String>, StoreError> {
     let list = || {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
@@ -384,13 +402,13 @@ fn names(dir: &Path) -> Result<Vec<String>, StoreError> {
         names.sort();
         Ok(names)
     };
-    list().map_err(StoreError::file(format!("listing {}", dir.display())))
+    list().map_err(StoreError::io(format!("listing {}", dir.display())))
 }
 
 fn remove_dir(path: &Path) -> Result<(), StoreError> {
-    fs::remove_dir_all(path).map_err(StoreError::file(format!("removing {}", path.display())))
+    fs::remove_dir_all(path).map_err(StoreError::io(format!("removing {}", path.display())))
 }
 
 fn remove_file(path: &Path) -> Result<(), StoreError> {
-    fs::remove_file(path).map_err(StoreError::file(format!("removing {}", path.display())))
+    fs::remove_file(path).map_err(StoreError::io(format!("removing {}", path.display())))
 }

@@ -1,46 +1,49 @@
-//! The files of a data directory, other than the databases and snapshots.
+//! The layout of a data directory, and its metadata files.
 //!
 //! ```text
-//!   LOCK        held while a process uses the directory; says which
-//!   IDENTITY    format version, cluster id, Raft id, when it was made; written last when it is made
-//!   CURRENT     which state directory is live
-//!   RESTORING   a restore has begun here, and has not ended
-//!   log/  state-1/  snapshot/
-//!   held/       arguments of calls that wait for people, a file each
-//!   reserve     keeps some room on the disk, for a start and for orders when it is full
+//!   LOCK        locked while a process uses the directory; contains the process ID
+//!   IDENTITY    storage format, cluster ID, Raft ID and creation time; created last
+//!   CURRENT     the name of the active state database
+//!   RESTORING   exists while a restore is incomplete
+//!   log/        the Raft log database
+//!   state-N/    the state database; installing a snapshot creates state-(N+1)
+//!   archive/    the database of old audit entries
+//!   snapshot/   the current snapshot
+//!   held/       the parameters of calls that wait for approval, one file each
+//!   reserve     reserved disk space, which is released when the disk is almost full
 //! ```
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::StoreError;
 
-/// The version of everything in the directory; raised when an older binary could not read it.
+/// The storage format version. Increase it when older binaries can no longer read the directory.
 const FORMAT: u32 = 3;
 
-/// Whose the directory is.
+/// Identifies the node and the cluster that a data directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster it belongs to; empty until that is known.
+    /// The cluster ID, which is empty until the node has created or joined a cluster.
     pub cluster_id: String,
-    /// The node's id in Raft, drawn when the directory was made: a new directory is a new node.
+    /// The node's Raft ID. It is generated with the directory, so a new directory is a new Raft
+    /// node.
     pub raft_id: u64,
-    /// Nanoseconds since 1970, for people.
+    /// The creation time in nanoseconds since the Unix epoch. It is informational only.
     pub created_at: u64,
 }
 
-/// Raft ids stay below this, so that a JSON reader keeps them whole.
+/// Raft IDs are limited to 53 bits, so that JSON parsers that use doubles read them exactly.
 const RAFT_ID_BITS: u32 = 53;
 
 impl Identity {
-    /// Draws a new one.
-    pub(crate) fn mint() -> Result<Self, StoreError> {
+    /// Creates an identity with a random Raft ID and no cluster ID.
+    pub(crate) fn generate() -> Result<Self, StoreError> {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes)
-            .map_err(|error| StoreError::file("drawing a Raft id")(io::Error::other(error)))?;
+            .map_err(|error| StoreError::io("generating a Raft ID")(io::Error::other(error)))?;
         let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok(Self {
             cluster_id: String::new(),
@@ -49,10 +52,10 @@ impl Identity {
         })
     }
 
-    /// The same identity as a member of this cluster.
+    /// Returns this identity with the given cluster ID.
     ///
     /// # Errors
-    /// It belongs to another one already.
+    /// Fails if the identity already belongs to another cluster.
     pub(crate) fn joined(&self, cluster_id: &str) -> Result<Self, StoreError> {
         if self.cluster_id.is_empty() || self.cluster_id == cluster_id {
             Ok(Self {
@@ -61,12 +64,14 @@ impl Identity {
             })
         } else {
             Err(StoreError::OtherCluster {
-                has: self.cluster_id.clone(),
-                given: cluster_id.to_owned(),
+                stored: self.cluster_id.clone(),
+                requested: cluster_id.to_owned(),
             })
         }
     }
 
+    /// Reads the `IDENTITY` file and checks the storage format. Returns `None` if there is no such
+    /// file.
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>, StoreError> {
         let Some(text) = read_file(dir, "IDENTITY")? else {
             return Ok(None);
@@ -74,19 +79,19 @@ impl Identity {
         let value = |name: &str| {
             text.lines()
                 .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
-                .ok_or_else(|| StoreError::Damaged(format!("IDENTITY says no {name}")))
+                .ok_or_else(|| StoreError::Corrupt(format!("IDENTITY has no field {name}")))
         };
         let number = |name: &str| {
             value(name)?
                 .parse::<u64>()
-                .map_err(|error| StoreError::Damaged(format!("IDENTITY: {name}: {error}")))
+                .map_err(|error| StoreError::Corrupt(format!("IDENTITY has an invalid {name}: {error}")))
         };
         let found = u32::try_from(number("format")?).unwrap_or(u32::MAX);
         if found > FORMAT {
-            return Err(StoreError::NewerFormat { found, known: FORMAT });
+            return Err(StoreError::NewerFormat { found, supported: FORMAT });
         }
         if found < FORMAT {
-            return Err(StoreError::OlderFormat { found, known: FORMAT });
+            return Err(StoreError::OlderFormat { found, supported: FORMAT });
         }
         Ok(Some(Self {
             cluster_id: value("cluster_id")?.to_owned(),
@@ -95,6 +100,7 @@ impl Identity {
         }))
     }
 
+    /// Replaces the `IDENTITY` file atomically and durably.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), StoreError> {
         let Self {
             cluster_id,
@@ -107,7 +113,7 @@ impl Identity {
     }
 }
 
-/// Which state directory is live, by number.
+/// Returns the number of the active state database, or `None` if there is no `CURRENT` file.
 pub(crate) fn read_current(dir: &Path) -> Result<Option<u64>, StoreError> {
     let Some(text) = read_file(dir, "CURRENT")? else {
         return Ok(None);
@@ -118,44 +124,45 @@ pub(crate) fn read_current(dir: &Path) -> Result<Option<u64>, StoreError> {
         .and_then(|number| number.parse().ok());
     number
         .map(Some)
-        .ok_or_else(|| StoreError::Damaged(format!("CURRENT says {text:?}")))
+        .ok_or_else(|| StoreError::Corrupt(format!("CURRENT contains {text:?}, which is not the name of a state database")))
 }
 
+/// Atomically and durably makes state database `number` the active one.
 pub(crate) fn write_current(dir: &Path, number: u64) -> Result<(), StoreError> {
     write_file(dir, "CURRENT", &format!("state-{number}\n"))
 }
 
-/// Holds the directory for this process until it is dropped, or the process ends however it ends.
+/// An exclusive lock on a data directory. It is released on drop or when the process exits.
 #[derive(Debug)]
 pub(crate) struct Lock {
     _file: File,
 }
 
 impl Lock {
-    pub fn take(dir: &Path) -> Result<Self, StoreError> {
-        let what = || StoreError::file(format!("locking {}", dir.display()));
+    pub fn acquire(dir: &Path) -> Result<Self, StoreError> {
+        let failed = || StoreError::io(format!("locking {}", dir.display()));
         let mut file = OpenOptions::new()
             .create(true)
             .truncate(false)
             .read(true)
             .write(true)
             .open(dir.join("LOCK"))
-            .map_err(what())?;
+            .map_err(failed())?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut pid = String::new();
-                file.read_to_string(&mut pid).map_err(what())?;
+                file.read_to_string(&mut pid).map_err(failed())?;
                 return Err(StoreError::InUse {
                     dir: dir.to_owned(),
                     pid: pid.trim_end().to_owned(),
                 });
             }
-            Err(TryLockError::Error(error)) => return Err(what()(error)),
+            Err(TryLockError::Error(error)) => return Err(failed()(error)),
         }
-        file.set_len(0).map_err(what())?;
-        file.rewind().map_err(what())?;
-        writeln!(file, "{}", std::process::id()).map_err(what())?;
+        file.set_len(0).map_err(failed())?;
+        file.rewind().map_err(failed())?;
+        writeln!(file, "{}", std::process::id()).map_err(failed())?;
         Ok(Self { _file: file })
     }
 }
@@ -164,38 +171,27 @@ impl Lock {
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
-        .map_err(StoreError::file(format!("syncing {}", dir.display())))
+        .map_err(StoreError::io(format!("syncing {}", dir.display())))
 }
 
 fn read_file(dir: &Path, name: &str) -> Result<Option<String>, StoreError> {
     match fs::read_to_string(dir.join(name)) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(StoreError::file(format!("reading {name}"))(error)),
+        Err(error) => Err(StoreError::io(format!("reading {name}"))(error)),
     }
 }
 
-/// Writes a file that only this user may read; a crash may cut it off.
-pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(path)?;
-    file.write_all(bytes)
-}
-
-/// Replaces a file as a whole: after a crash it is the old one or the new one.
+/// Replaces a file atomically, so that a crash leaves either the old or the new contents.
 fn write_file(dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
-    let part = dir.join(format!("{name}.part"));
+    let temporary = dir.join(format!("{name}.part"));
     let write = || {
-        let mut file = File::create(&part)?;
+        let mut file = File::create(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&part, dir.join(name))
+        fs::rename(&temporary, dir.join(name))
     };
-    write().map_err(StoreError::file(format!("writing {name}")))?;
+    write().map_err(StoreError::io(format!("writing {name}")))?;
     sync_dir(dir)
 }
 
@@ -205,7 +201,7 @@ mod tests {
     use crate::error::StoreError;
 
     #[test]
-    fn an_identity_joins_one_cluster_once() {
+    fn identity_can_join_only_one_cluster() {
         let fresh = Identity {
             cluster_id: String::new(),
             raft_id: 7,
@@ -218,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn drawn_raft_ids_differ_and_fit_a_json_number() {
-        let (a, b) = (Identity::mint().unwrap(), Identity::mint().unwrap());
+    fn generated_raft_ids_differ_and_fit_in_53_bits() {
+        let (a, b) = (Identity::generate().unwrap(), Identity::generate().unwrap());
         assert_ne!(a.raft_id, b.raft_id);
         assert!(a.raft_id > 0 && a.raft_id < 1 << 53);
     }

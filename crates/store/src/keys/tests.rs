@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::{decode, encode};
 
-/// Few characters and short names, so that prefixes and equal parts are common.
+/// Generates short names from a small alphabet, so that common prefixes and equal parts are likely.
 fn session() -> impl Strategy<Value = SessionId> {
     "[a.:_-]{1,3}".prop_map(|text| SessionId::parse(&text).unwrap())
 }
@@ -34,7 +34,7 @@ fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0..3_u64, 254..258_u64, any::<u64>()]
 }
 
-/// Identities are any text, zero bytes and the like included.
+/// Identities can be any string, including strings with zero bytes.
 fn requester() -> impl Strategy<Value = Requester> {
     prop_oneof![
         session().prop_map(Requester::Session),
@@ -42,7 +42,7 @@ fn requester() -> impl Strategy<Value = Requester> {
     ]
 }
 
-fn due_work() -> impl Strategy<Value = Timer> {
+fn timer() -> impl Strategy<Value = Timer> {
     prop_oneof![
         (session(), number()).prop_map(|(id, number)| Timer::HoldExpiry(id, number)),
         session().prop_map(Timer::SessionIdle),
@@ -50,7 +50,7 @@ fn due_work() -> impl Strategy<Value = Timer> {
         session().prop_map(Timer::SessionRemoval),
         (requester(), request()).prop_map(|(by, id)| Timer::RequestExpiry(by, id)),
         credential().prop_map(Timer::CredentialExpiry),
-        (organization(), agent()).prop_map(|(of, agent)| Timer::LabelsExpiry(of, agent)),
+        (organization(), agent()).prop_map(|(org, agent)| Timer::LabelsExpiry(org, agent)),
         Just(Timer::OlderGuards),
         session().prop_map(|id| Timer::PeriodEnd(AccountId::Session(id))),
     ]
@@ -77,7 +77,7 @@ fn key() -> impl Strategy<Value = Key> {
         (session(), number()).prop_map(|(id, number)| Key::Hold(id, number)),
         (session(), number()).prop_map(|(id, block)| Key::Nonces(id, block)),
         (requester(), request()).prop_map(|(by, id)| Key::Request(by, id)),
-        (number(), due_work()).prop_map(|(at, work)| Key::Due(Timestamp::from_nanos(at), work)),
+        (number(), timer()).prop_map(|(at, timer)| Key::Due(Timestamp::from_nanos(at), timer)),
         number().prop_map(Key::Seal),
         (organization(), agent(), run()).prop_map(|(org, agent, name)| Key::Run(org, agent, name)),
         credential().prop_map(Key::Credential),
@@ -91,12 +91,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4096))]
 
     #[test]
-    fn a_key_reads_back_the_same(key in key()) {
+    fn keys_round_trip(key in key()) {
         prop_assert_eq!(decode(&encode(&key)), Ok(key));
     }
 
     #[test]
-    fn bytes_sort_as_keys_do(a in key(), b in key()) {
+    fn encoding_preserves_key_order(a in key(), b in key()) {
         let (bytes_a, bytes_b) = (encode(&a), encode(&b));
         if bytes_a.first() == bytes_b.first() {
             prop_assert_eq!(bytes_a.cmp(&bytes_b), a.cmp(&b));
@@ -106,16 +106,16 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..24)) {
+    fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..24)) {
         if let Ok(key) = decode(&bytes) {
             prop_assert_eq!(encode(&key), bytes);
         }
     }
 }
 
-/// The bytes rest on disks: this test changes only together with a new format version.
+/// These bytes are stored on disk, so changing them requires a new storage format version.
 #[test]
-fn bytes_are_as_they_were_given() {
+fn encoding_is_stable() {
     let session = SessionId::parse("s").unwrap();
     let rows = [
         (Key::Cluster, "01"),

@@ -1,44 +1,45 @@
-//! The twin in memory: like a disk, it forgets what was not synced. No threads, no clock.
-
-mod node;
+//! An in-memory database for tests, which simulates power loss, failed syncs and a stalled disk.
+//!
+//! It tracks synced and unsynced writes separately, so that a crash can discard the unsynced ones.
+//! It uses no threads and no clock, which keeps simulations deterministic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::guarded::Guarded;
+use parking_lot::Mutex;
+
 use crate::kv::{DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visitor};
 
-pub use node::MemoryNode;
-
-/// A simulated disk: a cheap handle that survives the node that uses it.
+/// A simulated disk. Clones share the same data, which outlives the node that uses it.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryDisk(Arc<Guarded<DiskImage>>);
+pub struct MemoryDisk(Arc<Mutex<DiskImage>>);
 
-/// What of the unsynced writes a crash keeps; always a prefix, batches whole.
+/// Which unsynced writes survive a crash. The survivors are always a prefix of whole batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CrashSurvival {
+    /// All unsynced writes are lost.
     Nothing,
-    /// As many as the seed says, none and all included.
+    /// The seed selects how many batches survive, from none to all.
     Prefix(u64),
-    /// The process died, the machine did not.
+    /// All writes survive, as when the process dies but the machine keeps running.
     Everything,
 }
 
-type Spaces = BTreeMap<Keyspace, BTreeMap<Vec<u8>, Arc<[u8]>>>;
+type Keyspaces = BTreeMap<Keyspace, BTreeMap<Vec<u8>, Arc<[u8]>>>;
 
 #[derive(Default)]
 struct DiskImage {
-    /// What is read: the synced writes and the unsynced ones.
-    live: Arc<Spaces>,
-    durable: Spaces,
-    /// Batches since the last sync.
+    /// The data that readers see, including unsynced writes.
+    visible: Arc<Keyspaces>,
+    durable: Keyspaces,
+    /// The batches that were written since the last sync.
     unsynced: Vec<Vec<Op>>,
-    /// Raised by a crash: a node from before it can no longer read or write.
+    /// The number of crashes. A session from an earlier generation can no longer read or write.
     generation: u64,
     syncs: u64,
-    /// Syncs to succeed before one fails.
+    /// The number of syncs that will succeed before one fails.
     fail_after: Option<u64>,
     broken: bool,
     stalled: bool,
@@ -48,81 +49,82 @@ struct DiskImage {
 pub(crate) type Deferred = Box<dyn FnOnce() + Send>;
 
 impl MemoryDisk {
-    /// Loses power: what was not synced goes, but for what is kept, and whoever used the disk is cut off.
-    pub fn crash(&self, kept: CrashSurvival) {
-        let mut platter = self.0.lock();
-        let kept = match kept {
+    /// Simulates a crash, which discards unsynced writes and invalidates all open sessions.
+    pub fn crash(&self, survival: CrashSurvival) {
+        let mut image = self.0.lock();
+        let surviving = match survival {
             CrashSurvival::Nothing => 0,
-            CrashSurvival::Everything => platter.unsynced.len(),
+            CrashSurvival::Everything => image.unsynced.len(),
             CrashSurvival::Prefix(seed) => {
-                let choices = u64::try_from(platter.unsynced.len())
+                let choices = u64::try_from(image.unsynced.len())
                     .unwrap_or(u64::MAX)
                     .saturating_add(1);
                 usize::try_from(seed % choices).unwrap_or(0)
             }
         };
-        for batch in std::mem::take(&mut platter.unsynced).into_iter().take(kept) {
-            carry_out(&mut platter.durable, batch);
+        for batch in std::mem::take(&mut image.unsynced).into_iter().take(surviving) {
+            apply(&mut image.durable, batch);
         }
-        *platter = DiskImage {
-            live: Arc::new(platter.durable.clone()),
-            durable: std::mem::take(&mut platter.durable),
-            generation: platter.generation.saturating_add(1),
-            syncs: platter.syncs,
+        *image = DiskImage {
+            visible: Arc::new(image.durable.clone()),
+            durable: std::mem::take(&mut image.durable),
+            generation: image.generation.saturating_add(1),
+            syncs: image.syncs,
             ..DiskImage::default()
         };
     }
 
-    /// The bytes of the largest log entry that it has.
+    /// Returns the size of the largest stored log entry, in bytes.
     pub fn largest_entry(&self) -> usize {
-        let platter = self.0.lock();
-        let entries = Spaces::get(&platter.live, &Keyspace::LogEntries)
+        let image = self.0.lock();
+        let entries = Keyspaces::get(&image.visible, &Keyspace::LogEntries)
             .into_iter()
             .flatten();
         entries.map(|(_, entry)| entry.len()).max().unwrap_or(0)
     }
 
-    /// What is on the disk now, as a backup copies it.
-    fn copy(&self) -> Self {
-        let live = Arc::clone(&self.0.lock().live);
-        Self(Arc::new(Guarded::new(DiskImage {
-            durable: Spaces::clone(&live),
-            live,
+    /// Returns an independent disk with the current contents of this one.
+    pub(crate) fn copy(&self) -> Self {
+        let visible = Arc::clone(&self.0.lock().visible);
+        Self(Arc::new(Mutex::new(DiskImage {
+            durable: Keyspaces::clone(&visible),
+            visible,
             ..DiskImage::default()
         })))
     }
 
-    /// Lets the next sync fail, and with it everything until a crash.
+    /// Makes the next sync fail. All operations then fail until the next crash.
     pub fn fail_next_sync(&self) {
         self.fail_sync_after(0);
     }
 
-    /// Lets a later sync fail: so many succeed first.
+    /// Makes a sync fail after `syncs` more have succeeded.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.0.lock().fail_after = Some(syncs);
     }
 
-    /// Counts the syncs that succeeded.
+    /// Returns the number of successful syncs.
     pub fn syncs(&self) -> u64 {
         self.0.lock().syncs
     }
 
-    /// Holds the log's writes back, as a disk that hangs does; `resume` lets them through, in order.
+    /// Blocks writes to the Raft log until [`resume`](Self::resume) is called.
     pub fn stall(&self) {
         self.0.lock().stalled = true;
     }
 
-    /// Counts the writes that a stall holds back.
+    /// Returns the number of writes that are blocked by a stall.
     pub fn waiting(&self) -> usize {
         self.0.lock().waiting.len()
     }
 
+    /// Ends a stall and performs the blocked writes in order.
     pub fn resume(&self) {
         while self.let_one_through() {}
         self.0.lock().stalled = false;
     }
 
-    /// Lets the oldest write that a stall holds back through, as a slow disk does; says whether there was one.
+    /// Performs the oldest blocked write. Returns `false` if there is none.
     pub fn let_one_through(&self) -> bool {
         let Some(next) = self.0.lock().waiting.pop_front() else {
             return false;
@@ -131,7 +133,7 @@ impl MemoryDisk {
         true
     }
 
-    /// Opens the disk for one life of a node.
+    /// Opens a session, which is valid until the next crash.
     pub(crate) fn attach(&self) -> MemorySession {
         let generation = self.0.lock().generation;
         MemorySession {
@@ -141,7 +143,7 @@ impl MemoryDisk {
     }
 }
 
-/// The disk as one life of a node sees it.
+/// The access of one simulated process to a [`MemoryDisk`].
 #[derive(Debug, Clone)]
 pub(crate) struct MemorySession {
     disk: MemoryDisk,
@@ -149,28 +151,28 @@ pub(crate) struct MemorySession {
 }
 
 impl MemorySession {
-    /// Runs work now, or when the stall ends; never out of order.
-    pub fn run_in_order(&self, work: Deferred) {
-        let mut platter = self.disk.0.lock();
-        if platter.generation == self.generation && platter.stalled {
-            platter.waiting.push_back(work);
+    /// Runs `job` immediately, or queues it if the disk is stalled.
+    pub fn run_in_order(&self, job: Deferred) {
+        let mut image = self.disk.0.lock();
+        if image.generation == self.generation && image.stalled {
+            image.waiting.push_back(job);
             return;
         }
-        drop(platter);
-        work();
+        drop(image);
+        job();
     }
 
-    fn spaces(&self) -> Result<Arc<Spaces>, DiskError> {
-        let platter = self.disk.0.lock();
-        self.alive(&platter)?;
-        Ok(Arc::clone(&platter.live))
+    fn keyspaces(&self) -> Result<Arc<Keyspaces>, DiskError> {
+        let image = self.disk.0.lock();
+        self.check_usable(&image)?;
+        Ok(Arc::clone(&image.visible))
     }
 
-    fn alive(&self, platter: &DiskImage) -> Result<(), DiskError> {
-        if platter.generation != self.generation {
-            return Err(DiskError("used after the crash".to_owned()));
+    fn check_usable(&self, image: &DiskImage) -> Result<(), DiskError> {
+        if image.generation != self.generation {
+            return Err(DiskError("the database was used after a simulated crash".to_owned()));
         }
-        if platter.broken {
+        if image.broken {
             return Err(DiskError("an earlier sync failed".to_owned()));
         }
         Ok(())
@@ -178,41 +180,41 @@ impl MemorySession {
 }
 
 impl Read for MemorySession {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        self.spaces()?.get(space, key)
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+        self.keyspaces()?.get(keyspace, key)
     }
 
     fn visit(
         &self,
-        space: Keyspace,
+        keyspace: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
-        self.spaces()?.visit(space, from, until, visit)
+        self.keyspaces()?.visit(keyspace, from, until, visit)
     }
 
-    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
-        self.spaces()?.last(space)
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
+        self.keyspaces()?.last(keyspace)
     }
 }
 
 impl KvStore for MemorySession {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
-        let mut platter = self.disk.0.lock();
-        self.alive(&platter)?;
-        carry_out(Arc::make_mut(&mut platter.live), batch.to_vec());
-        platter.unsynced.push(batch.to_vec());
+        let mut image = self.disk.0.lock();
+        self.check_usable(&image)?;
+        apply(Arc::make_mut(&mut image.visible), batch.to_vec());
+        image.unsynced.push(batch.to_vec());
         match durability {
-            Durability::Synced => platter.sync(),
+            Durability::Synced => image.sync(),
             Durability::Unsynced => Ok(()),
         }
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        let mut platter = self.disk.0.lock();
-        self.alive(&platter)?;
-        platter.sync()
+        let mut image = self.disk.0.lock();
+        self.check_usable(&image)?;
+        image.sync()
     }
 
     fn size(&self) -> u64 {
@@ -224,8 +226,8 @@ impl KvStore for MemorySession {
     }
 
     fn view(&self) -> Box<dyn Read + '_> {
-        match self.spaces() {
-            Ok(spaces) => Box::new(spaces),
+        match self.keyspaces() {
+            Ok(keyspaces) => Box::new(keyspaces),
             Err(error) => Box::new(Broken(error)),
         }
     }
@@ -245,24 +247,24 @@ impl DiskImage {
         }
         self.syncs = self.syncs.saturating_add(1);
         for batch in std::mem::take(&mut self.unsynced) {
-            carry_out(&mut self.durable, batch);
+            apply(&mut self.durable, batch);
         }
         Ok(())
     }
 }
 
-fn carry_out(spaces: &mut Spaces, batch: Vec<Op>) {
+fn apply(keyspaces: &mut Keyspaces, batch: Vec<Op>) {
     for op in batch {
         match op {
-            Op::Put(space, key, value) => {
-                spaces.entry(space).or_default().insert(key, value.into());
+            Op::Put(keyspace, key, value) => {
+                keyspaces.entry(keyspace).or_default().insert(key, value.into());
             }
-            Op::Delete(space, key) => {
-                spaces.entry(space).or_default().remove(&key);
+            Op::Delete(keyspace, key) => {
+                keyspaces.entry(keyspace).or_default().remove(&key);
             }
-            Op::DeleteRange(space, from, until) => {
-                spaces
-                    .entry(space)
+            Op::DeleteRange(keyspace, from, until) => {
+                keyspaces
+                    .entry(keyspace)
                     .or_default()
                     .retain(|key, _| *key < from || *key >= until);
             }
@@ -270,18 +272,18 @@ fn carry_out(spaces: &mut Spaces, batch: Vec<Op>) {
     }
 }
 
-impl Read for Arc<Spaces> {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+impl Read for Arc<Keyspaces> {
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         Ok(self
             .as_ref()
-            .get(&space)
+            .get(&keyspace)
             .and_then(|keys| keys.get(key))
             .map(|value| value.to_vec()))
     }
 
     fn visit(
         &self,
-        space: Keyspace,
+        keyspace: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
@@ -290,7 +292,7 @@ impl Read for Arc<Spaces> {
             return Ok(());
         }
         let until = until.map_or(Bound::Unbounded, Bound::Excluded);
-        let Some(keys) = self.as_ref().get(&space) else {
+        let Some(keys) = self.as_ref().get(&keyspace) else {
             return Ok(());
         };
         for (key, value) in keys.range::<[u8], _>((Bound::Included(from), until)) {
@@ -301,13 +303,13 @@ impl Read for Arc<Spaces> {
         Ok(())
     }
 
-    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
-        let last = self.as_ref().get(&space).and_then(BTreeMap::last_key_value);
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
+        let last = self.as_ref().get(&keyspace).and_then(BTreeMap::last_key_value);
         Ok(last.map(|(key, value)| (key.clone(), value.to_vec())))
     }
 }
 
-/// A view of a disk that cannot be read.
+/// A view of a failed disk, which returns the error from every read.
 struct Broken(DiskError);
 
 impl Read for Broken {
@@ -326,7 +328,7 @@ impl Read for Broken {
 
 impl fmt::Debug for DiskImage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Platter")
+        f.debug_struct("DiskImage")
             .field("generation", &self.generation)
             .field("syncs", &self.syncs)
             .field("unsynced", &self.unsynced.len())

@@ -1,3 +1,12 @@
+//! The RocksDB backend.
+//!
+//! The log, the state and the archive are separate RocksDB databases, so that a sync of the log
+//! does not wait for writes to the other two.
+//!
+//! Haltgate can link either the bundled RocksDB, whose only compression codec is LZ4, or a prebuilt
+//! library that has more codecs. Use only LZ4 here, so that each build can read the files of the
+//! other.
+
 mod wal_check;
 
 use std::fmt;
@@ -14,37 +23,38 @@ use rocksdb::{
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::error::StoreError;
 use crate::kv::{Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visitor, size};
-use crate::testing::injected_bugs::Bug;
 
-/// A disk in RocksDB, one database a disk: the log's syncs do not wait for the state's writes.
-pub(crate) struct RocksDisk {
-    // Dropped in this order: a directory is removed only after its database is closed.
+/// One RocksDB database.
+pub(crate) struct RocksStore {
+    // Fields are dropped in order, so the database is closed before its directory is removed.
     db: DB,
     directory: Directory,
-    room: DiskMonitor,
+    disk_monitor: DiskMonitor,
 }
 
-/// Which of a node's databases; they differ in what recovery may forgive.
+/// The role of a database, which determines its memory share and how much recovery may discard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Log,
     State,
-    /// With the spaces of the state; what is written there is seldom read.
+    /// The archive has the same keyspaces as the state, but it is rarely read.
     Archive,
 }
 
 impl Kind {
-    /// Whether a write may be relied on as soon as it is done.
-    const fn writes(self) -> Durability {
+    /// Returns whether acknowledged writes to this database have been synced.
+    const fn durability(self) -> Durability {
         match self {
             Self::Log => Durability::Synced,
             Self::State | Self::Archive => Durability::Unsynced,
         }
     }
 
-    /// The parts of a node's cache that it has for blocks that were read, and for each buffer of writes that are in no table
-    /// yet. A space that is written to has two buffers at times. The log's newest entries are in memory anyway.
-    const fn parts(self) -> (usize, usize) {
+    /// Returns the divisors of the memory budget for the block cache and for each write buffer.
+    ///
+    /// A keyspace has two write buffers while one is being flushed. The log needs little, because
+    /// its recent entries are cached separately.
+    const fn memory_divisors(self) -> (usize, usize) {
         match self {
             Self::Log => (64, 32),
             Self::State => (8, 16),
@@ -53,73 +63,80 @@ impl Kind {
     }
 }
 
-/// Whether a database may be made where none is.
+/// Whether a missing database is created or reported as an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Missing {
     Create,
     Refuse,
 }
 
-/// Bounds what has to be read again when the database is opened.
+/// Limits the write-ahead log (WAL), and thereby the time to replay it at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-/// On a small disk each of these is at most this part of it. RocksDB reserves a buffer's size for a file of its log
-/// when it begins one.
-const WRITE_BUFFER_PART: u64 = 128;
-const WAL_PART: u64 = 16;
-/// RocksDB always makes this column family. Nothing is in it, but its buffer counts: after a full disk, writes go on
-/// only once as much is free as the largest buffer has.
-const UNUSED: &str = "default";
+/// A write buffer is at most this fraction of the disk, because RocksDB preallocates the size of a
+/// write buffer for each new WAL file.
+const WRITE_BUFFER_DISK_DIVISOR: u64 = 128;
+/// The WAL is at most this fraction of the disk.
+const WAL_DISK_DIVISOR: u64 = 16;
+/// The column family that RocksDB always creates. It stays empty, but its write buffer must be
+/// small: after the disk has filled up, RocksDB resumes only when the largest write buffer would
+/// fit.
+const UNUSED_FAMILY: &str = "default";
 const UNUSED_WRITE_BUFFER_BYTES: usize = 64 << 10;
-/// The cache is cut into so many parts (as a power of two), and keeps no block that is larger than one. By default the
-/// parts of ours are 2 MiB: less than the index of a large table, which was then read anew for every row.
+/// The base-2 logarithm of the number of cache shards. A block that is larger than a shard is never
+/// cached. The default would give shards of 2 MiB, which is smaller than the index of a large
+/// table.
 const CACHE_SHARD_BITS: i32 = 2;
-/// A table goes to the disk in such pieces: a sync of the log waits behind one, not behind the table.
-const TABLE_BYTES_A_SYNC: u64 = 1 << 20;
-/// Table files kept open; each costs a file handle and its index in memory.
+/// Table files are written back in increments of this size, so that a sync of the log waits for one
+/// increment and not for a whole table.
+const TABLE_BYTES_PER_SYNC: u64 = 1 << 20;
+/// The limit on open table files. Each one uses a file descriptor, and memory for its index.
 const OPEN_FILES_MAX: i32 = 512;
-/// The archive's are seldom read, and there are ever more of them.
+/// The archive has a lower limit, because it grows without bound and is rarely read.
 const ARCHIVE_OPEN_FILES_MAX: i32 = 32;
 
-impl RocksDisk {
+impl RocksStore {
+    /// Checks the database's files and opens it. `cache_bytes` is the memory budget of the whole
+    /// node.
     pub fn open(
         path: &Path,
         kind: Kind,
         missing: Missing,
         cache_bytes: usize,
-        room: &DiskMonitor,
+        disk_monitor: &DiskMonitor,
     ) -> Result<Self, StoreError> {
-        wal_check::check(path, kind.writes())?;
-        let (blocks_part, buffer_part) = kind.parts();
-        let buffer_bytes = u64::try_from(cache_bytes / buffer_part).unwrap_or(u64::MAX);
+        wal_check::check(path, kind.durability())?;
+        let (cache_divisor, buffer_divisor) = kind.memory_divisors();
+        let buffer_bytes = u64::try_from(cache_bytes / buffer_divisor).unwrap_or(u64::MAX);
         let buffer_bytes =
-            usize::try_from(room.scaled(buffer_bytes, WRITE_BUFFER_PART)).unwrap_or(usize::MAX);
+            usize::try_from(disk_monitor.scaled(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR)).unwrap_or(usize::MAX);
         let mut options = Options::default();
         options.create_if_missing(missing == Missing::Create);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
         options.set_max_open_files(OPEN_FILES_MAX);
-        options.set_max_total_wal_size(room.scaled(WAL_BYTES_MAX, WAL_PART));
-        options.set_bytes_per_sync(TABLE_BYTES_A_SYNC);
-        // Whoever closes an iterator deletes no files.
+        options.set_max_total_wal_size(disk_monitor.scaled(WAL_BYTES_MAX, WAL_DISK_DIVISOR));
+        options.set_bytes_per_sync(TABLE_BYTES_PER_SYNC);
+        // Delete obsolete files in the background, and not on the thread that closes an iterator.
         options.set_avoid_unnecessary_blocking_io(true);
         options.set_keep_log_file_num(4);
         options.set_log_level(LogLevel::Warn);
-        let spaces = match kind {
+        let keyspaces = match kind {
             Kind::Log => {
-                // What was acknowledged was synced: only a record cut off at the very end may be missing,
-                // a damaged one is refused. Forgiving more would forget votes and entries silently.
+                // Acknowledged writes were synced, so only a truncated final record may be
+                // discarded. A more lenient mode could silently lose votes and log entries.
                 options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
                 options.set_track_and_verify_wals_in_manifest(true);
                 Keyspace::LOG
             }
             Kind::State | Kind::Archive => {
-                // Unsynced: power loss may leave any prefix. The log brings a state forward again, the state or other
-                // nodes an archive. All column families are flushed as one, so that a prefix is one for all of them.
+                // These writes are not synced, so power loss may leave any prefix of them. The
+                // state recovers from the Raft log, and the archive from the state or from peers.
+                // Atomic flush ensures that all column families have the same prefix.
                 options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
                 options.set_atomic_flush(true);
                 if kind == Kind::Archive {
                     options.set_max_open_files(ARCHIVE_OPEN_FILES_MAX);
-                    // Each part of that cache keeps one at least.
+                    // Each shard of the table cache holds at least one open file.
                     options.set_table_cache_num_shard_bits(CACHE_SHARD_BITS);
                     options.set_db_write_buffer_size(buffer_bytes);
                 }
@@ -127,120 +144,122 @@ impl RocksDisk {
             }
         };
         let mut cache = LruCacheOptions::default();
-        cache.set_capacity(cache_bytes / blocks_part);
+        cache.set_capacity(cache_bytes / cache_divisor);
         cache.set_num_shard_bits(CACHE_SHARD_BITS);
         let cache = Cache::new_lru_cache_opts(&cache);
-        let families = spaces
+        let families = keyspaces
             .iter()
-            .map(|space| ColumnFamilyDescriptor::new(name(*space), tables(*space, &cache, buffer_bytes)));
+            .map(|keyspace| ColumnFamilyDescriptor::new(name(*keyspace), family_options(*keyspace, &cache, buffer_bytes)));
         let mut unused = Options::default();
         unused.set_write_buffer_size(UNUSED_WRITE_BUFFER_BYTES);
-        let families = families.chain([ColumnFamilyDescriptor::new(UNUSED, unused)]);
+        let families = families.chain([ColumnFamilyDescriptor::new(UNUSED_FAMILY, unused)]);
         let db = DB::open_cf_descriptors(&options, path, families).map_err(failed)?;
+        check_table_files(&db, path)?;
         Ok(Self {
             db,
             directory: Directory {
                 path: path.to_owned(),
                 retired: AtomicBool::new(false),
             },
-            room: room.clone(),
+            disk_monitor: disk_monitor.clone(),
         })
     }
 
-    /// A full disk is no damage: RocksDB goes on by itself once there is room, and so does whoever writes.
-    fn with_room(
+    /// Runs a write, and retries it for as long as the disk is full and the node is running.
+    /// RocksDB recovers from a full disk automatically once space is available.
+    fn retry_while_full(
         &self,
         write: impl Fn() -> Result<Result<(), rocksdb::Error>, DiskError>,
     ) -> Result<(), DiskError> {
-        let mut waits = false;
+        let mut logged = false;
         loop {
             match write()? {
-                Err(error) if is_full(&error) && self.room.wait_for_more() => {
-                    if !waits {
-                        tracing::error!(%error, disk = %self.directory.path.display(), "a write waits for room");
+                Err(error) if is_full(&error) && self.disk_monitor.wait_for_space() => {
+                    if !logged {
+                        tracing::error!(%error, path = %self.directory.path.display(), "the disk is full; a write is waiting for free space");
                     }
-                    waits = true;
+                    logged = true;
                 }
-                done => return done.map_err(failed),
+                result => return result.map_err(failed),
             }
         }
     }
 
     fn encode(&self, batch: &[Op]) -> Result<WriteBatch, DiskError> {
-        let mut written = WriteBatch::with_capacity_bytes(size(batch).saturating_mul(2));
+        let mut encoded = WriteBatch::with_capacity_bytes(size(batch).saturating_mul(2));
         for op in batch {
             match op {
-                Op::Put(space, key, value) => written.put_cf(self.family(*space)?, key, value),
-                Op::Delete(space, key) => written.delete_cf(self.family(*space)?, key),
-                Op::DeleteRange(space, from, until) => {
-                    written.delete_range_cf(self.family(*space)?, from, until);
+                Op::Put(keyspace, key, value) => encoded.put_cf(self.family(*keyspace)?, key, value),
+                Op::Delete(keyspace, key) => encoded.delete_cf(self.family(*keyspace)?, key),
+                Op::DeleteRange(keyspace, from, until) => {
+                    encoded.delete_range_cf(self.family(*keyspace)?, from, until);
                 }
             }
         }
-        Ok(written)
+        Ok(encoded)
     }
 
-    fn family(&self, space: Keyspace) -> Result<&ColumnFamily, DiskError> {
+    fn family(&self, keyspace: Keyspace) -> Result<&ColumnFamily, DiskError> {
         self.db
-            .cf_handle(name(space))
-            .ok_or_else(|| DiskError(format!("{space:?} is not on this disk")))
+            .cf_handle(name(keyspace))
+            .ok_or_else(|| DiskError(format!("this database has no keyspace {keyspace:?}")))
     }
 }
 
-impl Read for RocksDisk {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        self.db.get_cf(self.family(space)?, key).map_err(failed)
+impl Read for RocksStore {
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+        self.db.get_cf(self.family(keyspace)?, key).map_err(failed)
     }
 
     fn visit(
         &self,
-        space: Keyspace,
+        keyspace: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
-        walk(
-            self.db.raw_iterator_cf_opt(self.family(space)?, bounded(until)),
+        scan(
+            self.db.raw_iterator_cf_opt(self.family(keyspace)?, bounded(until)),
             from,
             visit,
         )
     }
 
-    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
-        end(self.db.raw_iterator_cf(self.family(space)?))
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
+        last_record(self.db.raw_iterator_cf(self.family(keyspace)?))
     }
 }
 
-impl KvStore for RocksDisk {
+impl KvStore for RocksStore {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
         let mut options = WriteOptions::default();
-        // RocksDB does not sync unless it is told to.
-        options.set_sync(durability == Durability::Synced && !Bug::RocksNotSynced.is_planted());
-        self.with_room(|| Ok(self.db.write_opt(self.encode(batch)?, &options)))
+        // RocksDB does not sync by default.
+        options.set_sync(durability == Durability::Synced && !crate::injected_bug!(RocksNotSynced));
+        self.retry_while_full(|| Ok(self.db.write_opt(self.encode(batch)?, &options)))
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        self.with_room(|| Ok(self.db.flush_wal(true)))
+        self.retry_while_full(|| Ok(self.db.flush_wal(true)))
     }
 
     fn size(&self) -> u64 {
-        let of = |property: &str| {
+        let sum = |property: &str| {
             let families = Keyspace::LOG
                 .iter()
                 .chain(Keyspace::STATE)
-                .filter_map(|space| self.db.cf_handle(name(*space)));
+                .filter_map(|keyspace| self.db.cf_handle(name(*keyspace)));
             let sizes = families.filter_map(|family| self.db.property_int_value_cf(family, property).ok()?);
             sizes.fold(0, u64::saturating_add)
         };
-        // Tables are about half as large as what is in them.
-        of("rocksdb.estimate-live-data-size")
+        // Compression makes tables about half as large as their contents.
+        sum("rocksdb.estimate-live-data-size")
             .saturating_mul(2)
-            .saturating_add(of("rocksdb.cur-size-active-mem-table"))
+            .saturating_add(sum("rocksdb.cur-size-active-mem-table"))
     }
 
     fn backlog(&self) -> Backlog {
-        let pending = Keyspace::LOG.iter().chain(Keyspace::STATE).filter_map(|space| {
-            let family = self.db.cf_handle(name(*space))?;
+        let pending = Keyspace::LOG.iter().chain(Keyspace::STATE).filter_map(|keyspace| {
+            let family = self.db.cf_handle(name(*keyspace))?;
             self.db
                 .property_int_value_cf(family, "rocksdb.estimate-pending-compaction-bytes")
                 .ok()?
@@ -248,19 +267,20 @@ impl KvStore for RocksDisk {
         let is_set = |property: &str| matches!(self.db.property_int_value(property), Ok(Some(1..)));
         Backlog {
             compaction_bytes: pending.fold(0, u64::saturating_add),
-            stalls: is_set("rocksdb.is-write-stopped") || is_set("rocksdb.actual-delayed-write-rate"),
+            stalled: is_set("rocksdb.is-write-stopped") || is_set("rocksdb.actual-delayed-write-rate"),
         }
     }
 
-    /// Tables that lie below all that is written never meet a new one: nothing but this takes their deleted records out.
-    /// Nor does a file of RocksDB's own log go before all that is in it is in tables.
-    fn compact(&self, space: Keyspace, until: &[u8]) -> Result<(), DiskError> {
-        let family = self.family(space)?;
+    /// Automatic compaction never rewrites tables whose keys are below all new writes, so only a
+    /// manual compaction reclaims their deleted records. All column families are flushed first,
+    /// because RocksDB deletes a WAL file only when all of its writes are in tables.
+    fn compact(&self, keyspace: Keyspace, until: &[u8]) -> Result<(), DiskError> {
+        let family = self.family(keyspace)?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         let all = Keyspace::LOG.iter().chain(Keyspace::STATE);
-        let all: Vec<_> = all.filter_map(|space| self.db.cf_handle(name(*space))).collect();
-        self.with_room(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))?;
+        let all: Vec<_> = all.filter_map(|keyspace| self.db.cf_handle(name(*keyspace))).collect();
+        self.retry_while_full(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))?;
         self.db
             .compact_range_cf_opt(family, None::<&[u8]>, Some(until), &options);
         Ok(())
@@ -268,15 +288,15 @@ impl KvStore for RocksDisk {
 
     fn view(&self) -> Box<dyn Read + '_> {
         Box::new(RocksView {
-            disk: self,
+            store: self,
             snapshot: self.db.snapshot(),
             fills_cache: true,
         })
     }
 
-    fn view_once(&self) -> Box<dyn Read + '_> {
+    fn scan_view(&self) -> Box<dyn Read + '_> {
         Box::new(RocksView {
-            disk: self,
+            store: self,
             snapshot: self.db.snapshot(),
             fills_cache: false,
         })
@@ -287,47 +307,67 @@ impl KvStore for RocksDisk {
     }
 }
 
-impl fmt::Debug for RocksDisk {
+impl fmt::Debug for RocksStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("RocksDisk").field(&self.directory.path).finish()
     }
 }
 
+/// A point-in-time view, backed by a RocksDB snapshot.
 struct RocksView<'a> {
-    disk: &'a RocksDisk,
+    store: &'a RocksStore,
     snapshot: SnapshotWithThreadMode<'a, DB>,
     fills_cache: bool,
 }
 
 impl Read for RocksView<'_> {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.snapshot
-            .get_cf(self.disk.family(space)?, key)
+            .get_cf(self.store.family(keyspace)?, key)
             .map_err(failed)
     }
 
     fn visit(
         &self,
-        space: Keyspace,
+        keyspace: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
         let mut options = bounded(until);
         options.fill_cache(self.fills_cache);
-        walk(
+        scan(
             self.snapshot
-                .raw_iterator_cf_opt(self.disk.family(space)?, options),
+                .raw_iterator_cf_opt(self.store.family(keyspace)?, options),
             from,
             visit,
         )
     }
 
-    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
-        end(self.snapshot.raw_iterator_cf(self.disk.family(space)?))
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
+        last_record(self.snapshot.raw_iterator_cf(self.store.family(keyspace)?))
     }
 }
 
+/// Checks that every table file in the manifest exists and has the recorded size.
+///
+/// If the number of open files is limited, RocksDB checks only the first 16 tables at startup. It
+/// would detect the loss of any other table only when it is read, after the node has rejoined the
+/// cluster.
+fn check_table_files(db: &DB, dir: &Path) -> Result<(), StoreError> {
+    // A background compaction must not delete a table between listing and checking it.
+    db.disable_file_deletions().map_err(failed)?;
+    for table in db.live_files().map_err(failed)? {
+        let path = dir.join(table.name.trim_start_matches('/'));
+        let problem = match fs::metadata(&path) {
+            Ok(file) if usize::try_from(file.len()) == Ok(table.size) => continue,
+            Ok(file) => format!("expected {} bytes, found {}", table.size, file.len()),
+            Err(error) => error.to_string(),
+        };
+        return Err(StoreError::Corrupt(format!("table file {}: {problem}", path.display())));
+    }
+    Ok(db.enable_file_deletions().map_err(failed)?)
+}
 fn bounded(until: Option<&[u8]>) -> ReadOptions {
     let mut options = ReadOptions::default();
     if let Some(until) = until {
@@ -336,7 +376,7 @@ fn bounded(until: Option<&[u8]>) -> ReadOptions {
     options
 }
 
-fn walk(mut iterator: DBRawIterator<'_>, from: &[u8], visit: Visitor<'_>) -> Result<(), DiskError> {
+fn scan(mut iterator: DBRawIterator<'_>, from: &[u8], visit: Visitor<'_>) -> Result<(), DiskError> {
     iterator.seek(from);
     while let Some((key, value)) = iterator.item() {
         if !visit(key, value) {
@@ -347,16 +387,17 @@ fn walk(mut iterator: DBRawIterator<'_>, from: &[u8], visit: Visitor<'_>) -> Res
     iterator.status().map_err(failed)
 }
 
-fn end(mut iterator: DBRawIterator<'_>) -> Result<Option<Record>, DiskError> {
+fn last_record(mut iterator: DBRawIterator<'_>) -> Result<Option<Record>, DiskError> {
     iterator.seek_to_last();
     let last = iterator.item().map(|(key, value)| (key.to_vec(), value.to_vec()));
     iterator.status().map_err(failed)?;
     Ok(last)
 }
 
-/// Column families' names; one once given is never reused for something else.
-fn name(space: Keyspace) -> &'static str {
-    match space {
+/// Returns the name of a keyspace's column family. Names are part of the storage format and must
+/// never be reused.
+fn name(keyspace: Keyspace) -> &'static str {
+    match keyspace {
         Keyspace::LogMeta => "log_meta",
         Keyspace::LogEntries => "log_entries",
         Keyspace::StateMeta => "state_meta",
@@ -365,9 +406,10 @@ fn name(space: Keyspace) -> &'static str {
     }
 }
 
-fn tables(space: Keyspace, cache: &Cache, buffer_bytes: usize) -> Options {
+fn family_options(keyspace: Keyspace, cache: &Cache, buffer_bytes: usize) -> Options {
     let mut blocks = BlockBasedOptions::default();
-    // Index and filter come in pieces: a state larger than the cache reads one for a row, not megabytes.
+    // Partition the index and the filter, so that a cache miss reads one partition and not several
+    // megabytes.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     blocks.set_partition_filters(true);
     blocks.set_pin_top_level_index_and_filter(true);
@@ -377,8 +419,8 @@ fn tables(space: Keyspace, cache: &Cache, buffer_bytes: usize) -> Options {
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(buffer_bytes);
-    if space == Keyspace::Rows {
-        // Most reads of rows are of rows that are not there: new nonces, new request ids.
+    if keyspace == Keyspace::Rows {
+        // Most row lookups are for keys that do not exist, such as new nonces and request IDs.
         blocks.set_bloom_filter(10.0, false);
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(0.02);
@@ -387,7 +429,7 @@ fn tables(space: Keyspace, cache: &Cache, buffer_bytes: usize) -> Options {
     options
 }
 
-/// Removes the directory of a retired database when the last user is gone.
+/// A database's directory, which is removed on drop if the database has been retired.
 struct Directory {
     path: PathBuf,
     retired: AtomicBool,
@@ -398,13 +440,13 @@ impl Drop for Directory {
         if self.retired.load(Ordering::Acquire)
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
-            // Removed at the next start.
-            tracing::warn!(path = %self.path.display(), %error, "a replaced state was not removed");
+            // The next start removes it.
+            tracing::warn!(path = %self.path.display(), %error, "could not remove a replaced state database");
         }
     }
 }
 
-/// As the system says it (`ENOSPC`, `EDQUOT`); RocksDB's binding gives words alone.
+/// Returns whether an error is `ENOSPC` or `EDQUOT`. The bindings expose only the error's text.
 fn is_full(error: &rocksdb::Error) -> bool {
     ["No space left on device", "Disk quota exceeded"]
         .iter()

@@ -1,28 +1,48 @@
-//! How openraft's values rest on disk and in snapshots. Field and variant numbers are never reused.
+//! The CBOR encoding of openraft's types in the databases and in snapshots.
+//!
+//! Field and variant numbers are part of the storage format and must never be reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use minicbor::{Decode, Encode};
 use openraft::EntryPayload;
+use openraft::errors::MembershipError;
 use openraft::impls::leader_id_adv::LeaderId;
 
 use crate::raft::type_config::{self, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 
-/// Encodes a log entry without copying its payload first.
+/// The reason why a stored record cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// The bytes are not the CBOR encoding of the expected type.
+    #[error(transparent)]
+    Cbor(#[from] minicbor::decode::Error),
+    /// The record is followed by more bytes.
+    #[error("unexpected bytes after the end of the record")]
+    TrailingBytes,
+    /// The record contains an invalid membership.
+    #[error(transparent)]
+    Membership(#[from] MembershipError<u64>),
+}
+
+/// Encodes a log entry without an intermediate copy of its payload.
 pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
     let payload = match &entry.payload {
         EntryPayload::Blank => PayloadRecord::Blank,
         EntryPayload::Normal(payload) => PayloadRecord::Batch(payload.bytes()),
-        EntryPayload::Membership(membership) => PayloadRecord::Membership(MembershipRecord::of(membership)),
+        EntryPayload::Membership(membership) => PayloadRecord::Membership(MembershipRecord::new(membership)),
     };
     machine::row::bytes(&EntryRecord {
-        log_id: LogIdRecord::of(&entry.log_id),
+        log_id: LogIdRecord::new(&entry.log_id),
         payload,
     })
 }
 
-/// Decodes a log entry; the error says what is wrong with its bytes.
-pub fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
+/// Decodes a stored log entry.
+///
+/// # Errors
+/// Fails if `bytes` is not exactly one valid entry.
+pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
     let record: EntryRecord<'_> = exact(bytes)?;
     let payload = match record.payload {
         PayloadRecord::Blank => EntryPayload::Blank,
@@ -43,7 +63,7 @@ pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {
     })
 }
 
-pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, String> {
+pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
     let record: VoteRecord = exact(bytes)?;
     let leader_id = LeaderId {
         term: record.term,
@@ -56,29 +76,29 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, String> {
 }
 
 pub(crate) fn encode_log_id(log_id: &LogId) -> Vec<u8> {
-    machine::row::bytes(&LogIdRecord::of(log_id))
+    machine::row::bytes(&LogIdRecord::new(log_id))
 }
 
-pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, String> {
+pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeError> {
     Ok(exact::<LogIdRecord>(bytes)?.value())
 }
 
 pub(crate) fn encode_membership(membership: &StoredMembership) -> Vec<u8> {
-    machine::row::bytes(&StoredMembershipRecord::of(membership))
+    machine::row::bytes(&StoredMembershipRecord::new(membership))
 }
 
-pub(crate) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, String> {
+pub(crate) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, DecodeError> {
     exact::<StoredMembershipRecord>(bytes)?.value()
 }
 
-/// Decodes all of the bytes.
-pub(crate) fn exact<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, String> {
+/// Decodes a value that must occupy all of `bytes`.
+pub(crate) fn exact<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, DecodeError> {
     let mut decoder = minicbor::Decoder::new(bytes);
-    let value = decoder.decode().map_err(|error| error.to_string())?;
+    let value = decoder.decode()?;
     if decoder.position() == bytes.len() {
         Ok(value)
     } else {
-        Err("bytes follow the record".to_owned())
+        Err(DecodeError::TrailingBytes)
     }
 }
 
@@ -121,7 +141,7 @@ pub(crate) struct LogIdRecord {
 }
 
 impl LogIdRecord {
-    pub fn of(log_id: &LogId) -> Self {
+    pub fn new(log_id: &LogId) -> Self {
         Self {
             term: log_id.leader_id.term,
             node: log_id.leader_id.node_id,
@@ -149,14 +169,14 @@ pub(crate) struct StoredMembershipRecord {
 }
 
 impl StoredMembershipRecord {
-    pub fn of(stored: &StoredMembership) -> Self {
+    pub fn new(stored: &StoredMembership) -> Self {
         Self {
-            log_id: stored.log_id().as_ref().map(LogIdRecord::of),
-            membership: MembershipRecord::of(stored.membership()),
+            log_id: stored.log_id().as_ref().map(LogIdRecord::new),
+            membership: MembershipRecord::new(stored.membership()),
         }
     }
 
-    pub fn value(self) -> Result<StoredMembership, String> {
+    pub fn value(self) -> Result<StoredMembership, DecodeError> {
         let log_id = self.log_id.as_ref().map(LogIdRecord::value);
         Ok(StoredMembership::new(log_id, self.membership.value()?))
     }
@@ -164,16 +184,16 @@ impl StoredMembershipRecord {
 
 #[derive(Encode, Decode)]
 struct MembershipRecord {
-    /// The voters; two sets while a change is under way.
+    /// The voters. There are two sets during a membership change (joint consensus).
     #[n(0)]
     configs: Vec<BTreeSet<u64>>,
-    /// All members, learners too.
+    /// All members, including learners.
     #[n(1)]
     nodes: BTreeMap<u64, Member>,
 }
 
 impl MembershipRecord {
-    fn of(membership: &Membership) -> Self {
+    fn new(membership: &Membership) -> Self {
         Self {
             configs: membership.get_joint_config().clone(),
             nodes: membership
@@ -183,8 +203,8 @@ impl MembershipRecord {
         }
     }
 
-    fn value(self) -> Result<Membership, String> {
-        Membership::new(self.configs, self.nodes).map_err(|error| error.to_string())
+    fn value(self) -> Result<Membership, DecodeError> {
+        Ok(Membership::new(self.configs, self.nodes)?)
     }
 }
 
@@ -214,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_votes_and_memberships_read_back_the_same() {
+    fn entries_votes_and_memberships_round_trip() {
         let log_id = LogIdRecord {
             term: 3,
             node: u64::MAX,
@@ -229,24 +249,24 @@ mod tests {
         for payload in payloads {
             let entry = Entry { log_id, payload };
             let bytes = encode_entry(&entry);
-            assert_eq!(decode_entry(&bytes), Ok(entry));
+            assert_eq!(decode_entry(&bytes).unwrap(), entry);
             assert!(decode_entry(&bytes[..bytes.len() - 1]).is_err());
             assert!(decode_entry(&[&bytes[..], &[0]].concat()).is_err());
         }
         for vote in [Vote::new(3, 4), Vote::new_committed(5, 6)] {
-            assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
+            assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);
         }
         for stored in [
             StoredMembership::default(),
             StoredMembership::new(Some(log_id), membership()),
         ] {
-            assert_eq!(decode_membership(&encode_membership(&stored)), Ok(stored));
+            assert_eq!(decode_membership(&encode_membership(&stored)).unwrap(), stored);
         }
     }
 
-    /// The bytes rest on disks: this test changes only together with a new format version.
+    /// These bytes are stored on disk, so changing them requires a new storage format version.
     #[test]
-    fn bytes_are_as_they_were_given() {
+    fn encoding_is_stable() {
         let log_id = LogIdRecord {
             term: 3,
             node: 4,

@@ -1,3 +1,9 @@
+//! An in-memory cache of the most recent log entries.
+//!
+//! The cache makes an entry readable as soon as it is appended, before it has been written. It also
+//! lets the node apply and replicate recent entries without reading from disk. An entry is evicted
+//! only after it has been written.
+
 use std::collections::VecDeque;
 use std::io;
 
@@ -5,35 +11,34 @@ use openraft::EntryPayload;
 
 use crate::raft::type_config::{Entry, LogId};
 
-/// The newest entries, in memory: an entry can be read as soon as it is appended, before it is written, and
-/// entries are applied and replicated without a read from disk.
+/// The most recent log entries, and the bounds of the whole log.
 #[derive(Debug)]
 pub(crate) struct LogCache {
     entries: VecDeque<Entry>,
-    /// The index of the first of `entries`, or of the next one where there are none.
+    /// The index of the first cached entry, or of the next entry if the cache is empty.
     first: u64,
     bytes: usize,
     bytes_max: usize,
     /// Entries below this index are on disk.
     written: u64,
     purged: Option<LogId>,
-    /// The index of the first entry, in memory or on disk: after the purged one, where any was purged.
+    /// The index of the first entry of the log, whether it is cached or not.
     begin: u64,
-    /// The last entry, in memory or on disk.
+    /// The last entry of the log, whether it is cached or not.
     last: Option<LogId>,
 }
 
-/// Where the entries of a range are.
+/// Describes how to read a range of entries.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    /// Those on disk: `from..until`, empty where all are in memory.
-    pub disk: std::ops::Range<u64>,
-    /// Those after them, cut off by the limit.
+pub(crate) struct ReadPlan {
+    /// The indexes to read from disk. The range is empty if all entries are cached.
+    pub on_disk: std::ops::Range<u64>,
+    /// The cached entries that follow, up to the size limit.
     pub memory: Vec<Entry>,
 }
 
 impl LogCache {
-    /// Knows a log on disk: what was purged, the first index that is there, and the last entry.
+    /// Creates an empty cache for a stored log that starts at index `begin` and ends with `last`.
     pub fn new(purged: Option<LogId>, begin: u64, last: Option<LogId>, bytes_max: usize) -> Self {
         let next = last.or(purged).map_or(0, |id| id.index.saturating_add(1));
         Self {
@@ -48,7 +53,7 @@ impl LogCache {
         }
     }
 
-    /// The last entry's id, or the purged one's where there is no entry.
+    /// Returns the ID of the last entry, or of the last purged entry if the log is empty.
     pub fn last(&self) -> Option<LogId> {
         self.last.or(self.purged)
     }
@@ -57,10 +62,11 @@ impl LogCache {
         self.purged
     }
 
-    /// Takes in entries that follow the last one.
+    /// Appends entries to the cache.
     ///
     /// # Errors
-    /// They do not: a hole in the log would be taken for a whole one.
+    /// Fails if the entries do not directly follow the last one, because the log must not have
+    /// holes.
     pub fn append(&mut self, entries: &[Entry]) -> io::Result<()> {
         for entry in entries {
             let index = entry.log_id.index;
@@ -85,12 +91,13 @@ impl LogCache {
         Ok(())
     }
 
-    /// The first entry that is not on disk yet.
+    /// Returns the index of the first entry that is not on disk yet.
     pub fn unwritten(&self) -> u64 {
         self.written
     }
 
-    /// Notes that entries below this index are on disk, and lets go of what memory need not hold.
+    /// Records that the entries below `until` are on disk, and evicts entries if the cache is too
+    /// large.
     pub fn written(&mut self, until: u64) {
         self.written = self.written.max(until);
         while self.bytes > self.bytes_max && self.first < self.written {
@@ -102,12 +109,12 @@ impl LogCache {
         }
     }
 
-    /// Removes the entries after this one; `last` is its id.
+    /// Removes all entries after `last`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         let next = last.or(self.purged).map_or(0, |id| id.index.saturating_add(1));
-        // INVARIANT: what is appended at these indexes from now on is not on disk yet.
+        // INVARIANT: New entries at the truncated indexes must not be considered written.
         self.written = self.written.min(next);
-        if self.last.is_none_or(|own| own.index < next) {
+        if self.last.is_none_or(|current| current.index < next) {
             return;
         }
         while self.next() > next.max(self.first) {
@@ -122,7 +129,7 @@ impl LogCache {
         self.last = if last > self.purged { last } else { None };
     }
 
-    /// Removes the entries up to this one.
+    /// Removes all entries up to and including `upto`.
     pub fn purge(&mut self, upto: LogId) {
         let next = upto.index.saturating_add(1);
         while self.first < next {
@@ -144,17 +151,17 @@ impl LogCache {
         self.begin = self.begin.max(next);
     }
 
-    /// Plans a read of `from..until`, as far as the log has it.
-    pub fn plan(&self, from: u64, until: u64, bytes_max: usize) -> Plan {
+    /// Plans a read of the part of `from..until` that the log contains.
+    pub fn plan(&self, from: u64, until: u64, bytes_max: usize) -> ReadPlan {
         let end = self.last.map_or(self.begin, |id| id.index.saturating_add(1));
         let (from, until) = (from.max(self.begin), until.min(end));
         if from >= until {
-            return Plan {
-                disk: 0..0,
+            return ReadPlan {
+                on_disk: 0..0,
                 memory: Vec::new(),
             };
         }
-        let disk = from..until.min(self.first).max(from);
+        let on_disk = from..until.min(self.first).max(from);
         let skip = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
         let mut bytes = 0_usize;
         let memory = self
@@ -168,7 +175,7 @@ impl LogCache {
             })
             .cloned()
             .collect();
-        Plan { disk, memory }
+        ReadPlan { on_disk, memory }
     }
 
     fn next(&self) -> u64 {
@@ -177,7 +184,7 @@ impl LogCache {
     }
 }
 
-/// Bytes an entry counts for; the rest of it is small.
+/// Returns the approximate size of an entry in bytes.
 pub(crate) fn size(entry: &Entry) -> usize {
     const OVERHEAD: usize = 128;
     match &entry.payload {

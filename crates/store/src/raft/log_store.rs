@@ -1,4 +1,6 @@
-//! The Raft log: vote, entries, and what was purged. Nothing is reported before it is synced.
+//! Stores the Raft log entries, the vote, and the committed and purged log IDs.
+//!
+//! Entries, votes, truncations and purges are acknowledged only after they have been synced.
 
 use std::fmt;
 use std::io;
@@ -11,54 +13,56 @@ use futures::{Stream, stream};
 use openraft::base::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
+use parking_lot::Mutex;
 
 use crate::data_dir::DataDir;
 use crate::error::StoreError;
 use crate::executor::Executor;
-use crate::guarded::Guarded;
 use crate::keys;
 use crate::kv::{self, DiskError, Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
-use crate::raft::log_cache::{self, LogCache, Plan};
+use crate::raft::log_cache::{self, LogCache, ReadPlan};
 use crate::raft::log_writer::Writer;
 use crate::raft::type_config::{Entry, LogId, Raft, Vote};
 use crate::state::current::CurrentState;
-use crate::testing::failpoint::Point;
-use crate::testing::injected_bugs::Bug;
+use crate::testing::fail_point;
 
-/// The log as openraft writes it.
+/// The write side of the Raft log, which openraft owns.
 #[derive(Debug)]
 pub struct LogStore(Arc<Log>);
 
-/// The log as replication and apply read it.
+/// The read side of the Raft log, which openraft uses to replicate and apply entries.
 #[derive(Debug, Clone)]
 pub struct LogReader(Arc<Log>);
 
-/// How far what is committed may be ahead of what the disk says of it: a node that starts hears the rest from its leader.
-const COMMITTED_AHEAD: u64 = 64;
+/// The committed index is saved once it has advanced this far. After a restart, the node learns the
+/// rest from the leader.
+const COMMITTED_SAVE_INTERVAL: u64 = 64;
 
-/// Bytes that one limited read gives at most, beyond its first entry: what one message to a peer may hold.
+/// The size limit of one read, which is also the limit of one replication message. A read always
+/// returns at least one entry.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// What the log has taken in since the last snapshot, and what of it can go.
+/// Tracks the growth of the log since the last snapshot, and reclaims the space of purged entries.
 #[derive(Debug, Clone)]
 pub(crate) struct Growth {
-    disk: Arc<dyn KvStore>,
+    db: Arc<dyn KvStore>,
     bytes: Arc<AtomicU64>,
     opened: SystemTime,
 }
 
 impl Growth {
-    /// Of a log that was there: all that it has counts, so that the next snapshot comes rather early than late.
-    fn of(disk: Arc<dyn KvStore>) -> Self {
+    /// Counts the whole existing log as growth, so that the next snapshot is built early rather
+    /// than late.
+    fn new(db: Arc<dyn KvStore>) -> Self {
         Self {
-            bytes: Arc::new(AtomicU64::new(disk.size())),
-            disk,
+            bytes: Arc::new(AtomicU64::new(db.size())),
+            db,
             opened: SystemTime::now(),
         }
     }
 
-    fn by(&self, ops: &[Op]) {
+    fn add(&self, ops: &[Op]) {
         let bytes = u64::try_from(kv::size(ops)).unwrap_or(u64::MAX);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -67,116 +71,119 @@ impl Growth {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// A snapshot covers what came before these bytes.
-    pub fn begin_after(&self, bytes: u64) {
+    /// Subtracts the growth that a new snapshot covers.
+    pub fn subtract(&self, bytes: u64) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// How long ago a snapshot was made; without one, how long the log is open.
-    pub fn age(&self, made: Option<SystemTime>) -> Duration {
-        made.unwrap_or(self.opened).elapsed().unwrap_or_default()
+    /// Returns the time since `snapshot_time`, or since the log was opened if there is no snapshot.
+    pub fn age(&self, snapshot_time: Option<SystemTime>) -> Duration {
+        snapshot_time.unwrap_or(self.opened).elapsed().unwrap_or_default()
     }
 
-    /// Gives back the room of purged entries.
-    pub fn give_back_purged(&self) -> Result<(), StoreError> {
-        let Some(purged) = self.disk.get(Keyspace::LogMeta, keys::PURGED)? else {
+    /// Reclaims the disk space of purged entries.
+    pub fn compact_purged(&self) -> Result<(), StoreError> {
+        let Some(purged) = self.db.get(Keyspace::LogMeta, keys::PURGED)? else {
             return Ok(());
         };
-        let purged = codec::decode_log_id(&purged).map_err(StoreError::Damaged)?;
+        let purged = codec::decode_log_id(&purged).map_err(StoreError::corrupt)?;
         let until = keys::number(purged.index.saturating_add(1));
-        Ok(self.disk.compact(Keyspace::LogEntries, &until)?)
+        Ok(self.db.compact(Keyspace::LogEntries, &until)?)
     }
 }
 
 struct Log {
-    // Dropped in this order: the writer ends, the database closes, the directory is unlocked.
+    // Fields are dropped in order: the writer stops, the database is closed, and the directory is
+    // unlocked.
     writer: Writer,
-    disk: Arc<dyn KvStore>,
-    tail: Arc<Guarded<LogCache>>,
-    vote: Guarded<Option<Vote>>,
-    committed: Guarded<Option<LogId>>,
-    /// The index that the disk has of it.
+    db: Arc<dyn KvStore>,
+    cache: Arc<Mutex<LogCache>>,
+    vote: Mutex<Option<Vote>>,
+    committed: Mutex<Option<LogId>>,
+    /// The committed index that was last written to disk.
     committed_saved: AtomicU64,
     growth: Growth,
-    live: Arc<CurrentState>,
-    work: Executor,
-    _home: Arc<dyn DataDir>,
+    current: Arc<CurrentState>,
+    executor: Executor,
+    _data_dir: Arc<dyn DataDir>,
 }
 
 impl LogStore {
-    /// Opens the log that is on the disk.
+    /// Opens the log and checks that it is consistent with the state and the snapshot.
     pub(crate) fn open(
-        disk: Arc<dyn KvStore>,
+        db: Arc<dyn KvStore>,
         writer: Writer,
-        live: Arc<CurrentState>,
-        home: Arc<dyn DataDir>,
-        work: Executor,
-        tail_bytes: usize,
+        current: Arc<CurrentState>,
+        data_dir: Arc<dyn DataDir>,
+        executor: Executor,
+        cache_bytes: usize,
     ) -> Result<Self, StoreError> {
-        let meta = |key: &[u8]| disk.get(Keyspace::LogMeta, key);
+        let meta = |key: &[u8]| db.get(Keyspace::LogMeta, key);
         let vote = meta(keys::VOTE)?.map(|bytes| codec::decode_vote(&bytes));
         let vote = vote
             .transpose()
-            .map_err(|what| StoreError::Damaged(format!("the vote: {what}")))?;
+            .map_err(|error| StoreError::Corrupt(format!("cannot decode the vote: {error}")))?;
         let log_id = |name: &str, bytes: Option<Vec<u8>>| {
             bytes
                 .map(|bytes| codec::decode_log_id(&bytes))
                 .transpose()
-                .map_err(|what| StoreError::Damaged(format!("the {name} log id: {what}")))
+                .map_err(|error| StoreError::Corrupt(format!("cannot decode the {name} log ID: {error}")))
         };
         let purged = log_id("purged", meta(keys::PURGED)?)?;
         let committed = log_id("committed", meta(keys::COMMITTED)?)?;
-        let last = match disk.last(Keyspace::LogEntries)? {
-            Some((key, value)) => Some(entry(&key, &value).map_err(StoreError::Damaged)?.log_id),
+        let last = match db.last(Keyspace::LogEntries)? {
+            Some((key, value)) => Some(entry(&key, &value)?.log_id),
             None => None,
         };
-        let begin = first(&*disk, purged.map(|id| id.index))?;
-        // Of a member, the log is never behind the state, and a vote comes before both.
-        if !home.identity().cluster_id.is_empty() {
-            let of_snapshot = home.snapshot().and_then(|snapshot| snapshot.info().applied);
-            let durable = [&last, &purged, &of_snapshot]
+        let begin = first_index(&*db, purged.map(|id| id.index))?;
+        // On a cluster member, the log must cover the state, and a vote must precede any log entry.
+        if !data_dir.identity().cluster_id.is_empty() {
+            let snapshot_applied = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
+            let durable = [&last, &purged, &snapshot_applied]
                 .into_iter()
                 .flatten()
                 .map(|id| id.index)
                 .max();
-            let applied = live.progress().borrow().applied_index;
-            // A process that dies may leave a state that went ahead of the log's own disk, as far as it says so.
+            let applied = current.progress().borrow().applied_index;
+            // The exception is an entry that a quorum committed, and this node applied, before its
+            // own log write finished. The state records where the durable log ended at that time.
             let next = durable.map_or(0, |last| last.saturating_add(1));
-            let went_ahead = live.went_ahead_of()?.is_some_and(|missing| missing <= next);
+            let went_ahead = current.went_ahead_of()?.is_some_and(|missing| missing <= next);
             if applied > durable.unwrap_or(0) && !went_ahead {
-                return Err(StoreError::Damaged(format!(
+                return Err(StoreError::Corrupt(format!(
                     "the state has applied entry {applied}, but the log ends at {durable:?}: synced entries are missing"
                 )));
             }
             if vote.is_none() && last.is_some() {
-                return Err(StoreError::Damaged(
-                    "the vote is missing beside a log: it could be given twice".to_owned(),
+                return Err(StoreError::Corrupt(
+                    "the log has entries but no vote, so this node could vote twice in one term".to_owned(),
                 ));
             }
         }
-        let tail = LogCache::new(purged, begin, last, tail_bytes);
-        live.log_is_written(tail.unwritten());
+        let cache = LogCache::new(purged, begin, last, cache_bytes);
+        current.set_first_unwritten(cache.unwritten());
         Ok(Self(Arc::new(Log {
             writer,
-            tail: Arc::new(Guarded::new(tail)),
-            vote: Guarded::new(vote),
-            committed: Guarded::new(committed),
+            cache: Arc::new(Mutex::new(cache)),
+            vote: Mutex::new(vote),
+            committed: Mutex::new(committed),
             committed_saved: AtomicU64::new(committed.map_or(0, |id| id.index)),
-            growth: Growth::of(Arc::clone(&disk)),
-            disk,
-            live,
-            work,
-            _home: home,
+            growth: Growth::new(Arc::clone(&db)),
+            db,
+            current,
+            executor,
+            _data_dir: data_dir,
         })))
     }
 
-    /// What will be purged once openraft has started: it takes entries that only the state has for purged, too.
+    /// Returns the last purged log ID as of the end of openraft's startup. If the state is ahead of
+    /// the log, openraft purges the log up to `applied`.
     pub(crate) fn begins_after(&self, applied: Option<LogId>) -> Option<LogId> {
-        let tail = self.0.tail.lock();
-        if tail.last() < applied {
+        let cache = self.0.cache.lock();
+        if cache.last() < applied {
             applied
         } else {
-            tail.purged()
+            cache.purged()
         }
     }
 
@@ -185,20 +192,21 @@ impl LogStore {
     }
 }
 
-/// Where the log begins: right after what was purged.
-fn first(disk: &dyn KvStore, purged: Option<u64>) -> Result<u64, StoreError> {
+/// Returns the index of the first stored entry, and checks that it directly follows the purged
+/// entries.
+fn first_index(db: &dyn KvStore, purged: Option<u64>) -> Result<u64, StoreError> {
     let mut found = None;
-    disk.visit(Keyspace::LogEntries, &[], None, &mut |key, _| {
+    db.visit(Keyspace::LogEntries, &[], None, &mut |key, _| {
         found = Some(keys::read_number(key));
         false
     })?;
     let begin = purged.map_or(0, |index| index.saturating_add(1));
     let found = found
         .transpose()
-        .map_err(|error| StoreError::Damaged(format!("log entry: {error}")))?;
+        .map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))?;
     match found {
-        Some(first) if purged.is_some() && first != begin => Err(StoreError::Damaged(format!(
-            "log entry {begin} is missing: {first} is the first"
+        Some(first) if purged.is_some() && first != begin => Err(StoreError::Corrupt(format!(
+            "log entry {begin} is missing; the first stored entry is {first}"
         ))),
         Some(first) => Ok(first),
         None => Ok(begin),
@@ -209,10 +217,10 @@ impl RaftLogStorage<Raft> for LogStore {
     type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> Result<LogState<Raft>, io::Error> {
-        let tail = self.0.tail.lock();
+        let cache = self.0.cache.lock();
         Ok(LogState {
-            last_purged_log_id: tail.purged(),
-            last_log_id: tail.last(),
+            last_purged_log_id: cache.purged(),
+            last_log_id: cache.last(),
         })
     }
 
@@ -222,25 +230,26 @@ impl RaftLogStorage<Raft> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let put = Op::Put(Keyspace::LogMeta, keys::VOTE.to_vec(), codec::encode_vote(vote));
-        Point::VoteComes.reached();
-        if Bug::VoteNotSynced.is_planted() {
+        fail_point!(BeforeVote);
+        if crate::injected_bug!(VoteNotSynced) {
             self.0
                 .writer
                 .submit(vec![put], Durability::Unsynced, Box::new(drop));
         } else {
-            self.0.written(vec![put]).await?;
+            self.0.write_synced(vec![put]).await?;
         }
-        Point::VoteSynced.reached();
+        fail_point!(VoteSynced);
         *self.0.vote.lock() = Some(*vote);
         Ok(())
     }
 
-    /// Now and then, and not synced: a crash may take it back to an earlier one, never to one that was not committed.
+    /// Saves the committed log ID occasionally and without a sync. After a crash, the stored ID may
+    /// be older, but it always refers to a committed entry.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         *self.0.committed.lock() = committed;
         let index = committed.map_or(0, |id| id.index);
         let saved = self.0.committed_saved.load(Ordering::Relaxed);
-        if (saved..saved.saturating_add(COMMITTED_AHEAD)).contains(&index) {
+        if (saved..saved.saturating_add(COMMITTED_SAVE_INTERVAL)).contains(&index) {
             return Ok(());
         }
         self.0.committed_saved.store(index, Ordering::Relaxed);
@@ -252,7 +261,7 @@ impl RaftLogStorage<Raft> for LogStore {
             ),
             None => Op::Delete(Keyspace::LogMeta, keys::COMMITTED.to_vec()),
         };
-        // A failure shows at the next write, which the writer fails too.
+        // The result can be ignored, because after a failure the writer fails all later writes.
         self.0
             .writer
             .submit(vec![op], Durability::Unsynced, Box::new(|_| {}));
@@ -276,24 +285,25 @@ impl RaftLogStorage<Raft> for LogStore {
                 Op::Put(Keyspace::LogEntries, key, codec::encode_entry(entry))
             })
             .collect();
-        self.0.growth.by(&ops);
+        self.0.growth.add(&ops);
         let until = entries
             .last()
             .map_or(0, |entry| entry.log_id.index.saturating_add(1));
-        self.0.tail.lock().append(&entries)?;
-        // The tail alone: were the writer's thread the last to hold the log, nobody would wait for it to end.
-        let (tail, live) = (Arc::clone(&self.0.tail), Arc::clone(&self.0.live));
+        self.0.cache.lock().append(&entries)?;
+        // The callback must not own the `Log`. If the writer thread dropped the last reference to
+        // it, no other thread would wait for the writer to finish.
+        let (cache, current) = (Arc::clone(&self.0.cache), Arc::clone(&self.0.current));
         let done = move |result: Result<(), DiskError>| {
             if result.is_ok() {
-                Point::EntriesSynced.reached();
-                let mut tail = tail.lock();
-                tail.written(until);
-                live.log_is_written(tail.unwritten());
+                fail_point!(EntriesSynced);
+                let mut cache = cache.lock();
+                cache.written(until);
+                current.set_first_unwritten(cache.unwritten());
             }
             callback.io_completed(result.map_err(io::Error::from));
         };
-        Point::EntriesReadable.reached();
-        let durability = match Bug::AnswerBeforeSync.is_planted() {
+        fail_point!(EntriesReadable);
+        let durability = match crate::injected_bug!(AnswerBeforeSync) {
             true => Durability::Unsynced,
             false => Durability::Synced,
         };
@@ -303,29 +313,30 @@ impl RaftLogStorage<Raft> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from = last.map_or(0, |id| id.index.saturating_add(1));
-        // Readers stop seeing them at once.
-        self.0.change(|tail| tail.truncate_after(last));
-        Point::TruncationComes.reached();
-        self.0.written(vec![delete_entries(from, u64::MAX)]).await?;
-        Point::TruncationSynced.reached();
-        // INVARIANT: the writes of the removed entries are over, so that what follows is not taken for written.
-        self.0.change(|tail| tail.truncate_after(last));
+        // Hide the entries from readers immediately.
+        self.0.update_cache(|cache| cache.truncate_after(last));
+        fail_point!(BeforeTruncation);
+        self.0.write_synced(vec![delete_entries(from, u64::MAX)]).await?;
+        fail_point!(TruncationSynced);
+        // INVARIANT: Pending appends of the removed entries have now finished, and they may have
+        // advanced the written index. Reset it, so that new entries are not considered written.
+        self.0.update_cache(|cache| cache.truncate_after(last));
         Ok(())
     }
 
-    /// Purges the log up to here, after making the state durable that the entries made.
+    /// Deletes the entries up to and including `upto`, after syncing the state that they produced.
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        if self.0.tail.lock().purged() >= Some(upto) {
+        if self.0.cache.lock().purged() >= Some(upto) {
             return Ok(());
         }
-        if self.0.live.durable() < Some(upto) {
-            let live = Arc::clone(&self.0.live);
-            self.0.work.run(move || live.flush()).await??;
+        if self.0.current.durable() < Some(upto) {
+            let current = Arc::clone(&self.0.current);
+            self.0.executor.run(move || current.flush()).await??;
         }
-        Point::PurgeComes.reached();
-        self.0.change(|tail| tail.purge(upto));
+        fail_point!(BeforePurge);
+        self.0.update_cache(|cache| cache.purge(upto));
         self.0
-            .written(vec![
+            .write_synced(vec![
                 Op::Put(
                     Keyspace::LogMeta,
                     keys::PURGED.to_vec(),
@@ -334,7 +345,7 @@ impl RaftLogStorage<Raft> for LogStore {
                 delete_entries(0, upto.index.saturating_add(1)),
             ])
             .await?;
-        Point::PurgeSynced.reached();
+        fail_point!(PurgeSynced);
         Ok(())
     }
 }
@@ -356,7 +367,7 @@ impl RaftLogReader<Raft> for LogReader {
         self.0.read(start, end, READ_BYTES_MAX)
     }
 
-    /// Reads piece by piece, so that a long range is never in memory at once.
+    /// Reads the range in chunks, so that a long range is never in memory all at once.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -365,19 +376,19 @@ impl RaftLogReader<Raft> for LogReader {
         RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend,
     {
         let (from, until) = bounds(&range);
-        let pieces = ChunkedRange {
+        let chunks = ChunkedRange {
             log: Arc::clone(&self.0),
             next: from,
             until,
             read: Vec::new().into_iter(),
         };
-        stream::unfold(pieces, |mut pieces| async move {
-            pieces.next().map(|entry| (entry, pieces))
+        stream::unfold(chunks, |mut chunks| async move {
+            chunks.next().map(|entry| (entry, chunks))
         })
     }
 }
 
-/// A range of the log, read a piece at a time.
+/// An iterator over a range of the log that reads one chunk at a time.
 struct ChunkedRange {
     log: Arc<Log>,
     next: u64,
@@ -410,40 +421,40 @@ impl ChunkedRange {
 }
 
 impl Log {
-    /// Changes what is known of the log, for readers and for whoever applies.
-    fn change(&self, change: impl FnOnce(&mut LogCache)) {
-        let mut tail = self.tail.lock();
-        change(&mut tail);
-        self.live.log_is_written(tail.unwritten());
+    /// Modifies the cache, and publishes the resulting written index to the state machine.
+    fn update_cache(&self, update: impl FnOnce(&mut LogCache)) {
+        let mut cache = self.cache.lock();
+        update(&mut cache);
+        self.current.set_first_unwritten(cache.unwritten());
     }
 
-    /// Writes and waits until it is synced.
-    async fn written(&self, ops: Vec<Op>) -> io::Result<()> {
+    /// Writes a batch and waits until it is synced.
+    async fn write_synced(&self, ops: Vec<Op>) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         self.writer.submit(
             ops,
             Durability::Synced,
             Box::new(move |result| {
-                // Whoever waited may be gone: the node is shutting down.
+                // The receiver is gone if the node is shutting down.
                 let _ = done.send(result);
             }),
         );
         written.await.map_err(io::Error::other)?.map_err(io::Error::from)
     }
 
-    /// Reads `from..until` as far as the log has it, as of now, and stops beyond the limit.
+    /// Reads the part of `from..until` that the log contains, up to `bytes_max`.
     fn read(&self, from: u64, until: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let tail = self.tail.lock();
-        let Plan { disk, memory } = tail.plan(from, until, bytes_max);
-        if disk.is_empty() {
+        let cache = self.cache.lock();
+        let ReadPlan { on_disk, memory } = cache.plan(from, until, bytes_max);
+        if on_disk.is_empty() {
             return Ok(memory);
         }
-        // The view is taken under the lock: what is purged or truncated afterwards does not show in it.
-        let view = self.disk.view();
-        drop(tail);
-        let mut entries = read_entries(view.as_ref(), disk.clone(), bytes_max)?;
-        let whole = entries.last().map(|last| last.log_id.index.saturating_add(1)) == Some(disk.end);
-        if whole {
+        // Create the view under the lock, so that a later purge or truncation cannot affect it.
+        let view = self.db.view();
+        drop(cache);
+        let mut entries = read_entries(view.as_ref(), on_disk.clone(), bytes_max)?;
+        let is_complete = entries.last().map(|last| last.log_id.index.saturating_add(1)) == Some(on_disk.end);
+        if is_complete {
             let mut bytes = entries.iter().map(log_cache::size).fold(0, usize::saturating_add);
             entries.extend(memory.into_iter().take_while(|entry| {
                 bytes = bytes.saturating_add(log_cache::size(entry));
@@ -454,14 +465,14 @@ impl Log {
     }
 }
 
-/// Reads entries that must all be there, until the limit is passed.
+/// Reads a range of entries from disk, up to `bytes_max`. A missing entry is an error.
 fn read_entries(
     view: &(impl Read + ?Sized),
     range: std::ops::Range<u64>,
     bytes_max: usize,
 ) -> io::Result<Vec<Entry>> {
     let mut entries: Vec<Entry> = Vec::new();
-    let mut broken = None;
+    let mut failure = None;
     let mut expected = range.start;
     let mut bytes = 0_usize;
     let (from, until) = (keys::number(range.start), keys::number(range.end));
@@ -480,39 +491,33 @@ fn read_entries(
                 true
             }
             Ok(read) => {
-                broken = Some(format!(
-                    "log entry {expected} is missing: {} follows",
+                failure = Some(StoreError::Corrupt(format!(
+                    "log entry {expected} is missing; the next stored entry is {}",
                     read.log_id.index
-                ));
+                )));
                 false
             }
-            Err(what) => {
-                broken = Some(what);
+            Err(error) => {
+                failure = Some(error);
                 false
             }
         },
     )?;
-    if broken.is_none() && bytes <= bytes_max && expected < range.end {
-        broken = Some(format!("log entry {expected} is missing"));
+    if failure.is_none() && bytes <= bytes_max && expected < range.end {
+        failure = Some(StoreError::Corrupt(format!("log entry {expected} is missing")));
     }
-    match broken {
-        Some(what) => Err(io::Error::other(StoreError::Damaged(what))),
-        None => Ok(entries),
-    }
+    failure.map_or(Ok(entries), |error| Err(error.into()))
 }
 
-/// Decodes an entry and holds it against its key; the error names the index.
-fn entry(key: &[u8], value: &[u8]) -> Result<Entry, String> {
-    let index = keys::read_number(key).map_err(|error| format!("log entry: {error}"))?;
-    let entry = codec::decode_entry(value).map_err(|what| format!("log entry {index}: {what}"))?;
-    if entry.log_id.index == index {
-        Ok(entry)
-    } else {
-        Err(format!(
-            "log entry {index} says that it is {}",
-            entry.log_id.index
-        ))
+/// Decodes a stored entry and checks that its index matches its key.
+fn entry(key: &[u8], value: &[u8]) -> Result<Entry, StoreError> {
+    let index = keys::read_number(key).map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))?;
+    let entry = codec::decode_entry(value).map_err(|error| StoreError::Corrupt(format!("log entry {index}: {error}")))?;
+    if entry.log_id.index != index {
+        let problem = format!("log entry {index} contains the index {}", entry.log_id.index);
+        return Err(StoreError::Corrupt(problem));
     }
+    Ok(entry)
 }
 
 fn delete_entries(from: u64, until: u64) -> Op {
@@ -540,8 +545,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Log")
-            .field("disk", &self.disk)
-            .field("last", &self.tail.lock().last())
+            .field("db", &self.db)
+            .field("last", &self.cache.lock().last())
             .finish_non_exhaustive()
     }
 }

@@ -1,82 +1,92 @@
-//! The log's one queue to its disk: all that is written there goes through it, in order.
+//! The write queue of the Raft log.
+//!
+//! Every write to the log database passes through this queue, which preserves their order. A
+//! dedicated thread combines the waiting requests into one write with one sync (group commit).
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 
+#[cfg(feature = "testing")]
 use crate::kv::memory::MemorySession;
 use crate::kv::{DiskError, Durability, KvStore, Op, size};
 
-/// Called once the write is on disk as durably as asked, or has failed.
-pub(crate) type Done = Box<dyn FnOnce(Result<(), DiskError>) + Send>;
+/// A callback that runs when a write has reached the requested durability or has failed.
+pub(crate) type Callback = Box<dyn FnOnce(Result<(), DiskError>) + Send>;
 
-/// Writes what is submitted, in order, and many requests with one sync.
+/// Performs writes in the order in which they were submitted.
 #[derive(Debug)]
 pub(crate) struct Writer {
-    lane: Lane,
+    mode: Mode,
 }
 
 #[derive(Debug)]
-enum Lane {
-    /// RocksDB: a thread of its own takes all that waits as one synced write.
+enum Mode {
+    /// A dedicated thread performs the writes.
     Thread {
         queue: Option<Sender<Request>>,
         thread: Option<JoinHandle<()>>,
     },
-    /// The twin in memory: in place.
+    /// The submitting thread performs the writes, unless the simulated disk is stalled.
+    #[cfg(feature = "testing")]
     Inline(MemorySession),
 }
 
 struct Request {
     ops: Vec<Op>,
     durability: Durability,
-    done: Done,
+    done: Callback,
 }
 
-/// Requests that one write takes; 8 MiB are some 30 ms of a slow disk. The queue itself is as long as openraft
-/// makes it: a leader has a few batches in flight, a follower awaits each append.
+/// The limits on one combined write. A slow disk writes 8 MiB in about 30 ms.
+///
+/// The queue itself needs no limit, because openraft provides backpressure: a leader has only a few
+/// batches in flight, and a follower waits for each append.
 const GROUP_REQUESTS_MAX: usize = 1024;
 const GROUP_BYTES_MAX: usize = 8 << 20;
 
 impl Writer {
-    pub fn on_thread(disk: Arc<dyn KvStore>) -> std::io::Result<Self> {
+    pub fn on_thread(db: Arc<dyn KvStore>) -> std::io::Result<Self> {
         let (queue, requests) = channel();
         let thread = thread::Builder::new()
             .name("log-writer".to_owned())
-            .spawn(move || write_groups(disk.as_ref(), &requests))?;
+            .spawn(move || write_groups(db.as_ref(), &requests))?;
         Ok(Self {
-            lane: Lane::Thread {
+            mode: Mode::Thread {
                 queue: Some(queue),
                 thread: Some(thread),
             },
         })
     }
 
-    pub fn inline(disk: MemorySession) -> Self {
+    #[cfg(feature = "testing")]
+    pub fn inline(db: MemorySession) -> Self {
         Self {
-            lane: Lane::Inline(disk),
+            mode: Mode::Inline(db),
         }
     }
 
-    pub fn submit(&self, ops: Vec<Op>, durability: Durability, done: Done) {
+    /// Queues a write. `done` is called with its result.
+    pub fn submit(&self, ops: Vec<Op>, durability: Durability, done: Callback) {
         let request = Request {
             ops,
             durability,
             done,
         };
-        match &self.lane {
-            Lane::Thread { queue, .. } => {
+        match &self.mode {
+            Mode::Thread { queue, .. } => {
                 let refused = match queue {
                     Some(queue) => queue.send(request).err().map(|unsent| unsent.0),
                     None => Some(request),
                 };
                 if let Some(request) = refused {
-                    (request.done)(Err(DiskError("the log's writer has ended".to_owned())));
+                    (request.done)(Err(DiskError("the log writer thread has stopped".to_owned())));
                 }
             }
-            Lane::Inline(disk) => {
-                let target = disk.clone();
-                disk.run_in_order(Box::new(move || {
+            #[cfg(feature = "testing")]
+            Mode::Inline(db) => {
+                let target = db.clone();
+                db.run_in_order(Box::new(move || {
                     (request.done)(target.write(&request.ops, request.durability));
                 }));
             }
@@ -84,7 +94,7 @@ impl Writer {
     }
 }
 
-fn write_groups(disk: &dyn KvStore, requests: &Receiver<Request>) {
+fn write_groups(db: &dyn KvStore, requests: &Receiver<Request>) {
     let mut failed = None;
     while let Ok(first) = requests.recv() {
         let mut bytes = size(&first.ops);
@@ -100,9 +110,9 @@ fn write_groups(disk: &dyn KvStore, requests: &Receiver<Request>) {
             ops.extend(next.ops);
             done.push(next.done);
         }
-        // After a failed sync nothing on this disk can be trusted: all that follows fails like it.
+        // After a failed write, the contents of the log are unknown, so all later writes fail too.
         let result = match &failed {
-            None => disk.write(&ops, durability),
+            None => db.write(&ops, durability),
             Some(error) => Err(DiskError::clone(error)),
         };
         if let Err(error) = &result {
@@ -114,16 +124,18 @@ fn write_groups(disk: &dyn KvStore, requests: &Receiver<Request>) {
     }
 }
 
-/// Waits for what was submitted, so that the database is closed when the log is gone.
+/// Waits for the queued writes, so that the database is closed when the log store has been dropped.
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Lane::Thread { queue, thread } = &mut self.lane {
-            *queue = None;
-            if let Some(thread) = thread.take()
-                && thread.join().is_err()
-            {
-                tracing::error!("the log's writer panicked");
+        match &mut self.mode {
+            Mode::Thread { queue, thread } => {
+                *queue = None;
+                if thread.take().is_some_and(|thread| thread.join().is_err()) {
+                    tracing::error!("the log writer thread panicked");
+                }
             }
+            #[cfg(feature = "testing")]
+            Mode::Inline(_) => {}
         }
     }
 }

@@ -1,4 +1,12 @@
-//! The replicated state: applies committed entries, a run of them as one write.
+//! Applies committed log entries to the state.
+//!
+//! Entries are applied in groups. The `machine` crate computes the changes of a group in an
+//! overlay, and this module writes the rows, the audit entries and the applied log ID as one atomic
+//! batch.
+//!
+//! Normally, the batch is written first, then progress and events are published, and then the
+//! replies are sent. If a group contains only plain verdicts and settlements, its replies are sent
+//! before the write to reduce latency.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,114 +29,123 @@ use crate::keys;
 use crate::kv::{Durability, Keyspace, Op};
 use crate::raft::codec;
 use crate::raft::log_cache;
-use crate::raft::type_config::{
-    ApplyResponse, Entry, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership,
-};
-use crate::snapshot::{self, SnapshotBuilder, SnapshotData, Stage};
+use crate::raft::type_config::{ApplyResponse, Entry, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
+use crate::snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData};
 use crate::state::current::{CurrentState, Progress, read_meta};
-use crate::state::row_cache::StateDisk;
-use crate::testing::failpoint::Point;
-use crate::testing::injected_bugs::{self, Bug};
+use crate::state::row_cache::StateDb;
+use crate::testing::fail_point;
 
-/// The state machine as openraft drives it.
+/// The replicated state machine, which openraft owns.
 pub struct StateMachine {
-    // Dropped in this order: the database closes, the directory is unlocked.
-    rows: Arc<StateDisk>,
-    live: Arc<CurrentState>,
-    home: Arc<dyn DataDir>,
+    // Fields are dropped in order, so the database is closed before the directory is unlocked.
+    rows: Arc<StateDb>,
+    current: Arc<CurrentState>,
+    data_dir: Arc<dyn DataDir>,
     rows_max: usize,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The snapshot that openraft took last.
-    taken: Option<LogId>,
-    /// Stands in for one until it is built, where the log at the start did not reach back to any.
-    missing: Option<SnapshotData>,
-    /// The state on disk says that it went beyond the log's disk.
+    /// The log ID of the last snapshot that was handed to openraft.
+    handed_over: Option<LogId>,
+    /// Substitutes for a snapshot if, at startup, none covered the purged part of the log.
+    placeholder: Option<SnapshotData>,
+    /// Whether the stored state may contain the `AHEAD_OF` marker.
     went_ahead: bool,
-    work: Executor,
+    executor: Executor,
     archive: Archive,
-    stop_install_at: Option<Stage>,
+    #[cfg(feature = "testing")]
+    stop_install_at: Option<snapshot::InstallStage>,
 }
 
-/// Entries of one run, written as one: a long run answers late, a short one writes often.
-const RUN_ENTRIES_MAX: usize = 64;
-/// Bytes of entries after which a run ends: some 2,000 commands.
-const RUN_BYTES_MAX: usize = 512 << 10;
-/// How long a run may take: entries of due work are small and take long, and between runs others get their answers.
-const RUN_TIME_MAX: Duration = Duration::from_millis(20);
+/// The maximum number of entries in an apply group. Larger groups delay replies, and smaller groups
+/// need more writes.
+const GROUP_ENTRIES_MAX: usize = 64;
+/// The size at which an apply group is closed. This is about 2,000 commands.
+const GROUP_BYTES_MAX: usize = 512 << 10;
+/// The time after which an apply group is closed. Entries that fire timers are small but slow, and
+/// they must not delay other replies.
+const GROUP_TIME_MAX: Duration = Duration::from_millis(20);
 
 impl StateMachine {
+    /// Opens the state machine.
+    ///
     /// # Errors
-    /// The data cannot be read, or is of a version of the rules that this binary lacks.
+    /// Fails if the state cannot be read, or if this binary does not support its version.
     pub(crate) fn open(
-        live: Arc<CurrentState>,
-        home: Arc<dyn DataDir>,
-        work: Executor,
+        current: Arc<CurrentState>,
+        data_dir: Arc<dyn DataDir>,
+        executor: Executor,
         archive: Archive,
         log_begins_after: Option<LogId>,
         rows_max: usize,
-        stop_install_at: Option<Stage>,
     ) -> Result<Self, StoreError> {
-        let rows = live.state();
-        let (applied, membership) = read_meta(rows.disk.view().as_ref())?;
-        let built = home.snapshot().and_then(|snapshot| snapshot.info().applied);
-        // openraft ends where no snapshot has what was purged. One that is built here may find no room.
-        let missing = (built < log_begins_after)
-            .then(|| SnapshotData::missing(home.identity().cluster_id, applied, membership.clone()));
+        let rows = current.state();
+        let (applied, membership) = read_meta(rows.db.view().as_ref())?;
+        let built = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
+        // openraft stops if no snapshot covers the purged log. Building one here could fail on a
+        // full disk, so a placeholder is used until the next build.
+        let placeholder = (built < log_begins_after)
+            .then(|| SnapshotData::placeholder(data_dir.identity().cluster_id, applied, membership.clone()));
         check_version(&rows)?;
         Ok(Self {
             rows,
             rows_max,
-            live,
-            home,
+            current,
+            data_dir,
             applied,
             membership,
-            taken: missing.as_ref().map_or(built, |_| applied),
-            missing,
-            work,
+            handed_over: placeholder.as_ref().map_or(built, |_| applied),
+            placeholder,
+            executor,
             archive,
-            stop_install_at,
-            // Whatever is there goes with the next write.
+            #[cfg(feature = "testing")]
+            stop_install_at: None,
+            // The marker may exist, so the next write must update or delete it.
             went_ahead: true,
         })
     }
 
-    /// Applies entries from the front of the run until its time is over: plain verdicts, one write, the news, other answers.
-    fn apply_run(&mut self, run: &mut VecDeque<EntryResponder<Raft>>) -> Result<(), io::Error> {
-        let took = self.work.stopwatch();
-        let mut working = Overlay::over(&*self.rows);
-        let mut chain = RunEntries::over(self.live.state());
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_install_stop(mut self, stage: Option<snapshot::InstallStage>) -> Self {
+        self.stop_install_at = stage;
+        self
+    }
+
+    /// Applies entries from the front of `group` until it is empty or the time limit is reached.
+    fn apply_group(&mut self, group: &mut VecDeque<EntryResponder<Raft>>) -> Result<(), io::Error> {
+        let elapsed = self.executor.stopwatch();
+        let mut overlay = Overlay::over(&*self.rows);
+        let mut chain = GroupEntries::new(self.current.state());
         let mut members = members_of(&self.membership);
         let mut applied = self.applied;
         let mut membership = None;
-        let mut audited = Vec::new();
+        let mut audit_ops = Vec::new();
         let mut events: Vec<Event> = Vec::new();
-        let mut answers: Vec<(ApplyResponder<Raft>, ApplyResponse)> = Vec::new();
-        let mut passed = Vec::new();
-        while took() < RUN_TIME_MAX
-            && let Some((entry, responder)) = run.pop_front()
+        let mut responses: Vec<(ApplyResponder<Raft>, ApplyResponse)> = Vec::new();
+        let mut fingerprints = Vec::new();
+        while elapsed() < GROUP_TIME_MAX
+            && let Some((entry, responder)) = group.pop_front()
         {
             let Entry { log_id, payload } = entry;
             if applied.is_some_and(|applied| applied.index >= log_id.index) {
-                return Err(io::Error::other(format!("log entry {log_id} was applied before")));
+                return Err(io::Error::other(format!("log entry {log_id} has already been applied")));
             }
-            let mut answer = ApplyResponse::default();
+            let mut response = ApplyResponse::default();
             match payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(payload) => {
-                    let context = ApplyInput {
+                    let input = ApplyInput {
                         at: position(&log_id),
                         members: &members,
                         entries: &chain,
                     };
-                    let done = apply_payload(&mut working, context, &payload)?;
-                    answer.replies = done.replies;
-                    events.extend(done.events);
-                    audited.extend(done.entries.iter().map(|entry| {
+                    let output = apply_payload(&mut overlay, input, &payload)?;
+                    response.replies = output.replies;
+                    events.extend(output.events);
+                    audit_ops.extend(output.entries.iter().map(|entry| {
                         let key = keys::number(entry.sequence).to_vec();
                         Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
                     }));
-                    chain.made.extend(done.entries);
+                    chain.created.extend(output.entries);
                 }
                 EntryPayload::Membership(changed) => {
                     let changed = StoredMembership::new(Some(log_id), changed);
@@ -137,59 +154,66 @@ impl StateMachine {
                 }
             }
             applied = Some(log_id);
-            let chain = working.chain().map_err(io::Error::other)?;
-            passed.push((log_id.index, chain.map_or([0; 32], |chain| chain.fingerprint())));
-            answers.extend(responder.map(|responder| (responder, answer)));
+            let chain = overlay.chain().map_err(io::Error::other)?;
+            fingerprints.push((log_id.index, chain.map_or([0; 32], |chain| chain.fingerprint())));
+            responses.extend(responder.map(|responder| (responder, response)));
         }
-        let send = |(responder, answer): (ApplyResponder<Raft>, ApplyResponse)| {
-            let applied_in = took();
-            responder.send(ApplyResponse { applied_in, ..answer });
+        let send = |(responder, response): (ApplyResponder<Raft>, ApplyResponse)| {
+            let applied_in = elapsed();
+            responder.send(ApplyResponse { applied_in, ..response });
         };
-        // The log has them durably, and their callers expect no more of this state than of a follower's. But an order, a trip or
-        // an approval of the same run is known here first.
-        let mut replies = answers.iter().map(|(_, answer)| answer.replies.as_slice());
-        if replies.all(are_of_calls) && !events.iter().any(Event::is_followed) {
-            answers.drain(..).for_each(send);
+        // Plain verdicts can be sent before the write: the log already makes them durable, and
+        // their callers cannot expect this state to be fresher than a follower's. If the group also
+        // contains an admin command, a trip or an approval, that must be visible on this node
+        // first.
+        let mut replies = responses.iter().map(|(_, response)| response.replies.as_slice());
+        if replies.all(are_call_replies) && !events.iter().any(Event::is_followed) {
+            responses.drain(..).for_each(send);
         }
-        let mut changes = working.into_changes();
-        // Rows first: what is written is taken in beside its change.
-        let mut ops = StateDisk::ops(&mut changes);
-        if !Bug::AuditOutsideBatch.is_planted() {
-            ops.append(&mut audited);
+        let mut changes = overlay.into_changes();
+        // The row operations must come first, because `record_writes` pairs them with `changes` by
+        // position.
+        let mut ops = StateDb::ops(&mut changes);
+        if !crate::injected_bug!(AuditOutsideBatch) {
+            ops.append(&mut audit_ops);
         }
-        ops.extend(applied.iter().flat_map(|applied| self.place(applied)));
+        ops.extend(applied.iter().flat_map(|applied| self.position_ops(applied)));
         if let Some(membership) = &membership {
             let bytes = codec::encode_membership(membership);
             ops.push(Op::Put(Keyspace::StateMeta, keys::MEMBERSHIP.to_vec(), bytes));
-            Point::MembershipComes.reached();
+            fail_point!(BeforeMembership);
         }
-        Point::BatchComes.reached();
-        // Unsynced: the synced log brings the state forward again, and is not purged beyond what is durable.
-        self.rows.disk.write(&ops, Durability::Unsynced)?;
-        if Bug::AuditOutsideBatch.is_planted() {
-            self.rows.disk.write(&audited, Durability::Unsynced)?;
+        fail_point!(BeforeBatch);
+        // No sync is needed, because the log can reproduce this write and is not purged until the
+        // state is durable.
+        self.rows.db.write(&ops, Durability::Unsynced)?;
+        #[cfg(feature = "fault-injection")]
+        if crate::injected_bug!(AuditOutsideBatch) {
+            self.rows.db.write(&audit_ops, Durability::Unsynced)?;
         }
-        Point::BatchWritten.reached();
-        self.rows.take_in(changes, ops);
+        fail_point!(BatchWritten);
+        self.rows.record_writes(changes, ops);
         self.applied = applied;
         if let Some(membership) = membership {
-            Point::MembershipWritten.reached();
+            fail_point!(MembershipWritten);
             self.membership = membership;
         }
-        // First the progress: whoever has one of these finds what it says applied here.
-        let progress = Progress::of(&*self.rows, applied).map_err(io::Error::other)?;
-        self.live.publish(applied, progress, passed, events);
-        answers.into_iter().for_each(send);
+        // Publish before replying, so that a caller that has a reply also sees its effects on this
+        // node.
+        let progress = Progress::load(&*self.rows, applied).map_err(io::Error::other)?;
+        self.current.publish(applied, progress, fingerprints, events);
+        responses.into_iter().for_each(send);
         Ok(())
     }
 
-    /// Where the state is, and whether it is there ahead of the log's own disk.
-    fn place(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
+    /// Returns the operations that record the applied log ID, and whether it is ahead of the
+    /// durable log.
+    fn position_ops(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
         let put = |key: &[u8], value| Op::Put(Keyspace::StateMeta, key.to_vec(), value);
-        let missing = self.live.unwritten();
-        let went_ahead = std::mem::replace(&mut self.went_ahead, applied.index >= missing);
+        let unwritten = self.current.unwritten();
+        let went_ahead = std::mem::replace(&mut self.went_ahead, applied.index >= unwritten);
         let ahead = if self.went_ahead {
-            Some(put(keys::AHEAD_OF, keys::number(missing).to_vec()))
+            Some(put(keys::AHEAD_OF, keys::number(unwritten).to_vec()))
         } else {
             went_ahead.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF.to_vec()))
         };
@@ -199,24 +223,31 @@ impl StateMachine {
     }
 
     async fn install(&mut self, data: SnapshotData) -> Result<(), StoreError> {
-        let (home, archive, stop_at) = (Arc::clone(&self.home), self.archive.clone(), self.stop_install_at);
+        let (data_dir, archive) = (Arc::clone(&self.data_dir), self.archive.clone());
         let info = data.info().clone();
-        let installed = self
-            .work
-            .run(move || snapshot::install(home.as_ref(), &archive, &data, stop_at))
-            .await
-            .map_err(StoreError::file("installing a snapshot"))?;
-        let state = StateDisk::over(installed?, self.rows_max);
-        injected_bugs::lose_a_table(state.disk.as_ref())?;
+        #[cfg(feature = "testing")]
+        let stop_at = self.stop_install_at;
+        let install = move || {
+            snapshot::install(
+                data_dir.as_ref(),
+                &archive,
+                &data,
+                #[cfg(feature = "testing")]
+                stop_at,
+            )
+        };
+        let installed = self.executor.run(install).await.map_err(StoreError::io("installing a snapshot"))?;
+        let state = StateDb::new(installed?, self.rows_max);
+        #[cfg(feature = "fault-injection")]
+        crate::testing::injected_bugs::drop_table(state.db.as_ref())?;
         self.rows = Arc::clone(&state);
         check_version(&self.rows)?;
         self.applied = info.applied;
-        self.taken = info.applied.max(self.taken);
+        self.handed_over = info.applied.max(self.handed_over);
         self.membership = info.membership;
-        let progress = Progress::of(&*self.rows, info.applied)
-            .map_err(|fault| StoreError::Damaged(fault.to_string()))?;
-        self.live.replace(state, info.applied, progress);
-        self.archive.missing().map(drop)
+        let progress = Progress::load(&*self.rows, info.applied).map_err(StoreError::corrupt)?;
+        self.current.replace(state, info.applied, progress);
+        self.archive.newest_gap().map(drop)
     }
 }
 
@@ -232,45 +263,48 @@ impl RaftStateMachine<Raft> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Raft>, io::Error>> + Unpin + OptionalSend,
     {
-        // The last run asks once more after the end, which not every stream bears.
+        // The loop polls the stream again after its end, which only a fused stream permits.
         let mut entries = entries.fuse();
-        let mut run: VecDeque<EntryResponder<Raft>> = VecDeque::new();
+        let mut group: VecDeque<EntryResponder<Raft>> = VecDeque::new();
         loop {
-            let mut bytes = run.iter().map(|(entry, _)| log_cache::size(entry)).sum();
-            while run.len() < RUN_ENTRIES_MAX && bytes < RUN_BYTES_MAX {
+            let mut bytes = group.iter().map(|(entry, _)| log_cache::size(entry)).sum();
+            while group.len() < GROUP_ENTRIES_MAX && bytes < GROUP_BYTES_MAX {
                 let Some(next) = entries.next().await else { break };
                 let next = next?;
                 bytes = log_cache::size(&next.0).saturating_add(bytes);
-                run.push_back(next);
+                group.push_back(next);
             }
-            if run.is_empty() {
+            if group.is_empty() {
                 return Ok(());
             }
-            self.work.in_place(|| self.apply_run(&mut run))?;
-            // Heartbeats are due while a long range is applied.
+            self.executor.in_place(|| self.apply_group(&mut group))?;
+            // Let heartbeats run while a long range is applied.
             tokio::task::yield_now().await;
         }
     }
 
-    /// A snapshot that was built since openraft took one last; none otherwise, so that it never waits for a build nor
-    /// ends with one. Only a start that found no snapshot for a purged log would force one: `missing` is there for that.
+    /// Returns a builder only if a snapshot has been built since openraft last took one, so that
+    /// openraft neither waits for a build nor stops because one failed.
+    ///
+    /// openraft forces a build only at startup, if no snapshot covers the purged log. The
+    /// placeholder prevents that case.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         if force {
             return Some(self.get_snapshot_builder().await);
         }
-        let current = self.home.snapshot()?;
-        let newer = current.info().applied > self.taken;
+        let current = self.data_dir.snapshot()?;
+        let newer = current.info().applied > self.handed_over;
         newer.then(|| {
-            self.taken = current.info().applied;
-            SnapshotBuilder::of(Ok(current))
+            self.handed_over = current.info().applied;
+            SnapshotBuilder::new(Ok(current))
         })
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let (live, home) = (Arc::clone(&self.live), Arc::clone(&self.home));
-        let built = self.work.run(move || snapshot::build(&live, home.as_ref())).await;
-        let built = built.map_err(StoreError::file("building a snapshot"));
-        SnapshotBuilder::of(built.and_then(|built| built))
+        let (current, data_dir) = (Arc::clone(&self.current), Arc::clone(&self.data_dir));
+        let built = self.executor.run(move || snapshot::build(&current, data_dir.as_ref())).await;
+        let built = built.map_err(StoreError::io("building a snapshot"));
+        SnapshotBuilder::new(built.and_then(|built| built))
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, data: SnapshotData) -> Result<(), io::Error> {
@@ -278,8 +312,9 @@ impl RaftStateMachine<Raft> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        // The last of equals.
-        let known = self.missing.clone().into_iter().chain(self.home.snapshot());
+        // `max_by_key` returns the last of equal elements, so a real snapshot wins over the
+        // placeholder.
+        let known = self.placeholder.clone().into_iter().chain(self.data_dir.snapshot());
         Ok(known.max_by_key(|data| data.info().applied).map(|data| Snapshot {
             meta: data.info().meta(),
             snapshot: data,
@@ -287,7 +322,8 @@ impl RaftStateMachine<Raft> for StateMachine {
     }
 }
 
-fn are_of_calls(replies: &[Reply]) -> bool {
+/// Returns whether there are replies and all of them are verdicts or settlements.
+fn are_call_replies(replies: &[Reply]) -> bool {
     !replies.is_empty()
         && replies
             .iter()
@@ -302,27 +338,27 @@ fn position(log_id: &LogId) -> Position {
 }
 
 fn apply_payload(
-    rows: &mut Overlay<'_, StateDisk>,
-    context: ApplyInput<'_>,
+    rows: &mut Overlay<'_, StateDb>,
+    input: ApplyInput<'_>,
     payload: &Payload,
 ) -> Result<machine::Applied, io::Error> {
-    let place = format!("log entry {}: ", context.at.index);
+    let prefix = format!("log entry {}: ", input.at.index);
     let batch = payload
         .decode()
-        .map_err(|error| io::Error::other(StoreError::Damaged(format!("{place}{error}"))))?;
-    machine::apply(rows, context, &batch).map_err(|fault| io::Error::other(StoreError::of(fault, &place)))
+        .map_err(|error| io::Error::other(StoreError::Corrupt(format!("{prefix}{error}"))))?;
+    machine::apply(rows, input, &batch).map_err(|fault| io::Error::other(StoreError::from_fault(fault, &prefix)))
 }
 
-/// Nothing is applied, or answered, under a version of the rules that this binary lacks.
-fn check_version(rows: &StateDisk) -> Result<(), StoreError> {
-    let cluster = rows.cluster().map_err(|fault| StoreError::of(fault, ""))?;
+/// Fails if this binary does not support the active state machine version.
+fn check_version(rows: &StateDb) -> Result<(), StoreError> {
+    let cluster = rows.cluster().map_err(|fault| StoreError::from_fault(fault, ""))?;
     match cluster {
-        Some(cluster) => machine::version::check(cluster.version).map_err(|fault| StoreError::of(fault, "")),
+        Some(cluster) => machine::version::check(cluster.version).map_err(|fault| StoreError::from_fault(fault, "")),
         None => Ok(()),
     }
 }
 
-/// The Raft ids of the voters and learners, in ascending order.
+/// Returns the Raft IDs of the voters and learners, in ascending order.
 fn members_of(membership: &StoredMembership) -> Vec<u64> {
     membership
         .nodes()
@@ -332,37 +368,37 @@ fn members_of(membership: &StoredMembership) -> Vec<u64> {
         .collect()
 }
 
-/// The chain as a run finds it, and what the run has added.
-struct RunEntries {
-    state: Arc<StateDisk>,
-    made: Vec<audit::Entry>,
+/// The stored audit entries, followed by those that the current apply group has created.
+struct GroupEntries {
+    state: Arc<StateDb>,
+    created: Vec<audit::Entry>,
 }
 
-impl RunEntries {
-    fn over(state: Arc<StateDisk>) -> Self {
+impl GroupEntries {
+    fn new(state: Arc<StateDb>) -> Self {
         Self {
             state,
-            made: Vec::new(),
+            created: Vec::new(),
         }
     }
 }
 
-impl Entries for RunEntries {
+impl Entries for GroupEntries {
     fn entries(&self, from: u64, to: u64) -> Result<Vec<audit::Entry>, Fault> {
         let fault = |error: &dyn fmt::Display| Fault::Storage(error.to_string());
         let (first, until) = (keys::number(from), keys::number(to.saturating_add(1)));
-        let (mut found, mut broken) = (Vec::new(), None);
-        let view = self.state.disk.view();
+        let (mut found, mut failure) = (Vec::new(), None);
+        let view = self.state.db.view();
         let visit = view.visit(Keyspace::Audit, &first, Some(&until), &mut |_, value| {
             match codec::exact(value) {
                 Ok(entry) => found.push(entry),
-                Err(error) => broken = Some(fault(&error)),
+                Err(error) => failure = Some(fault(&error)),
             }
-            broken.is_none()
+            failure.is_none()
         });
         visit.map_err(|error| fault(&error))?;
-        found.extend(self.made.as_slice().entries(from, to)?);
-        broken.map_or(Ok(found), Err)
+        found.extend(self.created.as_slice().entries(from, to)?);
+        failure.map_or(Ok(found), Err)
     }
 }
 

@@ -1,4 +1,4 @@
-//! openraft's types, filled in: what an entry carries, what it answers, who the members are.
+//! The concrete types that Haltgate uses with openraft: log entries, responses and members.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,54 +13,60 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 openraft::declare_raft_types!(
-    /// The type configuration of every Raft node here.
+    /// Haltgate's type configuration for openraft.
     pub Raft:
         D = Payload,
         R = ApplyResponse,
         NodeId = u64,
         Node = Member,
-        // Elections draw from a seed given at the start: a simulation repeats them.
+        // Election timeouts come from a seeded RNG, so that simulations are reproducible.
         AsyncRuntime = DeterministicRng<TokioRuntime>,
 );
 
+/// A Raft log entry.
 pub type Entry = alias::EntryOf<Raft>;
+/// The term, leader and index of a log entry.
 pub type LogId = alias::LogIdOf<Raft>;
+/// The vote that a node has granted.
 pub type Vote = alias::VoteOf<Raft>;
+/// The voters and learners of a cluster.
 pub type Membership = openraft::Membership<u64, Member>;
+/// A membership and the ID of the log entry that established it.
 pub type StoredMembership = alias::StoredMembershipOf<Raft>;
+/// The last log ID and the membership of a snapshot.
 pub type SnapshotMeta = alias::SnapshotMetaOf<Raft>;
-pub type Snapshot = alias::SnapshotOf<Raft, crate::snapshot::SnapshotData>;
 
-/// One batch of commands, encoded once by its proposer and kept as bytes until it is applied.
+/// A batch of commands. The proposer encodes it once, and it stays encoded until it is applied.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Payload(Arc<[u8]>);
 
 impl Payload {
     /// Encodes a batch.
-    pub fn of(batch: &Batch) -> Self {
+    pub fn encode(batch: &Batch) -> Self {
         Self(machine::row::bytes(batch).into())
     }
 
-    /// Takes bytes that a peer sent; they are decoded when they are applied.
+    /// Wraps an encoded batch without validating it.
     pub fn from_bytes(bytes: impl Into<Arc<[u8]>>) -> Self {
         Self(bytes.into())
     }
 
+    /// Returns the encoded batch.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Decodes the batch, all of the bytes.
+    /// Decodes the batch.
     ///
     /// # Errors
-    /// The bytes are not one encoded batch.
+    /// Fails if the payload is not exactly one encoded batch.
     pub fn decode(&self) -> Result<Batch, minicbor::decode::Error> {
         let mut decoder = minicbor::Decoder::new(&self.0);
         let batch = decoder.decode()?;
         if decoder.position() == self.0.len() {
             Ok(batch)
         } else {
-            Err(minicbor::decode::Error::message("bytes follow the batch"))
+            Err(minicbor::decode::Error::message("unexpected bytes after the end of the batch"))
         }
     }
 }
@@ -77,12 +83,13 @@ impl fmt::Display for Payload {
     }
 }
 
-/// What an applied entry answered, one reply a command; none for blank and membership entries.
+/// The result of applying a log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ApplyResponse {
+    /// One reply for each command. Blank and membership entries have none.
     #[n(0)]
     pub replies: Vec<Reply>,
-    /// How long its run of entries took on this node, for traces.
+    /// The time that this node spent on the entry's apply group before responding, for tracing.
     #[cbor(skip)]
     pub applied_in: Duration,
 }
@@ -93,18 +100,19 @@ impl fmt::Display for ApplyResponse {
     }
 }
 
-/// A node as the membership records it: its name and where it is reached.
+/// A node's name and addresses, as recorded in the Raft membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct Member {
+    /// The node's name.
     #[n(0)]
     pub name: String,
-    /// Where other nodes reach it.
+    /// The address that other nodes connect to.
     #[n(1)]
     pub peer: String,
-    /// Where clients reach it.
+    /// The address that clients connect to.
     #[n(2)]
     pub client: String,
-    /// Where probes and metrics reach it.
+    /// The address of the health and metrics endpoints.
     #[n(3)]
     pub http: String,
 }
@@ -140,7 +148,7 @@ impl<'de> Deserialize<'de> for ApplyResponse {
     }
 }
 
-/// Reads bytes from any serde format, as bytes or as a sequence of numbers.
+/// A serde visitor that accepts either a byte string or a sequence of numbers.
 struct Bytes;
 
 impl<'de> Visitor<'de> for Bytes {

@@ -1,3 +1,5 @@
+//! Builds a snapshot from a point-in-time view of the state.
+
 use std::io;
 
 use openraft::storage::RaftSnapshotBuilder;
@@ -6,18 +8,20 @@ use sha2::{Digest as _, Sha256};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
 use crate::kv::{Keyspace, Read};
-use crate::raft::type_config::{Raft, Snapshot};
-use crate::snapshot::{CHUNK_BYTES, Chunk, SnapshotData, SnapshotInfo};
+use crate::raft::type_config::Raft;
+use crate::snapshot::{CHUNK_BYTES, Chunk, Snapshot, SnapshotData, SnapshotInfo};
 use crate::state::current::{CurrentState, read_meta};
-use crate::testing::failpoint::Point;
+use crate::testing::fail_point;
 
-/// Gives openraft a snapshot that was built before it asked. A build that fails (a full disk) would be the end of the
-/// node there; here it is an error of whoever wanted it, who tries again later.
+/// Hands an already built snapshot to openraft.
+///
+/// openraft stops the node if its snapshot builder fails, for example on a full disk. Snapshots are
+/// therefore built by [`Snapshots::build`](crate::Snapshots::build), whose caller can retry.
 #[derive(Debug)]
 pub struct SnapshotBuilder(Option<Result<SnapshotData, StoreError>>);
 
 impl SnapshotBuilder {
-    pub(crate) fn of(built: Result<SnapshotData, StoreError>) -> Self {
+    pub(crate) fn new(built: Result<SnapshotData, StoreError>) -> Self {
         Self(Some(built))
     }
 }
@@ -26,8 +30,8 @@ impl RaftSnapshotBuilder<Raft> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let taken = || io::Error::other("this snapshot was taken before");
-        let snapshot = self.0.take().ok_or_else(taken)??;
+        let already_used = || io::Error::other("the snapshot builder has already been used");
+        let snapshot = self.0.take().ok_or_else(already_used)??;
         Ok(Snapshot {
             meta: snapshot.info().meta(),
             snapshot,
@@ -35,71 +39,72 @@ impl RaftSnapshotBuilder<Raft> for SnapshotBuilder {
     }
 }
 
-/// Builds a snapshot of the state as it is now, and keeps it.
-pub(crate) fn build(live: &CurrentState, home: &dyn DataDir) -> Result<SnapshotData, StoreError> {
-    let state = live.state();
-    let view = state.disk.view_once();
-    // INVARIANT: what is said of the snapshot is read from the same view as its rows.
+/// Builds a snapshot of the current state and makes it the current snapshot.
+pub(crate) fn build(current: &CurrentState, data_dir: &dyn DataDir) -> Result<SnapshotData, StoreError> {
+    let state = current.state();
+    let view = state.db.scan_view();
+    // INVARIANT: The metadata and the rows come from the same view.
     let (applied, membership) = read_meta(view.as_ref())?;
-    // The one before stays until this one is whole.
-    let before = home.snapshot().map_or(0, |before| before.info().bytes);
-    let fits = home.room().fits(state.disk.size().max(before));
-    fits.map_err(StoreError::file("building a snapshot"))?;
-    let mut chunks = Chunks::into_sink(home.new_snapshot()?);
-    for space in RECORDED {
-        chunks.record_all(view.as_ref(), *space)?;
+    // The previous snapshot stays on disk until the new one is complete.
+    let previous = data_dir.snapshot().map_or(0, |previous| previous.info().bytes);
+    let fits = data_dir.disk_monitor().fits(state.db.size().max(previous));
+    fits.map_err(StoreError::io("building a snapshot"))?;
+    let mut chunks = ChunkWriter::new(data_dir.new_snapshot()?);
+    for keyspace in TAGS {
+        chunks.write_keyspace(view.as_ref(), *keyspace)?;
     }
-    Point::SnapshotHalfBuilt.reached();
+    fail_point!(SnapshotHalfBuilt);
     let data = chunks.finish(SnapshotInfo {
-        cluster_id: home.identity().cluster_id,
+        cluster_id: data_dir.identity().cluster_id,
         applied,
         membership,
         chunks: 0,
         bytes: 0,
         sha256: [0; 32],
     })?;
-    Point::SnapshotBuilt.reached();
-    // A snapshot that is newer than the durable state would have to be installed after power loss.
-    live.flush()?;
-    home.keep_snapshot(&data)
+    fail_point!(SnapshotBuilt);
+    // Sync the state first. A snapshot that is newer than the durable state would have to be
+    // installed after a power loss.
+    current.flush()?;
+    data_dir.commit_snapshot(&data)
 }
 
-/// What is in a snapshot, and the byte that says so in its records. Never reuse a byte.
-const RECORDED: &[(Keyspace, u8)] = &[(Keyspace::Rows, 1), (Keyspace::Audit, 2)];
+/// The keyspaces that a snapshot contains, and the tags of their records. Never reuse a tag.
+const TAGS: &[(Keyspace, u8)] = &[(Keyspace::Rows, 1), (Keyspace::Audit, 2)];
 
-/// The space of a record's first byte.
-pub(crate) fn recorded(byte: u8) -> Option<Keyspace> {
-    RECORDED
+/// Returns the keyspace for a record's tag.
+pub(crate) fn keyspace_for_tag(byte: u8) -> Option<Keyspace> {
+    TAGS
         .iter()
         .find(|(_, tag)| *tag == byte)
-        .map(|(space, _)| *space)
+        .map(|(keyspace, _)| *keyspace)
 }
 
 const WRITING: &str = "writing a snapshot";
 
-/// Cuts a stream of records into chunks.
-struct Chunks {
-    sink: Box<dyn SnapshotWriter>,
+/// Splits a stream of records into chunks and writes them.
+struct ChunkWriter {
+    writer: Box<dyn SnapshotWriter>,
     chunk: Vec<u8>,
     number: u64,
     bytes: u64,
-    whole: Sha256,
+    hasher: Sha256,
 }
 
-impl Chunks {
-    fn into_sink(sink: Box<dyn SnapshotWriter>) -> Self {
+impl ChunkWriter {
+    fn new(writer: Box<dyn SnapshotWriter>) -> Self {
         Self {
-            sink,
+            writer,
             chunk: Vec::with_capacity(CHUNK_BYTES),
             number: 0,
             bytes: 0,
-            whole: Sha256::new(),
+            hasher: Sha256::new(),
         }
     }
 
-    fn record_all(&mut self, view: &dyn Read, (space, tag): (Keyspace, u8)) -> Result<(), StoreError> {
+    fn write_keyspace(&mut self, view: &dyn Read, (keyspace, tag): (Keyspace, u8)) -> Result<(), StoreError> {
         let mut failed = None;
-        view.visit(space, &[], None, &mut |key, value| {
+        view.visit(keyspace, &[], None, &mut |key, value| {
             let written = self
                 .write(&[tag])
                 .and_then(|()| self.write(&length(key)))
@@ -110,20 +115,20 @@ impl Chunks {
             failed.is_none()
         })?;
         match failed {
-            Some(error) => Err(StoreError::file(WRITING)(error)),
+            Some(error) => Err(StoreError::io(WRITING)(error)),
             None => Ok(()),
         }
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let room = CHUNK_BYTES.saturating_sub(self.chunk.len());
-            let (now, later) = bytes.split_at_checked(room).unwrap_or((bytes, &[]));
-            self.chunk.extend_from_slice(now);
+            let available = CHUNK_BYTES.saturating_sub(self.chunk.len());
+            let (head, rest) = bytes.split_at_checked(available).unwrap_or((bytes, &[]));
+            self.chunk.extend_from_slice(head);
             if self.chunk.len() == CHUNK_BYTES {
                 self.end_chunk()?;
             }
-            bytes = later;
+            bytes = rest;
         }
         Ok(())
     }
@@ -135,33 +140,34 @@ impl Chunks {
             .saturating_add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
         let chunk = Chunk::new(self.number, bytes);
         self.number = self.number.saturating_add(1);
-        self.whole.update(chunk.sha256);
-        self.sink.append(chunk)
+        self.hasher.update(chunk.sha256);
+        self.writer.append(chunk)
     }
 
-    /// Ends the stream; fills in what the description says of the chunks.
+    /// Writes the last chunk, and fills in the chunk count, size and hash of `info`.
     fn finish(mut self, info: SnapshotInfo) -> Result<SnapshotData, StoreError> {
         if !self.chunk.is_empty() {
-            self.end_chunk().map_err(StoreError::file(WRITING))?;
+            self.end_chunk().map_err(StoreError::io(WRITING))?;
         }
         let Self {
-            sink,
+            writer,
             number,
             bytes,
-            whole,
+            hasher,
             ..
         } = self;
         let info = SnapshotInfo {
             chunks: number,
             bytes,
-            sha256: whole.finalize().into(),
+            sha256: hasher.finalize().into(),
             ..info
         };
-        sink.finish(info).map_err(StoreError::file(WRITING))
+        writer.finish(info).map_err(StoreError::io(WRITING))
     }
 }
 
 fn length(bytes: &[u8]) -> [u8; 4] {
-    // INVARIANT: keys are short and rows are bounded by what one log entry holds, far below 4 GiB.
+    // INVARIANT: Keys are short, and a row is no larger than a log entry, so both are far below 4
+    // GiB.
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }

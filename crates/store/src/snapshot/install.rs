@@ -1,97 +1,110 @@
+//! Installs a snapshot atomically.
+//!
+//! The snapshot is loaded into a new state database, and the `CURRENT` file is then switched to it.
+//! After a crash at any point, the node starts with either the old state or the new one.
+
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
 use crate::audit::archive::Archive;
 use crate::data_dir::DataDir;
-use crate::error::StoreError;
+use crate::error::{SnapshotError, StoreError};
 use crate::keys;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
-use crate::snapshot::build::recorded;
+use crate::snapshot::build::keyspace_for_tag;
 use crate::snapshot::{Chunk, SnapshotData};
-use crate::testing::failpoint::Point;
+use crate::testing::fail_point;
 
-/// How far an install has come. Tests stop it there, as a crash would.
+/// A stage of a snapshot installation, at which a test can abort it to simulate a crash.
+#[cfg(feature = "testing")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
-    /// The new state holds a part of the rows. The next start removes it.
+pub enum InstallStage {
+    /// The new state contains some of the rows. The next start removes it.
     Loading,
-    /// The new state is whole and durable, beside the live one. The next start removes it.
+    /// The new state is complete and durable, but not active. The next start removes it.
     Loaded,
-    /// The snapshot is the current one, the state is the old one. The next start installs it again.
-    Kept,
-    /// The new state is the one that the next start opens.
+    /// The snapshot is the current one, but the old state is active. The next start installs the
+    /// snapshot again.
+    Committed,
+    /// The next start opens the new state.
     Switched,
 }
 
-/// Loads a snapshot into a new state beside the live one and makes that the one the next start opens.
-///
-/// Whatever stops it, the directory opens: with the old state, or with the new one.
-///
-/// # Errors
-/// The snapshot is damaged or another cluster's: the live state stays.
-pub(crate) fn install(
-    home: &dyn DataDir,
-    archive: &Archive,
-    data: &SnapshotData,
-    stop_at: Option<Stage>,
-) -> Result<Arc<dyn KvStore>, StoreError> {
-    let joined = home.identity().joined(&data.info().cluster_id)?;
-    let reached = |stage| {
-        if stop_at == Some(stage) {
-            Err(StoreError::Snapshot(format!("stopped at {stage:?}")))
-        } else {
-            Ok(())
+#[cfg(feature = "testing")]
+impl InstallStage {
+    fn reached(self, stop_at: Option<Self>) -> Result<(), SnapshotError> {
+        match stop_at == Some(self) {
+            true => Err(SnapshotError::Aborted),
+            false => Ok(()),
         }
-    };
-    let disk = home.new_state()?;
-    load(disk.as_ref(), data, &reached)?;
-    disk.flush()?;
-    Point::StateLoaded.reached();
-    reached(Stage::Loaded)?;
-    // The old state may be the last that has its entries.
-    if let Err(error) = archive.keep_before(disk.view().as_ref()) {
-        tracing::warn!(%error, "audit entries of the old state are left to other nodes");
     }
-    if !joined.cluster_id.is_empty() {
-        home.set_cluster_id(&joined.cluster_id)?;
-    }
-    home.keep_snapshot(data)?;
-    Point::SnapshotKept.reached();
-    reached(Stage::Kept)?;
-    home.use_new_state()?;
-    Point::StateSwitched.reached();
-    reached(Stage::Switched)?;
-    Ok(disk)
 }
 
-/// Writes the records of all chunks, each checked against its hash and the whole against the description.
-pub(crate) fn load(
-    disk: &dyn KvStore,
+/// Loads a snapshot into a new state database, activates that database on disk and returns it.
+///
+/// # Errors
+/// Fails if the snapshot is corrupt or belongs to another cluster. The old state then stays active.
+pub(crate) fn install(
+    data_dir: &dyn DataDir,
+    archive: &Archive,
     data: &SnapshotData,
-    reached: &impl Fn(Stage) -> Result<(), StoreError>,
+    #[cfg(feature = "testing")] stop_at: Option<InstallStage>,
+) -> Result<Arc<dyn KvStore>, StoreError> {
+    let joined = data_dir.identity().joined(&data.info().cluster_id)?;
+    let db = data_dir.new_state()?;
+    load(db.as_ref(), data, || {
+        #[cfg(feature = "testing")]
+        InstallStage::Loading.reached(stop_at)?;
+        Ok(())
+    })?;
+    db.flush()?;
+    fail_point!(StateLoaded);
+    #[cfg(feature = "testing")]
+    InstallStage::Loaded.reached(stop_at)?;
+    // The old state may have the last copy of some audit entries.
+    if let Err(error) = archive.archive_before(db.view().as_ref()) {
+        tracing::warn!(%error, "could not archive the audit entries of the replaced state; they will be fetched from peers");
+    }
+    if !joined.cluster_id.is_empty() {
+        data_dir.set_cluster_id(&joined.cluster_id)?;
+    }
+    data_dir.commit_snapshot(data)?;
+    fail_point!(SnapshotCommitted);
+    #[cfg(feature = "testing")]
+    InstallStage::Committed.reached(stop_at)?;
+    data_dir.activate_new_state()?;
+    fail_point!(StateSwitched);
+    #[cfg(feature = "testing")]
+    InstallStage::Switched.reached(stop_at)?;
+    Ok(db)
+}
+
+/// Writes a snapshot's records and Raft metadata to `db` without syncing, and verifies all hashes.
+pub(crate) fn load(
+    db: &dyn KvStore,
+    data: &SnapshotData,
+    after_chunk: impl Fn() -> Result<(), SnapshotError>,
 ) -> Result<(), StoreError> {
     let info = data.info();
-    let mut whole = Sha256::new();
+    let mut hasher = Sha256::new();
     let mut unread = Vec::new();
     for number in 0..info.chunks {
         let Chunk { sha256, bytes, .. } = data.chunk(number)?;
-        whole.update(sha256);
+        hasher.update(sha256);
         unread.extend_from_slice(&bytes);
-        let (ops, read) = records(&unread)?;
-        unread.drain(..read.min(unread.len()));
-        disk.write(&ops, Durability::Unsynced)?;
-        Point::StateHalfLoaded.reached();
-        reached(Stage::Loading)?;
+        let (ops, consumed) = records(&unread)?;
+        unread.drain(..consumed.min(unread.len()));
+        db.write(&ops, Durability::Unsynced)?;
+        fail_point!(StateHalfLoaded);
+        after_chunk()?;
     }
     if !unread.is_empty() {
-        return Err(StoreError::Snapshot("it ends within a record".to_owned()));
+        return Err(SnapshotError::TruncatedRecord.into());
     }
-    if <[u8; 32]>::from(whole.finalize()) != info.sha256 {
-        return Err(StoreError::Snapshot(
-            "the whole is not what was described".to_owned(),
-        ));
+    if <[u8; 32]>::from(hasher.finalize()) != info.sha256 {
+        return Err(SnapshotError::Checksum.into());
     }
     let mut meta = vec![Op::Put(
         Keyspace::StateMeta,
@@ -105,10 +118,11 @@ pub(crate) fn load(
             codec::encode_log_id(applied),
         ));
     }
-    Ok(disk.write(&meta, Durability::Unsynced)?)
+    Ok(db.write(&meta, Durability::Unsynced)?)
 }
 
-/// Reads the whole records at the beginning of the bytes; gives also how many bytes they are.
+/// Parses the complete records at the start of `bytes`. Returns them and the number of bytes
+/// consumed.
 pub(crate) fn records(bytes: &[u8]) -> Result<(Vec<Op>, usize), StoreError> {
     let mut ops = Vec::new();
     let mut rest = bytes;
@@ -119,9 +133,8 @@ pub(crate) fn records(bytes: &[u8]) -> Result<(Vec<Op>, usize), StoreError> {
         after,
     }) = record(rest)
     {
-        let space = recorded(tag)
-            .ok_or_else(|| StoreError::Snapshot(format!("a record of the unknown kind {tag}")))?;
-        ops.push(Op::Put(space, key.to_vec(), value.to_vec()));
+        let keyspace = keyspace_for_tag(tag).ok_or(SnapshotError::UnknownTag(tag))?;
+        ops.push(Op::Put(keyspace, key.to_vec(), value.to_vec()));
         rest = after;
     }
     Ok((ops, bytes.len().saturating_sub(rest.len())))
@@ -134,7 +147,7 @@ struct Record<'b> {
     after: &'b [u8],
 }
 
-/// Reads one record; none where the bytes end within it.
+/// Parses one record. Returns `None` if `bytes` ends before the record does.
 fn record(bytes: &[u8]) -> Option<Record<'_>> {
     let (tag, after) = bytes.split_first()?;
     let (key_length, after) = after.split_first_chunk::<4>()?;

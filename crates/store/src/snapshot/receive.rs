@@ -1,199 +1,205 @@
+//! Manages a node's snapshots: builds new ones and receives them from peers.
+//!
+//! An interrupted transfer is retained, so that the sender can resume it at the next chunk.
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use parking_lot::Mutex;
 
 use crate::data_dir::{DataDir, SnapshotWriter};
-use crate::error::StoreError;
+use crate::error::{SnapshotError, StoreError};
 use crate::executor::Executor;
-use crate::guarded::Guarded;
 use crate::raft::log_store::Growth;
 use crate::snapshot::{self, Chunk, SnapshotData, SnapshotInfo};
 use crate::state::current::CurrentState;
-use crate::testing::failpoint::Point;
+use crate::testing::fail_point;
 
-/// The snapshots of a node: the current one, to be sent, and one that is being received.
+/// Builds and receives snapshots, and provides the current one for sending.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
-    // Dropped in this order: the databases close, the directory is unlocked.
-    live: Arc<CurrentState>,
+    // Fields are dropped in order, so the databases are closed before the directory is unlocked.
+    current: Arc<CurrentState>,
     log: Growth,
-    home: Arc<dyn DataDir>,
+    data_dir: Arc<dyn DataDir>,
     receiving: Arc<Semaphore>,
-    /// What came of one whose transfer was cut off.
-    cut_off: Arc<Guarded<Option<Transfer>>>,
+    /// An interrupted transfer that can be resumed.
+    interrupted: Arc<Mutex<Option<Transfer>>>,
     building: Arc<Semaphore>,
-    work: Executor,
+    executor: Executor,
 }
 
 impl Snapshots {
-    pub(crate) fn new(home: Arc<dyn DataDir>, live: Arc<CurrentState>, log: Growth, work: Executor) -> Self {
+    pub(crate) fn new(data_dir: Arc<dyn DataDir>, current: Arc<CurrentState>, log: Growth, executor: Executor) -> Self {
         Self {
-            home,
-            live,
+            data_dir,
+            current,
             log,
             receiving: Arc::new(Semaphore::new(1)),
-            cut_off: Arc::default(),
+            interrupted: Arc::default(),
             building: Arc::new(Semaphore::new(1)),
-            work,
+            executor,
         }
     }
 
-    /// Bytes that the log has taken in since the last snapshot was built.
+    /// Returns the number of bytes appended to the log since the last snapshot was built.
     pub fn log_growth(&self) -> u64 {
         self.log.bytes()
     }
 
-    /// How old the current snapshot is; before the first, how long this process runs.
+    /// Returns the age of the current snapshot, or the time since the store was opened if there is
+    /// none.
     pub fn age(&self) -> Duration {
-        match self.work {
-            Executor::Threads => self.log.age(self.current().and_then(|current| current.made())),
+        match self.executor {
+            Executor::Threads => self.log.age(self.current().and_then(|current| current.modified())),
+            #[cfg(feature = "testing")]
             Executor::Inline => Duration::ZERO,
         }
     }
 
-    /// Gives back the room of log entries that were purged.
+    /// Reclaims the disk space of purged log entries.
     ///
     /// # Errors
-    /// The disk fails.
-    pub async fn give_back_purged(&self) -> Result<(), StoreError> {
+    /// Fails if the log database fails.
+    pub async fn compact_log(&self) -> Result<(), StoreError> {
         let log = self.log.clone();
-        let working = self.work.run(move || log.give_back_purged()).await;
-        working.map_err(StoreError::file("compacting the log"))?
+        let result = self.executor.run(move || log.compact_purged()).await;
+        result.map_err(StoreError::io("compacting the log"))?
     }
 
-    /// Builds a snapshot of the state as it is when this begins, and makes it the current one.
+    /// Builds a snapshot of the current state at low priority, and makes it the current snapshot.
     ///
     /// # Errors
-    /// The disk is full or fails, or one is being built. The snapshot before it stays.
+    /// Fails if another build is in progress, or if the disk is full or fails. The previous
+    /// snapshot then stays current.
     pub async fn build(&self) -> Result<SnapshotData, StoreError> {
         let permit = Arc::clone(&self.building).try_acquire_owned();
-        let permit = permit.map_err(|_| StoreError::Busy("building another snapshot"))?;
-        // A node that builds its own needs no part of another's.
-        drop(self.cut_off.lock().take());
-        let (live, home, before) = (Arc::clone(&self.live), Arc::clone(&self.home), self.log.bytes());
+        let permit = permit.map_err(|_| StoreError::Busy("another snapshot build"))?;
+        // A node that builds its own snapshot no longer needs a partly received one.
+        drop(self.interrupted.lock().take());
+        let (current, data_dir, growth) = (Arc::clone(&self.current), Arc::clone(&self.data_dir), self.log.bytes());
         let building = move || {
-            let built = snapshot::build(&live, home.as_ref());
+            let built = snapshot::build(&current, data_dir.as_ref());
             drop(permit);
             built
         };
-        let built = self.work.spawn_low_priority(building).await;
-        let built = built.map_err(StoreError::file("building a snapshot"))??;
-        self.log.begin_after(before);
+        let built = self.executor.spawn_low_priority(building).await;
+        let built = built.map_err(StoreError::io("building a snapshot"))??;
+        self.log.subtract(growth);
         Ok(built)
     }
 
-    /// The current snapshot; none before the first was built or installed.
+    /// Returns the current snapshot, or `None` if none has been built or installed.
     pub fn current(&self) -> Option<SnapshotData> {
-        self.home.snapshot()
+        self.data_dir.snapshot()
     }
 
-    /// The number of the first chunk of a snapshot that has not come; 0 where nothing of it is here.
+    /// Returns the number of chunks that an interrupted transfer of this snapshot has already
+    /// delivered.
     pub fn received(&self, info: &SnapshotInfo) -> u64 {
-        let cut_off = self.cut_off.lock();
-        let same = cut_off.as_ref().filter(|transfer| transfer.info == *info);
+        let interrupted = self.interrupted.lock();
+        let same = interrupted.as_ref().filter(|transfer| transfer.info == *info);
         same.map_or(0, |transfer| transfer.next)
     }
 
-    /// Begins to receive the snapshot that a peer describes, or goes on where its transfer was cut off.
+    /// Starts receiving the snapshot that `info` describes, or resumes its interrupted transfer.
     ///
     /// # Errors
-    /// It is another cluster's, or one is being received or waits to be installed.
-    pub fn receive(&self, info: SnapshotInfo) -> Result<Receiving, StoreError> {
-        self.home.identity().joined(&info.cluster_id)?;
-        let receiving = |transfer| Receiving {
+    /// Fails if the snapshot belongs to another cluster, if there is not enough disk space, or if
+    /// another snapshot is being received or waiting to be installed.
+    pub fn receive(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, StoreError> {
+        self.data_dir.identity().joined(&info.cluster_id)?;
+        let receiving = |transfer| SnapshotReceiver {
             transfer: Some(transfer),
-            cut_off: Arc::clone(&self.cut_off),
-            work: self.work,
+            interrupted: Arc::clone(&self.interrupted),
+            executor: self.executor,
         };
-        // Another's part goes, and with it its place.
-        let cut_off = self.cut_off.lock().take();
-        if let Some(transfer) = cut_off.filter(|transfer| transfer.info == info) {
+        // An interrupted transfer of a different snapshot is dropped here, which releases its
+        // permit.
+        let interrupted = self.interrupted.lock().take();
+        if let Some(transfer) = interrupted.filter(|transfer| transfer.info == info) {
             return Ok(receiving(transfer));
         }
         let permit = Arc::clone(&self.receiving).try_acquire_owned();
-        let permit = permit.map_err(|_| StoreError::Busy("receiving another snapshot"))?;
-        // Its file, and the state that is made of it beside the one in use.
-        let fits = self.home.room().fits(info.bytes.saturating_mul(2));
-        fits.map_err(StoreError::file("receiving a snapshot"))?;
-        let sink = self.home.new_snapshot()?;
+        let permit = permit.map_err(|_| StoreError::Busy("another snapshot transfer"))?;
+        // Space is needed for both the snapshot file and the new state database.
+        let fits = self.data_dir.disk_monitor().fits(info.bytes.saturating_mul(2));
+        fits.map_err(StoreError::io("receiving a snapshot"))?;
+        let writer = self.data_dir.new_snapshot()?;
         Ok(receiving(Transfer {
             info,
-            sink,
+            writer,
             next: 0,
-            whole: Sha256::new(),
+            hasher: Sha256::new(),
             permit,
         }))
     }
 }
 
-/// A snapshot that comes in chunk by chunk. Where it is dropped before its end, what came waits for the next transfer.
+/// Receives a snapshot chunk by chunk. If the receiver is dropped early, a later one can resume the
+/// transfer.
 #[derive(Debug)]
-pub struct Receiving {
-    /// None once it is whole.
+pub struct SnapshotReceiver {
+    /// `None` after the transfer has finished or been aborted.
     transfer: Option<Transfer>,
-    cut_off: Arc<Guarded<Option<Transfer>>>,
-    work: Executor,
+    interrupted: Arc<Mutex<Option<Transfer>>>,
+    executor: Executor,
 }
 
-/// What has come of a snapshot.
+/// A partly received snapshot.
 struct Transfer {
     info: SnapshotInfo,
-    sink: Box<dyn SnapshotWriter>,
+    writer: Box<dyn SnapshotWriter>,
     next: u64,
-    whole: Sha256,
+    hasher: Sha256,
     permit: OwnedSemaphorePermit,
 }
 
-impl Drop for Receiving {
+impl Drop for SnapshotReceiver {
     fn drop(&mut self) {
         if let Some(transfer) = self.transfer.take() {
-            *self.cut_off.lock() = Some(transfer);
+            *self.interrupted.lock() = Some(transfer);
         }
     }
 }
 
-impl Receiving {
-    /// The number of the chunk that comes next.
+impl SnapshotReceiver {
+    /// Returns the number of the next expected chunk.
     pub fn next(&self) -> u64 {
         self.transfer.as_ref().map_or(0, |transfer| transfer.next)
     }
 
-    /// Takes in the next chunk.
+    /// Verifies and writes the next chunk.
     ///
     /// # Errors
-    /// It is not the next one, not as long as it must be, or damaged; the one asked for can be sent again.
+    /// Fails if the chunk is out of order, has the wrong size or is corrupt. The expected chunk can
+    /// then be sent again. A write error or a repeated chunk 0 aborts the transfer.
     pub fn chunk(&mut self, chunk: Chunk) -> Result<(), StoreError> {
-        let over = || StoreError::Snapshot("nothing more is taken of it".to_owned());
-        let transfer = self.transfer.as_mut().ok_or_else(over)?;
-        let begins_anew = chunk.number == 0 && transfer.next > 0;
-        let taken = transfer.chunk(chunk);
-        // Part of a chunk may be in the file; and whoever does not know what came sends all of it again.
-        if begins_anew || matches!(&taken, Err(error) if !matches!(error, StoreError::Snapshot(_))) {
+        let transfer = self.transfer.as_mut().ok_or(SnapshotError::Aborted)?;
+        let is_restart = chunk.number == 0 && transfer.next > 0;
+        let result = transfer.chunk(chunk);
+        // After a write error, the file may contain part of a chunk. A sender that restarts at
+        // chunk 0 does not know about the earlier chunks, so its next attempt needs a new transfer.
+        if is_restart || matches!(&result, Err(error) if !matches!(error, StoreError::Snapshot(_))) {
             self.transfer = None;
         }
-        taken
+        result
     }
 
-    /// Checks the whole and makes it durable; then it can be installed.
+    /// Verifies the whole snapshot and syncs it, after which it can be installed.
     ///
     /// # Errors
-    /// Chunks are missing, or the whole is not what was described.
+    /// Fails if chunks are missing, if the hash does not match, or if the file cannot be written.
     pub async fn finish(mut self) -> Result<SnapshotData, StoreError> {
         let missing = |transfer: &Transfer| transfer.next != transfer.info.chunks;
         if let Some(transfer) = self.transfer.as_ref().filter(|transfer| missing(transfer)) {
-            return Err(StoreError::Snapshot(format!(
-                "{} of {} chunks came",
-                transfer.next, transfer.info.chunks
-            )));
+            return Err(SnapshotError::Incomplete(transfer.next, transfer.info.chunks).into());
         }
-        let whole = self.transfer.take().map(|transfer| transfer.finish(self.work));
-        match whole {
-            Some(finishing) => finishing.await,
-            None => Err(StoreError::Snapshot("it was finished before".to_owned())),
-        }
+        let transfer = self.transfer.take().ok_or(SnapshotError::Aborted)?;
+        transfer.finish(self.executor).await
     }
 }
 
@@ -201,49 +207,41 @@ impl Transfer {
     fn chunk(&mut self, chunk: Chunk) -> Result<(), StoreError> {
         let next = self.next;
         if chunk.number != next {
-            return Err(StoreError::Snapshot(format!(
-                "chunk {} came, {next} is next",
-                chunk.number
-            )));
+            return Err(SnapshotError::ChunkOrder(chunk.number, next).into());
         }
         if self.info.chunk_size(next) != Some(chunk.bytes.len()) {
-            return Err(StoreError::Snapshot(format!(
-                "chunk {next} has {} bytes",
-                chunk.bytes.len()
-            )));
+            return Err(SnapshotError::ChunkSize(next, chunk.bytes.len()).into());
         }
         chunk.check()?;
         let sha256 = chunk.sha256;
-        self.sink
+        self.writer
             .append(chunk)
-            .map_err(StoreError::file("receiving a snapshot"))?;
-        Point::ChunkReceived.reached();
-        self.whole.update(sha256);
+            .map_err(StoreError::io("receiving a snapshot"))?;
+        fail_point!(ChunkReceived);
+        self.hasher.update(sha256);
         self.next = next.saturating_add(1);
         Ok(())
     }
 
-    async fn finish(self, work: Executor) -> Result<SnapshotData, StoreError> {
+    async fn finish(self, executor: Executor) -> Result<SnapshotData, StoreError> {
         let Self {
             info,
-            sink,
-            whole,
+            writer,
+            hasher,
             permit,
             ..
         } = self;
-        if <[u8; 32]>::from(whole.finalize()) != info.sha256 {
-            return Err(StoreError::Snapshot(
-                "the whole is not what was described".to_owned(),
-            ));
+        if <[u8; 32]>::from(hasher.finalize()) != info.sha256 {
+            return Err(SnapshotError::Checksum.into());
         }
-        let file = || StoreError::file("receiving a snapshot");
-        let data = work
-            .run(move || sink.finish(info))
+        let file = || StoreError::io("receiving a snapshot");
+        let data = executor
+            .run(move || writer.finish(info))
             .await
             .map_err(file())?
             .map_err(file())?;
-        Point::SnapshotReceived.reached();
-        Ok(data.holding(permit))
+        fail_point!(SnapshotReceived);
+        Ok(data.with_permit(permit))
     }
 }
 

@@ -1,157 +1,170 @@
+//! Tracks the active state database, and publishes apply progress and events.
+
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use decision::Timestamp;
 use machine::Event;
 use machine::row::{Fault, Read as _, Rows};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{broadcast, watch};
 
 use crate::error::StoreError;
-use crate::guarded::Guarded;
 use crate::keys;
 use crate::kv::{DiskError, Keyspace, Read};
 use crate::raft::codec;
 use crate::raft::type_config::{LogId, StoredMembership};
-use crate::state::row_cache::StateDisk;
+use crate::state::row_cache::StateDb;
 
-/// The state in use: which disk it is on, how far it is applied, and who is told.
+/// The state that the log store, the state machine and all readers share.
 #[derive(Debug)]
 pub(crate) struct CurrentState {
-    /// Replaced as a whole when a snapshot is installed.
-    state: RwLock<Arc<StateDisk>>,
-    applied: Guarded<Applied>,
-    /// The first entry that is not on the log's disk yet.
+    /// The active database. Installing a snapshot replaces it.
+    state: RwLock<Arc<StateDb>>,
+    applied: Mutex<Applied>,
+    /// The index of the first log entry that is not durable on this node.
     unwritten: AtomicU64,
     progress: watch::Sender<Progress>,
     events: broadcast::Sender<Arc<Vec<Event>>>,
-    /// Of these, what streams wait for.
+    /// The subset of `events` that streaming RPCs wait for.
     followed: broadcast::Sender<Arc<Vec<Event>>>,
-    positions: Guarded<Positions>,
+    fingerprints: Mutex<Fingerprints>,
 }
 
-/// What the state was after each of the newest log entries, so that nodes can compare theirs at one position.
+/// The state fingerprint after each recent log index, which lets nodes compare their states at the
+/// same index.
 #[derive(Debug, Default)]
-struct Positions(VecDeque<(u64, [u8; 32])>);
+struct Fingerprints(VecDeque<(u64, [u8; 32])>);
 
-/// Positions kept: some seconds of full load, while a peer's answer is a second old.
-const POSITIONS_MAX: usize = 8_192;
+/// The number of fingerprints to retain. This covers several seconds at full load, and a peer's
+/// report is about one second old.
+const FINGERPRINTS_MAX: usize = 8_192;
 
 #[derive(Debug, Clone, Copy)]
 struct Applied {
     to: Option<LogId>,
-    /// As far as it survives power loss.
+    /// The last applied entry that is known to survive power loss.
     durable: Option<LogId>,
 }
 
-/// How far the state is; published after every run of entries, and after a snapshot was installed.
+/// A summary of the applied state. It is published after each apply group and each snapshot
+/// installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// The log index applied last; 0 before any.
+    /// The index of the last applied log entry, or 0 if there is none.
     pub applied_index: u64,
+    /// The number of changes to the kill switch.
     pub halt_epoch: u64,
-    /// The sequence of the newest audit entry; 0 before the first.
+    /// The sequence number of the newest audit entry, or 0 if there is none.
     pub head_sequence: u64,
+    /// The hash of the newest audit entry.
     pub head_hash: [u8; 32],
-    /// Of the chain and all changes of rows so far: nodes at one log index have the same one.
+    /// A hash of the audit log and of all row changes so far. It is the same on all nodes at the
+    /// same log index.
     pub fingerprint: [u8; 32],
+    /// The log time of the last applied batch.
     pub log_time: Timestamp,
-    /// The version of the rules that is active; 0 before the cluster is initialised.
+    /// The active state machine version, or 0 if the cluster is not initialized.
     pub version: u32,
 }
 
-/// Event lists a slow watcher may lag behind before it misses some and must read the state again.
-const EVENTS_WAITING_MAX: usize = 1024;
+/// The number of event lists that a subscriber can fall behind. After that, it misses events and
+/// must read the state again.
+const EVENT_BACKLOG_MAX: usize = 1024;
 
 impl CurrentState {
-    pub fn over(state: Arc<StateDisk>, applied: Option<LogId>, progress: Progress) -> Self {
+    pub fn new(state: Arc<StateDb>, applied: Option<LogId>, progress: Progress) -> Self {
         Self {
             state: RwLock::new(state),
-            applied: Guarded::new(Applied {
+            applied: Mutex::new(Applied {
                 to: applied,
                 durable: None,
             }),
             unwritten: AtomicU64::new(0),
-            positions: Guarded::new(Positions(VecDeque::from([(
+            fingerprints: Mutex::new(Fingerprints(VecDeque::from([(
                 progress.applied_index,
                 progress.fingerprint,
             )]))),
             progress: watch::Sender::new(progress),
-            events: broadcast::Sender::new(EVENTS_WAITING_MAX),
-            followed: broadcast::Sender::new(EVENTS_WAITING_MAX),
+            events: broadcast::Sender::new(EVENT_BACKLOG_MAX),
+            followed: broadcast::Sender::new(EVENT_BACKLOG_MAX),
         }
     }
 
-    /// The first entry that is not on the log's disk yet: a majority of others may have committed it all the same.
+    /// Returns the index of the first log entry that is not durable on this node. A quorum of other
+    /// nodes may have committed it already.
     pub fn unwritten(&self) -> u64 {
         self.unwritten.load(Ordering::Acquire)
     }
 
-    /// The first log entry that was missing when the state on disk went beyond the log's.
+    /// If the stored state was ahead of the durable log when it was written, returns the index of
+    /// the first log entry that was not durable.
     pub fn went_ahead_of(&self) -> Result<Option<u64>, StoreError> {
-        let missing = self.state().disk.get(Keyspace::StateMeta, keys::AHEAD_OF)?;
-        let missing = missing.map(|bytes| keys::read_number(&bytes));
-        missing
+        let index = self.state().db.get(Keyspace::StateMeta, keys::AHEAD_OF)?;
+        let index = index.map(|bytes| keys::read_number(&bytes));
+        index
             .transpose()
-            .map_err(|error| StoreError::Damaged(format!("what the state went beyond: {error}")))
+            .map_err(|error| StoreError::Corrupt(format!("cannot decode the marker for a state that is ahead of the log: {error}")))
     }
 
-    pub fn log_is_written(&self, until: u64) {
+    /// Records that the log entries below `until` are durable.
+    pub fn set_first_unwritten(&self, until: u64) {
         self.unwritten.store(until, Ordering::Release);
     }
 
-    pub fn state(&self) -> Arc<StateDisk> {
-        Arc::clone(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    pub fn state(&self) -> Arc<StateDb> {
+        Arc::clone(&self.state.read())
     }
 
-    /// Puts another disk in the place of this one, which is then retired.
-    pub fn replace(&self, state: Arc<StateDisk>, applied: Option<LogId>, progress: Progress) {
-        let mut slot = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        // Its directory goes when its last reader does.
-        slot.disk.retire();
+    /// Switches to a newly installed database and retires the old one.
+    pub fn replace(&self, state: Arc<StateDb>, applied: Option<LogId>, progress: Progress) {
+        let mut slot = self.state.write();
+        // The old directory is deleted when its last reader has finished.
+        slot.db.retire();
         *slot = state;
         *self.applied.lock() = Applied {
             to: applied,
             durable: applied,
         };
-        self.positions.lock().0 = VecDeque::from([(progress.applied_index, progress.fingerprint)]);
+        self.fingerprints.lock().0 = VecDeque::from([(progress.applied_index, progress.fingerprint)]);
         self.progress.send_replace(progress);
         let _ = self.followed.send(Arc::default());
     }
 
-    /// Makes all that was applied durable.
+    /// Makes all applied entries durable.
     pub fn flush(&self) -> Result<(), DiskError> {
-        // Held over the flush, so that the disk is not replaced under it.
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        // Holding the lock prevents the database from being replaced during the sync.
+        let state = self.state.read();
         let to = self.applied.lock().to;
-        state.disk.flush()?;
+        state.db.flush()?;
         let mut applied = self.applied.lock();
         applied.durable = applied.durable.max(to);
         Ok(())
     }
 
-    /// How far the state is durable, as far as is known without a flush.
+    /// Returns the last applied entry that is known to be durable.
     pub fn durable(&self) -> Option<LogId> {
         self.applied.lock().durable
     }
 
-    /// Tells everyone what a run of entries did, after its write.
+    /// Publishes the progress and events of an apply group, after it has been written.
     pub fn publish(
         &self,
         to: Option<LogId>,
         progress: Progress,
-        passed: Vec<(u64, [u8; 32])>,
+        new_fingerprints: Vec<(u64, [u8; 32])>,
         events: Vec<Event>,
     ) {
         self.applied.lock().to = to;
         {
-            let mut positions = self.positions.lock();
-            positions.0.extend(passed);
-            let over = positions.0.len().saturating_sub(POSITIONS_MAX);
-            positions.0.drain(..over);
+            let mut fingerprints = self.fingerprints.lock();
+            fingerprints.0.extend(new_fingerprints);
+            let excess = fingerprints.0.len().saturating_sub(FINGERPRINTS_MAX);
+            fingerprints.0.drain(..excess);
         }
         self.progress.send_replace(progress);
-        // Without receivers there is nobody to tell.
+        // Sending fails only if there are no subscribers.
         let followed = events.iter().filter(|event| event.is_followed());
         let followed: Vec<Event> = followed.cloned().collect();
         if !followed.is_empty() {
@@ -162,15 +175,14 @@ impl CurrentState {
         }
     }
 
-    /// What the audit chain's head was once this log entry was applied; none where that is not known any more, or
-    /// not yet.
-    pub fn digest_at(&self, index: u64) -> Option<[u8; 32]> {
-        let positions = self.positions.lock();
-        let found = positions
+    /// Returns the state fingerprint after log entry `index`, if that entry was applied recently.
+    pub fn fingerprint_at(&self, index: u64) -> Option<[u8; 32]> {
+        let fingerprints = self.fingerprints.lock();
+        let found = fingerprints
             .0
             .binary_search_by_key(&index, |(index, _)| *index)
             .ok()?;
-        positions.0.get(found).map(|(_, digest)| *digest)
+        fingerprints.0.get(found).map(|(_, fingerprint)| *fingerprint)
     }
 
     pub fn progress(&self) -> watch::Receiver<Progress> {
@@ -187,8 +199,8 @@ impl CurrentState {
 }
 
 impl Progress {
-    /// Reads it from the rows as they are at this index.
-    pub fn of(rows: &impl Rows, applied: Option<LogId>) -> Result<Self, Fault> {
+    /// Reads the progress from rows that reflect the log up to `applied`.
+    pub fn load(rows: &impl Rows, applied: Option<LogId>) -> Result<Self, Fault> {
         let mut progress = Self {
             applied_index: applied.map_or(0, |id| id.index),
             ..Self::default()
@@ -207,18 +219,15 @@ impl Progress {
     }
 }
 
-/// Reads the applied log id and the membership from one view.
+/// Reads the applied log ID and the membership.
 pub(crate) fn read_meta(view: &dyn Read) -> Result<(Option<LogId>, StoredMembership), StoreError> {
-    let damaged = |what: &str| {
-        let what = what.to_owned();
-        move |error: String| StoreError::Damaged(format!("{what}: {error}"))
-    };
+    let corrupt = |name: &'static str| move |error| StoreError::Corrupt(format!("cannot decode the {name}: {error}"));
     let applied = match view.get(Keyspace::StateMeta, keys::APPLIED)? {
-        Some(bytes) => Some(codec::decode_log_id(&bytes).map_err(damaged("the applied log id"))?),
+        Some(bytes) => Some(codec::decode_log_id(&bytes).map_err(corrupt("applied log ID"))?),
         None => None,
     };
     let membership = match view.get(Keyspace::StateMeta, keys::MEMBERSHIP)? {
-        Some(bytes) => codec::decode_membership(&bytes).map_err(damaged("the membership"))?,
+        Some(bytes) => codec::decode_membership(&bytes).map_err(corrupt("membership"))?,
         None => StoredMembership::default(),
     };
     Ok((applied, membership))

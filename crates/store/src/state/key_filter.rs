@@ -1,4 +1,7 @@
-//! Which guards and halts there are. Each call asks for eight, and most of them were never put.
+//! A negative lookup cache for guard and halt rows.
+//!
+//! Each PreExec looks up about eight guard and halt keys, and most of them do not exist. This
+//! filter keeps the set of existing keys in memory, so that a miss does not read from disk.
 
 use std::collections::BTreeSet;
 
@@ -7,58 +10,60 @@ use machine::row::{Fault, Key};
 use crate::keys;
 use crate::kv::{Keyspace, Read};
 
-/// Beyond so many, they are looked for like any other row.
+/// The filter disables itself if there are more keys than this.
 const KEYS_MAX: usize = 16_384;
 
-/// INVARIANT: where keys are known, every guard and halt of the disk is among them.
+/// INVARIANT: A `Loaded` set contains every guard and halt key in the database. It may also contain
+/// deleted keys.
 #[derive(Debug, Default)]
 pub(crate) enum KeyFilter {
     #[default]
-    Unread,
-    Known(BTreeSet<Key>),
-    Many,
+    NotLoaded,
+    Loaded(BTreeSet<Key>),
+    Disabled,
 }
 
 impl KeyFilter {
-    pub fn counts(key: &Key) -> bool {
+    /// Returns whether the filter applies to this kind of key.
+    pub fn covers(key: &Key) -> bool {
         matches!(key, Key::Guard(_) | Key::Halt(_))
     }
 
-    /// Whether the disk has no such row for certain.
-    pub fn lacks(&mut self, disk: &dyn Read, key: &Key) -> Result<bool, Fault> {
-        if let Self::Unread = self {
-            *self = Self::read(disk)?;
+    /// Returns `true` if the row certainly does not exist. The first call loads the keys from `db`.
+    pub fn is_absent(&mut self, db: &dyn Read, key: &Key) -> Result<bool, Fault> {
+        if let Self::NotLoaded = self {
+            *self = Self::load(db)?;
         }
-        Ok(self.is_known_to_lack(key))
+        Ok(self.is_known_absent(key))
     }
 
-    /// The same without asking the disk.
-    pub fn is_known_to_lack(&self, key: &Key) -> bool {
-        matches!(self, Self::Known(keys) if !keys.contains(key))
+    /// Returns `true` if the filter is loaded and the row certainly does not exist.
+    pub fn is_known_absent(&self, key: &Key) -> bool {
+        matches!(self, Self::Loaded(keys) if !keys.contains(key))
     }
 
-    /// Takes in a row that was written.
+    /// Records that a row has been written.
     pub fn put(&mut self, key: Key) {
-        if let Self::Known(keys) = self
+        if let Self::Loaded(keys) = self
             && keys.insert(key)
             && keys.len() > KEYS_MAX
         {
-            *self = Self::Many;
+            *self = Self::Disabled;
         }
     }
 
-    fn read(disk: &dyn Read) -> Result<Self, Fault> {
-        let mut few = Self::Known(BTreeSet::new());
+    fn load(db: &dyn Read) -> Result<Self, Fault> {
+        let mut filter = Self::Loaded(BTreeSet::new());
         for table in [keys::table::GUARD, keys::table::HALT] {
-            let visited = disk.visit(Keyspace::Rows, &[table], Some(&[table + 1]), &mut |key, _| {
+            let visited = db.visit(Keyspace::Rows, &[table], Some(&[table + 1]), &mut |key, _| {
                 match keys::decode(key) {
-                    Ok(key) => few.put(key),
-                    Err(_) => few = Self::Many,
+                    Ok(key) => filter.put(key),
+                    Err(_) => filter = Self::Disabled,
                 }
-                matches!(few, Self::Known(_))
+                matches!(filter, Self::Loaded(_))
             });
             visited.map_err(|error| Fault::Storage(error.to_string()))?;
         }
-        Ok(few)
+        Ok(filter)
     }
 }

@@ -1,5 +1,9 @@
+//! Read access to the state and the audit log, concurrently with the task that applies log entries.
+//!
+//! These reads are local. A caller that needs a linearizable read must first wait until the
+//! leader's read index has been applied.
+
 use std::fmt;
-use std::io;
 use std::sync::Arc;
 
 use audit::{Entry, KeyRing, Seal};
@@ -18,77 +22,83 @@ use crate::kv::{Backlog, Keyspace, KvStore, Read};
 use crate::raft::type_config::{LogId, StoredMembership};
 use crate::state::current::{CurrentState, Progress, read_meta};
 use crate::state::row_cache::CachedReader;
-use crate::state::rows::DiskRows;
+use crate::state::rows::DbRows;
 
-/// Reads the state, beside the one that applies to it.
+/// A handle for reading the state.
+///
+/// Unless stated otherwise, its methods fail only if a database fails or is corrupt.
 #[derive(Debug, Clone)]
 pub struct StateReader {
-    // Dropped in this order: the database closes, the directory is unlocked.
-    live: Arc<CurrentState>,
+    // Fields are dropped in order, so the databases are closed before the directory is unlocked.
+    current: Arc<CurrentState>,
     archive: Arc<dyn KvStore>,
     log: Arc<dyn KvStore>,
-    _home: Arc<dyn DataDir>,
-    work: Executor,
+    _data_dir: Arc<dyn DataDir>,
+    executor: Executor,
 }
 
-/// The state at one applied index; it is the machine's `Rows`.
+/// A consistent view of the state at one applied index. Rows are read through the [`Rows`] trait.
 pub struct StateView<'v> {
     view: &'v dyn Read,
     archive: &'v dyn Read,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// What time it is, where the reader knows better than the last entry.
+    /// The current log time, if the caller knows a later one than that of the last entry.
     now: Timestamp,
 }
 
-/// What two replicas agree on where they applied the same entries.
+/// A hash of the state. It is the same on all replicas that have applied the same entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateHash {
-    /// SHA-256 over every row's key and value, each with its length, in key order. Seals are no part of it: each node archives
-    /// them when it can.
+    /// The SHA-256 hash of all length-prefixed keys and values, in key order. Seals are excluded,
+    /// because each node archives them at different times.
     pub hash: Digest,
+    /// The index of the last applied log entry.
     pub applied_index: u64,
+    /// The sequence number of the newest audit entry.
     pub head_sequence: u64,
 }
 
 impl StateReader {
     pub(crate) fn new(
-        live: Arc<CurrentState>,
+        current: Arc<CurrentState>,
         archive: Arc<dyn KvStore>,
         log: Arc<dyn KvStore>,
-        home: Arc<dyn DataDir>,
-        work: Executor,
+        data_dir: Arc<dyn DataDir>,
+        executor: Executor,
     ) -> Self {
         Self {
-            live,
+            current,
             archive,
             log,
-            _home: home,
-            work,
+            _data_dir: data_dir,
+            executor,
         }
     }
 
-    /// Reads from a view that what is applied meanwhile does not change.
+    /// Calls `read` with a consistent view of the state.
     ///
-    /// A view ends with the call: one that is held keeps every overwritten row on disk.
+    /// The view is limited to the call, because an open view prevents RocksDB from discarding
+    /// overwritten rows.
     ///
     /// # Errors
-    /// The disk fails, or what it holds is damaged.
+    /// Fails if the database fails or is corrupt.
     pub fn at<T>(&self, read: impl FnOnce(&StateView<'_>) -> T) -> Result<T, StoreError> {
         self.at_time(Timestamp::ZERO, read)
     }
 
-    /// As `at`, and log time has moved on to `now` where the last entry is older: what is over by then is over.
+    /// Calls `read` with a consistent view in which log time is at least `now`, so that everything
+    /// that has expired by then appears expired.
     ///
     /// # Errors
-    /// As `at`.
+    /// Fails if the database fails or is corrupt.
     pub fn at_time<T>(
         &self,
         now: Timestamp,
         read: impl FnOnce(&StateView<'_>) -> T,
     ) -> Result<T, StoreError> {
-        let state = self.live.state();
-        let view = state.disk.view();
+        let state = self.current.state();
+        let view = state.db.view();
         let (applied, membership) = read_meta(view.as_ref())?;
         Ok(read(&StateView {
             view: view.as_ref(),
@@ -99,138 +109,145 @@ impl StateReader {
         }))
     }
 
-    /// Reads one row as it is now; cheaper than a view, and the next row may be of a later position.
+    /// Reads one row without creating a view. This is cheaper, but a second read may see a later
+    /// state.
     ///
     /// # Errors
-    /// As `at`.
+    /// Fails if the database fails or is corrupt.
     pub fn row<T: Table>(&self, id: &T::Id) -> Result<Option<T>, StoreError> {
-        let state = self.live.state();
-        DiskRows(state.disk.as_ref()).get(id).map_err(damaged)
+        let state = self.current.state();
+        DbRows(state.db.as_ref()).get(id).map_err(StoreError::corrupt)
     }
 
-    /// Reads what every call reads, for what never changes or is checked again in the log.
-    pub fn glance(&self) -> CachedReader {
-        CachedReader(self.live.state())
+    /// Returns a reader that uses the row cache. Its reads are not consistent with each other, so
+    /// use it only for data that is immutable or that the state machine checks again.
+    pub fn cached(&self) -> CachedReader {
+        CachedReader(self.current.state())
     }
 
-    /// How far the state is applied; changes are seen by waiting on it.
+    /// Subscribes to the apply progress.
     pub fn progress(&self) -> watch::Receiver<Progress> {
-        self.live.progress()
+        self.current.progress()
     }
 
-    /// What the head of the audit chain was once this log entry was applied. Two nodes that differ at one position
-    /// have different histories from there on.
-    pub fn digest_at(&self, log_index: u64) -> Option<[u8; 32]> {
-        self.live.digest_at(log_index)
+    /// Returns the state fingerprint after a log entry, or `None` if that entry was not applied
+    /// recently. Two nodes whose fingerprints differ at the same index have diverged.
+    pub fn fingerprint_at(&self, log_index: u64) -> Option<[u8; 32]> {
+        self.current.fingerprint_at(log_index)
     }
 
-    /// What happens from now on. A watcher that lags, and every watcher after a jump of `applied_index` (a
-    /// snapshot was installed), reads the state again.
+    /// Subscribes to all future events. A subscriber must read the state again if it lags behind,
+    /// or if a snapshot installation makes `applied_index` jump.
     pub fn events(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.live.events()
+        self.current.events()
     }
 
-    /// Of these, [what streams wait for](Event::is_followed). An empty list says that a snapshot was installed.
+    /// Subscribes to [the events that streaming RPCs wait for](Event::is_followed). An empty list
+    /// means that a snapshot was installed.
     pub fn followed(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.live.followed()
+        self.current.followed()
     }
 
-    /// Reads one audit entry.
+    /// Reads one audit entry. See [`StateView::entry`].
     pub fn entry(&self, sequence: u64) -> Result<Option<Entry>, StoreError> {
         self.at(|view| view.entry(sequence))?
     }
 
-    /// Reads audit entries in order, at most `max`, from this sequence on.
+    /// Reads consecutive audit entries. See [`StateView::entries`].
     pub fn entries(&self, from: u64, max: usize) -> Result<Vec<Entry>, StoreError> {
         self.at(|view| view.entries(from, max))?
     }
 
-    /// Reads seals in order, at most `max`, from the one that covers this sequence on.
+    /// Reads consecutive seals. See [`StateView::seals_from`].
     pub fn seals_from(&self, sequence: u64, max: usize) -> Result<Vec<Seal>, StoreError> {
         self.at(|view| view.seals_from(sequence, max))?
     }
 
-    /// Reads the keys that may sign the chain.
+    /// Reads the public keys of the audit log.
     pub fn keys(&self) -> Result<KeyRing, StoreError> {
-        self.at(|view| view.keys().map(Option::unwrap_or_default).map_err(damaged))?
+        self.at(|view| view.keys().map(Option::unwrap_or_default).map_err(StoreError::corrupt))?
     }
 
-    /// Reads where the audit chain stands; none before the cluster was initialised.
+    /// Reads the head of the audit log. Returns `None` if the cluster is not initialized.
     pub fn chain(&self) -> Result<Option<Chain>, StoreError> {
-        self.at(|view| view.chain().map_err(damaged))?
+        self.at(|view| view.chain().map_err(StoreError::corrupt))?
     }
 
-    /// Says whether any work is due at this time; cheap, where a view would step over all that was done.
+    /// Returns whether any timer has expired at `now`. This uses the timer cache, so it is much
+    /// cheaper than a scan.
     pub fn is_due(&self, now: Timestamp) -> Result<bool, StoreError> {
-        let state = self.live.state();
-        let due = state.due.lock().is_due(state.disk.as_ref(), now);
-        due.map_err(damaged)
+        let state = self.current.state();
+        let is_due = state.timers.lock().is_due(state.db.as_ref(), now);
+        is_due.map_err(StoreError::corrupt)
     }
 
-    /// Makes all that was applied survive power loss.
+    /// Makes all applied entries durable.
     pub async fn flush(&self) -> Result<(), StoreError> {
-        let live = Arc::clone(&self.live);
-        Ok(self.run(move || live.flush()).await??)
+        let current = Arc::clone(&self.current);
+        Ok(self.run(move || current.flush()).await??)
     }
 
-    /// How far the state survives power loss, as far as is known without a flush.
+    /// Returns the last applied entry that is known to be durable.
     pub fn durable_applied(&self) -> Option<LogId> {
-        self.live.durable()
+        self.current.durable()
     }
 
-    /// How far each of the node's databases is behind.
+    /// Returns the name and the compaction backlog of each database.
     pub fn backlogs(&self) -> [(&'static str, Backlog); 3] {
         [
             ("log", self.log.backlog()),
-            ("state", self.live.state().disk.backlog()),
+            ("state", self.current.state().db.backlog()),
             ("archive", self.archive.backlog()),
         ]
     }
 
-    /// Hashes all rows of one view; RocksDB's on a blocking thread.
+    /// Hashes all rows of one view on a blocking thread.
     pub async fn state_hash(&self) -> Result<StateHash, StoreError> {
         let reader = self.clone();
         self.run(move || reader.at(|view| view.hash())?).await?
     }
 
-    /// Does what takes milliseconds where nobody waits behind it: on a blocking thread, but in a simulation.
+    /// Runs a slow read on a blocking thread, or inline in a simulation.
     pub async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> T + Send + 'static,
+        job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, StoreError> {
-        let ended = |error: io::Error| StoreError::File {
-            what: "reading the state".to_owned(),
-            source: error,
-        };
-        self.work.run(work).await.map_err(ended)
+        self.executor.run(job).await.map_err(StoreError::io("reading the state"))
     }
 }
 
 impl StateView<'_> {
-    /// The log entry that was applied last.
+    /// Returns the ID of the last applied log entry.
     pub fn applied(&self) -> Option<LogId> {
         self.applied
     }
 
-    /// The membership that was applied last.
+    /// Returns the last applied membership.
     pub fn membership(&self) -> &StoredMembership {
         &self.membership
     }
 
+    /// Reads one audit entry. Returns `None` if it does not exist yet.
+    ///
     /// # Errors
-    /// The disk fails, or the entry is not on this node yet.
+    /// Fails if a database fails, or if this node has not backfilled the entry yet.
     pub fn entry(&self, sequence: u64) -> Result<Option<Entry>, StoreError> {
         self.chain_view().entry(sequence)
     }
 
+    /// Reads up to `max` consecutive audit entries, starting at `from` and stopping at the first
+    /// gap.
+    ///
     /// # Errors
-    /// The disk fails, or the first of them is not on this node yet.
+    /// Fails if a database fails, or if this node has not backfilled the first entry yet.
     pub fn entries(&self, from: u64, max: usize) -> Result<Vec<Entry>, StoreError> {
         self.chain_view().entries(from, max)
     }
 
+    /// Reads up to `max` consecutive seals, starting with the one that covers `sequence`.
+    ///
     /// # Errors
-    /// As `entries`.
+    /// Fails if a database fails, or if this node has not backfilled the first seal yet.
     pub fn seals_from(&self, sequence: u64, max: usize) -> Result<Vec<Seal>, StoreError> {
         self.chain_view().seals_from(sequence, max)
     }
@@ -260,7 +277,7 @@ impl StateView<'_> {
             applied_index: self.applied.map_or(0, |id| id.index),
             head_sequence: self
                 .chain()
-                .map_err(damaged)?
+                .map_err(StoreError::corrupt)?
                 .map_or(0, |chain| chain.head.sequence),
         })
     }
@@ -268,16 +285,17 @@ impl StateView<'_> {
 
 impl Rows for StateView<'_> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        let row = DiskRows(self.view).read(key)?;
+        let row = DbRows(self.view).read(key)?;
         Ok(row.map(|row| match row {
             Row::Cluster(cluster) => {
                 let now = cluster.now.max(self.now);
-                // Its first command will say so.
-                let led_anew = self.applied.filter(|applied| {
+                // A new leader's term is recorded only with its first command, so anticipate that
+                // here.
+                let in_new_term = self.applied.filter(|applied| {
                     let term = applied.leader_id.term;
                     cluster.led.is_some_and(|led| led.term < term)
                 });
-                let led = led_anew.map(|applied| LeaderTerm {
+                let led = in_new_term.map(|applied| LeaderTerm {
                     term: applied.leader_id.term,
                     since: now,
                 });
@@ -292,7 +310,7 @@ impl Rows for StateView<'_> {
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
-        DiskRows(self.view).scan(from, until, limit)
+        DbRows(self.view).scan(from, until, limit)
     }
 }
 
@@ -302,8 +320,4 @@ impl fmt::Debug for StateView<'_> {
             .field("applied", &self.applied)
             .finish_non_exhaustive()
     }
-}
-
-fn damaged(fault: Fault) -> StoreError {
-    StoreError::Damaged(fault.to_string())
 }

@@ -1,70 +1,75 @@
-//! A state's disk, with the newest of its rows decoded in memory.
+//! A write-through cache of decoded rows, which the state machine reads while it applies entries.
+//!
+//! The cache also remembers that a row does not exist. Rows that belong to a single call have a
+//! separate partition, because there are many of them and they would otherwise evict the session
+//! rows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use machine::Change;
 use machine::row::{Fault, Key, Row, Rows};
+use parking_lot::Mutex;
 
-use crate::guarded::Guarded;
 use crate::keys;
 use crate::kv::{Keyspace, KvStore, Op};
 use crate::state::key_filter::KeyFilter;
-use crate::state::rows::{DiskRows, decode, fault, read_row, scan_rows};
+use crate::state::rows::{DbRows, decode, fault, read_row, scan_rows};
 use crate::state::timer_cache::TimerCache;
-use crate::testing::injected_bugs::{Bug, without_latch};
 
-/// Rows as apply reads them: decoded ones are kept, also that there is none. Due work is kept apart.
+/// A state database and its caches.
 ///
-/// INVARIANT: it holds nothing that is not on the disk; a run's changes are taken in after they are written.
-/// So a scan may read the disk alone.
+/// INVARIANT: The caches are updated only after a write, so they never contain anything that is not
+/// in the database. A scan can therefore bypass them.
 #[derive(Debug)]
-pub(crate) struct StateDisk {
-    pub disk: Arc<dyn KvStore>,
-    pub due: Guarded<TimerCache>,
-    few: Guarded<KeyFilter>,
-    lasting: Guarded<Generations>,
-    /// Rows of single calls come by the thousand and are read once more at most: they push out no session.
-    passing: Guarded<Generations>,
+pub(crate) struct StateDb {
+    pub db: Arc<dyn KvStore>,
+    pub timers: Mutex<TimerCache>,
+    key_filter: Mutex<KeyFilter>,
+    /// Long-lived rows, such as sessions and accounts.
+    long_lived: Mutex<Generations>,
+    /// Rows that belong to a single call, and that are read again at most once.
+    transient: Mutex<Generations>,
 }
 
-/// The part of the cache that passing rows have.
-const PASSING_PART: usize = 8;
+/// Transient rows get one eighth of the cache.
+const TRANSIENT_DIVISOR: usize = 8;
 
-fn is_passing(key: &Key) -> bool {
+fn is_transient(key: &Key) -> bool {
     matches!(
         key,
         Key::Call(..) | Key::Hold(..) | Key::Nonces(..) | Key::Request(..) | Key::Seal(_)
     )
 }
 
-impl StateDisk {
-    pub fn over(disk: Arc<dyn KvStore>, rows_max: usize) -> Arc<Self> {
-        let of = |rows_max| {
-            Guarded::new(Generations {
+impl StateDb {
+    pub fn new(db: Arc<dyn KvStore>, rows_max: usize) -> Arc<Self> {
+        let partition = |rows_max| {
+            Mutex::new(Generations {
                 rows_max,
                 ..Generations::default()
             })
         };
-        let passing = rows_max / PASSING_PART;
+        let transient = rows_max / TRANSIENT_DIVISOR;
         Arc::new(Self {
-            disk,
-            due: Guarded::default(),
-            few: Guarded::default(),
-            lasting: of(rows_max.saturating_sub(passing)),
-            passing: of(passing),
+            db,
+            timers: Mutex::default(),
+            key_filter: Mutex::default(),
+            long_lived: partition(rows_max.saturating_sub(transient)),
+            transient: partition(transient),
         })
     }
 
-    fn part(&self, key: &Key) -> &Guarded<Generations> {
-        if is_passing(key) {
-            &self.passing
+    fn partition(&self, key: &Key) -> &Mutex<Generations> {
+        if is_transient(key) {
+            &self.transient
         } else {
-            &self.lasting
+            &self.long_lived
         }
     }
 
-    /// Changes as the disk takes them, in their order. The rows' bytes go with them.
+    /// Converts changes to database operations in the same order, moving the encoded rows out of
+    /// `changes`.
     pub fn ops(changes: &mut [Change]) -> Vec<Op> {
         changes
             .iter_mut()
@@ -77,146 +82,154 @@ impl StateDisk {
             .collect()
     }
 
-    /// Takes in changes that were written as these operations.
-    pub fn take_in(&self, changes: Vec<Change>, written: Vec<Op>) {
-        let mut due = self.due.lock();
+    /// Updates the caches after a write. `written` must start with the operations that `ops`
+    /// returned for `changes`.
+    pub fn record_writes(&self, changes: Vec<Change>, written: Vec<Op>) {
+        let mut timers = self.timers.lock();
         for (change, op) in changes.into_iter().zip(written) {
             let (key, bytes) = match op {
                 Op::Put(_, key, value) => (key, value.len()),
                 Op::Delete(_, key) | Op::DeleteRange(_, key, _) => (key, 0),
             };
-            if let Change::Put(of, ..) = &change
-                && KeyFilter::counts(of)
+            if let Change::Put(changed, ..) = &change
+                && KeyFilter::covers(changed)
             {
-                self.few.lock().put(of.clone());
+                self.key_filter.lock().put(changed.clone());
             }
             match change {
-                Change::Put(Key::Due(..), row, _) => due.put(key, Some(row)),
-                Change::Delete(Key::Due(..)) => due.put(key, None),
-                Change::Put(of, row, _) => self.part(&of).lock().insert(key, Kept::of(Some(row), bytes)),
-                Change::Delete(of) => self.part(&of).lock().insert(key, Kept::of(None, bytes)),
+                Change::Put(Key::Due(..), row, _) => timers.put(key, Some(row)),
+                Change::Delete(Key::Due(..)) => timers.put(key, None),
+                Change::Put(changed, row, _) => self.partition(&changed).lock().insert(key, CachedRow::new(Some(row), bytes)),
+                Change::Delete(changed) => self.partition(&changed).lock().insert(key, CachedRow::new(None, bytes)),
             }
         }
     }
 }
 
-impl Rows for StateDisk {
+impl Rows for StateDb {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        let disk = self.disk.as_ref();
+        let db = self.db.as_ref();
         if let Key::Due(..) = key {
-            return read_row(disk, &keys::encode(key));
+            return read_row(db, &keys::encode(key));
         }
-        if matches!(key, Key::Tally(_)) && Bug::LatchDropped.is_planted() {
-            return Ok(read_row(disk, &keys::encode(key))?.map(without_latch));
+        #[cfg(feature = "fault-injection")]
+        if matches!(key, Key::Tally(_)) && crate::injected_bug!(LatchDropped) {
+            return Ok(read_row(db, &keys::encode(key))?.map(crate::testing::injected_bugs::without_latch));
         }
-        if KeyFilter::counts(key) && self.few.lock().lacks(disk, key)? {
+        if KeyFilter::covers(key) && self.key_filter.lock().is_absent(db, key)? {
             return Ok(None);
         }
-        // Nobody else changes them; who glances does not wait for the disk.
-        let (rows, passes) = (self.part(key), is_passing(key));
+        // Only the applying task modifies the cache, so it can release the lock while it reads the
+        // database. A `CachedReader` then never waits for that read.
+        let (rows, transient) = (self.partition(key), is_transient(key));
         let key = keys::encode(key);
         if let Some(row) = rows.lock().get(&key) {
             return Ok(row);
         }
-        let found = disk.get(Keyspace::Rows, &key).map_err(fault)?;
+        let found = db.get(Keyspace::Rows, &key).map_err(fault)?;
         let bytes = found.as_ref().map_or(0, Vec::len);
         let row = found.map(|found| decode(&key, &found)).transpose()?;
-        // What a new call brings is looked for once, and there a moment later.
-        if row.is_some() || !passes {
-            rows.lock().insert(key, Kept::of(row.clone(), bytes));
+        // Do not cache the absence of a transient row, because a new call writes it right after
+        // this lookup.
+        if row.is_some() || !transient {
+            rows.lock().insert(key, CachedRow::new(row.clone(), bytes));
         }
         Ok(row)
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
-        let disk = self.disk.as_ref();
-        let due = matches!(from, Key::Due(..)) && matches!(until, Key::Due(..));
+        let db = self.db.as_ref();
+        let is_timer_scan = matches!(from, Key::Due(..)) && matches!(until, Key::Due(..));
         let (from, until) = (keys::encode(from), keys::encode(until));
-        if due {
-            self.due.lock().scan(disk, &from, &until, limit)
+        if is_timer_scan {
+            self.timers.lock().scan(db, &from, &until, limit)
         } else {
-            scan_rows(disk, &from, &until, limit)
+            scan_rows(db, &from, &until, limit)
         }
     }
 }
 
-/// Rows as others than apply find them without a view: from memory where they are there. Each is of some recent position, and
-/// the next may be of an earlier or a later one.
+/// Reads rows from the cache if possible, and otherwise from the database.
 ///
-/// INVARIANT: it puts nothing into memory, and holds no lock over the disk: whatever is asked for, apply pays nothing for it.
+/// Each row is recent, but two reads may reflect different log positions, in either order. This
+/// reader never inserts into the cache and holds no lock while it reads the database, so it cannot
+/// slow down the state machine.
 #[derive(Debug)]
-pub struct CachedReader(pub(crate) Arc<StateDisk>);
+pub struct CachedReader(pub(crate) Arc<StateDb>);
 
 impl Rows for CachedReader {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        if KeyFilter::counts(key) && self.0.few.lock().is_known_to_lack(key) {
+        if KeyFilter::covers(key) && self.0.key_filter.lock().is_known_absent(key) {
             return Ok(None);
         }
-        let (part, key) = (self.0.part(key), keys::encode(key));
-        let kept = part.lock().peek(&key);
-        kept.map_or_else(|| read_row(self.0.disk.as_ref(), &key), Ok)
+        let (partition, key) = (self.0.partition(key), keys::encode(key));
+        let cached = partition.lock().peek(&key);
+        cached.map_or_else(|| read_row(self.0.db.as_ref(), &key), Ok)
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
-        DiskRows(self.0.disk.as_ref()).scan(from, until, limit)
+        DbRows(self.0.db.as_ref()).scan(from, until, limit)
     }
 }
 
-/// Two generations of rows: what was not read while one filled up is let go of when the next has.
+/// An approximate LRU cache with two generations. When the young generation is full, it replaces
+/// the old one. Reading a row moves it to the young generation.
 #[derive(Debug, Default)]
 struct Generations {
-    young: HashMap<Vec<u8>, Kept>,
-    old: HashMap<Vec<u8>, Kept>,
-    /// What is young counts as so many rows.
-    count: usize,
+    young: HashMap<Vec<u8>, CachedRow>,
+    old: HashMap<Vec<u8>, CachedRow>,
+    /// The total weight of the young generation.
+    weight: usize,
     rows_max: usize,
 }
 
-/// A row, or that there is none.
+/// A cached row, or `None` if the row does not exist.
 #[derive(Debug)]
-struct Kept {
+struct CachedRow {
     row: Option<Row>,
-    /// A large row counts as several: agents choose how large theirs are.
-    count: usize,
+    /// The size of the row in units of `ROW_BYTES`. Rows are weighted because agents control their
+    /// size.
+    weight: usize,
 }
 
-/// The bytes that a row has on the disk, as a rule.
+/// The typical size of an encoded row, in bytes.
 pub(crate) const ROW_BYTES: usize = 1 << 10;
 
-impl Kept {
-    fn of(row: Option<Row>, bytes: usize) -> Self {
-        let count = bytes.div_ceil(ROW_BYTES).max(1);
-        Self { row, count }
+impl CachedRow {
+    fn new(row: Option<Row>, bytes: usize) -> Self {
+        let weight = bytes.div_ceil(ROW_BYTES).max(1);
+        Self { row, weight }
     }
 }
 
 impl Generations {
     fn peek(&self, key: &[u8]) -> Option<Option<Row>> {
-        let kept = self.young.get(key).or_else(|| self.old.get(key))?;
-        Some(kept.row.clone())
+        let cached = self.young.get(key).or_else(|| self.old.get(key))?;
+        Some(cached.row.clone())
     }
 
     fn get(&mut self, key: &[u8]) -> Option<Option<Row>> {
-        if let Some(kept) = self.young.get(key) {
-            return Some(kept.row.clone());
+        if let Some(cached) = self.young.get(key) {
+            return Some(cached.row.clone());
         }
-        let (key, kept) = self.old.remove_entry(key)?;
-        let row = kept.row.clone();
-        self.insert(key, kept);
+        let (key, cached) = self.old.remove_entry(key)?;
+        let row = cached.row.clone();
+        self.insert(key, cached);
         Some(row)
     }
 
-    fn insert(&mut self, key: Vec<u8>, kept: Kept) {
-        if self.count >= self.rows_max / 2 {
-            // The memory of the old one serves again.
+    fn insert(&mut self, key: Vec<u8>, cached: CachedRow) {
+        if self.weight >= self.rows_max / 2 {
+            // Reuse the allocation of the old generation.
             std::mem::swap(&mut self.young, &mut self.old);
             self.young.clear();
-            self.count = 0;
+            self.weight = 0;
         }
-        // What the old one has under this key is hidden from now on, and goes before this does.
-        self.count = self.count.saturating_add(kept.count);
-        if let Some(replaced) = self.young.insert(key, kept) {
-            self.count = self.count.saturating_sub(replaced.count);
+        // An entry with the same key in the old generation is now shadowed, and it is evicted
+        // before this one.
+        self.weight = self.weight.saturating_add(cached.weight);
+        if let Some(replaced) = self.young.insert(key, cached) {
+            self.weight = self.weight.saturating_sub(replaced.weight);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The machine's rows on a disk, read as the machine reads them.
+//! Reads and decodes the state machine's rows from a database.
 
 use machine::row::{Fault, Key, Row, Rows};
 
@@ -6,10 +6,10 @@ use crate::keys;
 use crate::kv::{DiskError, Keyspace, Read};
 use crate::raft::codec;
 
-/// Rows read straight from a disk, or from a view of one.
-pub(crate) struct DiskRows<'d>(pub &'d dyn Read);
+/// Uncached access to the rows in a database or a view.
+pub(crate) struct DbRows<'d>(pub &'d dyn Read);
 
-impl Rows for DiskRows<'_> {
+impl Rows for DbRows<'_> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         read_row(self.0, &keys::encode(key))
     }
@@ -19,25 +19,25 @@ impl Rows for DiskRows<'_> {
     }
 }
 
-pub(crate) fn read_row(disk: &dyn Read, key: &[u8]) -> Result<Option<Row>, Fault> {
-    disk.get(Keyspace::Rows, key)
+pub(crate) fn read_row(db: &dyn Read, key: &[u8]) -> Result<Option<Row>, Fault> {
+    db.get(Keyspace::Rows, key)
         .map_err(fault)?
         .map(|bytes| decode(key, &bytes))
         .transpose()
 }
 
 pub(crate) fn scan_rows(
-    disk: &dyn Read,
+    db: &dyn Read,
     from: &[u8],
     until: &[u8],
     limit: usize,
 ) -> Result<Vec<(Key, Row)>, Fault> {
     let mut rows = Vec::new();
-    let mut broken = None;
+    let mut failure = None;
     if limit == 0 || from >= until {
         return Ok(rows);
     }
-    disk.visit(Keyspace::Rows, from, Some(until), &mut |bytes, value| {
+    db.visit(Keyspace::Rows, from, Some(until), &mut |bytes, value| {
         let row = keys::decode(bytes)
             .map_err(|error| Fault::Storage(error.to_string()))
             .and_then(|key| Ok((key, decode(bytes, value)?)));
@@ -47,22 +47,22 @@ pub(crate) fn scan_rows(
                 rows.len() < limit
             }
             Err(fault) => {
-                broken = Some(fault);
+                failure = Some(fault);
                 false
             }
         }
     })
     .map_err(fault)?;
-    match broken {
+    match failure {
         Some(fault) => Err(fault),
         None => Ok(rows),
     }
 }
 
 pub(crate) fn decode(key: &[u8], bytes: &[u8]) -> Result<Row, Fault> {
-    codec::exact(bytes).map_err(|what| match keys::decode(key) {
-        Ok(key) => Fault::Storage(format!("row {key:?}: {what}")),
-        Err(_) => Fault::Storage(format!("row {key:02x?}: {what}")),
+    codec::exact(bytes).map_err(|error| match keys::decode(key) {
+        Ok(key) => Fault::Storage(format!("row {key:?}: {error}")),
+        Err(_) => Fault::Storage(format!("row {key:02x?}: {error}")),
     })
 }
 

@@ -1,3 +1,10 @@
+//! An in-memory copy of the timers that expire next.
+//!
+//! Timers are keyed by expiry time, so every scan starts at the beginning of their table. Most
+//! timers are deleted before they fire, for example when a call is settled. RocksDB keeps
+//! tombstones for deleted keys until compaction, and each scan would have to skip them again. With
+//! this cache, each tombstone is skipped only once, when the horizon moves past it.
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -8,21 +15,18 @@ use crate::keys;
 use crate::kv::Read;
 use crate::state::rows::scan_rows;
 
-/// The due work that comes next, in memory: every row of its table below a horizon.
-///
-/// Due work is deleted where every scan begins, and most of it (the holds of calls that were settled) before
-/// its time. A disk keeps what was deleted for a while, and a scan steps over it each time; here it is stepped
-/// over once, when the horizon passes it.
+/// All timer rows whose keys are below a horizon.
 #[derive(Debug)]
 pub(crate) struct TimerCache {
     rows: BTreeMap<Vec<u8>, Row>,
-    /// INVARIANT: a row of the table with a key below this is in `rows`, and no other is.
+    /// INVARIANT: `rows` contains exactly the stored timers whose keys are below this key.
     horizon: Vec<u8>,
 }
 
-/// How far ahead of what is asked for the horizon is moved: the disk is read so often at most.
-const AHEAD: DurationNs = DurationNs::from_secs(10);
-/// Rows read at once when it is moved; after a long standstill much is due at once.
+/// How far the horizon moves beyond the requested time, which limits how often the database is
+/// read.
+const LOOKAHEAD: DurationNs = DurationNs::from_secs(10);
+/// The maximum number of rows in one read. After a long outage, many timers expire at once.
 const ROWS_READ_MAX: usize = 4096;
 
 impl Default for TimerCache {
@@ -35,7 +39,7 @@ impl Default for TimerCache {
 }
 
 impl TimerCache {
-    /// Takes in a row that was written to the disk, or that there is none any more.
+    /// Records that a timer row has been written, or deleted if `row` is `None`.
     pub fn put(&mut self, key: Vec<u8>, row: Option<Row>) {
         if key < self.horizon {
             match row {
@@ -45,10 +49,10 @@ impl TimerCache {
         }
     }
 
-    /// Gives the rows with `from <= key < until`, in order, at most `limit`.
+    /// Returns up to `limit` rows with keys in `from..until`, in order.
     pub fn scan(
         &mut self,
-        disk: &dyn Read,
+        db: &dyn Read,
         from: &[u8],
         until: &[u8],
         limit: usize,
@@ -56,10 +60,10 @@ impl TimerCache {
         if from >= until || limit == 0 {
             return Ok(Vec::new());
         }
-        while self.horizon.as_slice() < until && self.within(from, until).take(limit).count() < limit {
-            self.move_horizon(disk, until)?;
+        while self.horizon.as_slice() < until && self.range(from, until).take(limit).count() < limit {
+            self.move_horizon(db, until)?;
         }
-        self.within(from, until)
+        self.range(from, until)
             .take(limit)
             .map(|(key, row)| {
                 let key = keys::decode(key).map_err(|error| Fault::Storage(error.to_string()))?;
@@ -68,30 +72,30 @@ impl TimerCache {
             .collect()
     }
 
-    /// Says whether anything is due at this time.
-    pub fn is_due(&mut self, disk: &dyn Read, now: Timestamp) -> Result<bool, Fault> {
+    /// Returns whether any timer has expired at `now`.
+    pub fn is_due(&mut self, db: &dyn Read, now: Timestamp) -> Result<bool, Fault> {
         let after = keys::due_at(now.plus(DurationNs::from_nanos(1)));
-        Ok(!self.scan(disk, &[keys::table::DUE], &after, 1)?.is_empty())
+        Ok(!self.scan(db, &[keys::table::DUE], &after, 1)?.is_empty())
     }
 
-    fn within(&self, from: &[u8], until: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &Row)> {
+    fn range(&self, from: &[u8], until: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &Row)> {
         self.rows
             .range::<[u8], _>((Bound::Included(from), Bound::Excluded(until)))
     }
 
-    /// Moves the horizon beyond `until`, or as far as so many rows reach.
-    fn move_horizon(&mut self, disk: &dyn Read, until: &[u8]) -> Result<(), Fault> {
-        let ahead = keys::due_time(until).map(|time| keys::due_at(time.plus(AHEAD)));
+    /// Moves the horizon beyond `until`, or as far as `ROWS_READ_MAX` rows permit.
+    fn move_horizon(&mut self, db: &dyn Read, until: &[u8]) -> Result<(), Fault> {
+        let ahead = keys::due_time(until).map(|time| keys::due_at(time.plus(LOOKAHEAD)));
         let horizon = ahead.unwrap_or_default().max(until.to_vec());
-        let rows = scan_rows(disk, &self.horizon, &horizon, ROWS_READ_MAX)?;
-        let all = rows.len() < ROWS_READ_MAX;
+        let rows = scan_rows(db, &self.horizon, &horizon, ROWS_READ_MAX)?;
+        let is_complete = rows.len() < ROWS_READ_MAX;
         let rows: Vec<_> = rows
             .into_iter()
             .map(|(key, row)| (keys::encode(&key), row))
             .collect();
         self.horizon = match rows.last() {
-            // The least key after the last one.
-            Some((last, _)) if !all => [last.as_slice(), &[0]].concat(),
+            // This is the smallest key after the last one that was read.
+            Some((last, _)) if !is_complete => [last.as_slice(), &[0]].concat(),
             Some(_) | None => horizon,
         };
         self.rows.extend(rows);

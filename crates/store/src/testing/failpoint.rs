@@ -1,77 +1,95 @@
-//! The places between two writes that belong together, by name. A build with the feature `fault-injection` dies at the one that
-//! `HALTGATE_CRASH` names, as by `kill -9`: `BatchWritten`, or `BatchWritten:20` for its twentieth time. Every other build has
-//! none of this code. `chaos/tests/proc/crash_recovery.rs` dies at each.
+//! Failpoints: named positions between related writes at which a test can crash the process.
+//!
+//! `HALTGATE_CRASH=BatchWritten` makes the process send itself SIGKILL when it first reaches that
+//! failpoint, and `HALTGATE_CRASH=BatchWritten:20` when it reaches it for the twentieth time.
+//!
+//! `chaos/tests/proc/crash_recovery.rs` crashes a node at every failpoint. It reads the list of variants from
+//! this file, so keep each variant on a separate line.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::process::{Signal, getpid, kill_process};
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Point {
-    /// Its databases are there, IDENTITY is not.
+pub(crate) enum Failpoint {
+    /// The databases of a new data directory exist, but `IDENTITY` does not.
     DirectoryHalfMade,
-    ClusterIdTaken,
-    VoteComes,
-    /// Nobody has heard of it.
+    /// The cluster ID has been written to `IDENTITY`.
+    ClusterIdStored,
+    /// A vote is about to be written.
+    BeforeVote,
+    /// A vote is durable, but openraft has not been notified.
     VoteSynced,
-    /// They may be sent to others, and are not on their way to the disk.
+    /// New log entries can be replicated, but they have not been queued for writing.
     EntriesReadable,
-    /// Nobody has heard of it.
+    /// New log entries are durable, but openraft has not been notified.
     EntriesSynced,
-    TruncationComes,
+    /// The log is truncated in memory, but not on disk.
+    BeforeTruncation,
+    /// The truncation is durable.
     TruncationSynced,
-    /// The state is durable, the log is whole.
-    PurgeComes,
+    /// The state is durable, and the log has not been purged yet.
+    BeforePurge,
+    /// The purge is durable.
     PurgeSynced,
-    /// Plain verdicts of the run may have left.
-    BatchComes,
-    /// Its other answers have not.
+    /// An apply group is about to be written. Its plain verdicts may already have been sent.
+    BeforeBatch,
+    /// An apply group has been written, but its other replies have not been sent.
     BatchWritten,
-    MembershipComes,
+    /// An apply group that changes the membership is about to be written.
+    BeforeMembership,
+    /// An apply group that changes the membership has been written.
     MembershipWritten,
+    /// The snapshot file lacks its last chunk and its footer.
     SnapshotHalfBuilt,
-    /// Its file is whole and has no name, the state is not durable.
+    /// The snapshot file is complete under a temporary name, and the state has not been synced.
     SnapshotBuilt,
-    /// The one before it is there, too.
-    SnapshotNamed,
+    /// The snapshot has its final name, and the previous snapshot still exists.
+    SnapshotRenamed,
+    /// One chunk of an incoming snapshot has been written.
     ChunkReceived,
+    /// An incoming snapshot is durable, but it has not been installed.
     SnapshotReceived,
+    /// One chunk of a snapshot has been loaded into the new state database.
     StateHalfLoaded,
-    /// It is beside the live one.
+    /// The new state database is complete, but the old one is still active.
     StateLoaded,
-    /// It is newer than the live state.
-    SnapshotKept,
-    /// The old one is there, too, and the log is that one's.
+    /// The received snapshot is the current one, and it is newer than the active state.
+    SnapshotCommitted,
+    /// The new state is active. The old state still exists, and the log still belongs to it.
     StateSwitched,
+    /// Some audit entries have been copied to the archive, which has not been synced.
     EntriesHalfArchived,
-    /// They are in the state, too.
+    /// Audit entries are durable in the archive, and they are still in the state.
     EntriesArchived,
+    /// The archived audit entries have been deleted from the state.
     EntriesLeftState,
-    /// The rows are the old cluster's, and nothing is halted.
+    /// A restore has loaded the old cluster's rows, but it has not engaged the kill switch.
     BackupLoaded,
+    /// A restore has completed one step of converting the rows.
     RestoreHalfDone,
-    /// All is there, and the directory does not say so.
+    /// A restore has written everything, but the `RESTORING` marker still exists.
     RestoreDone,
 }
 
-impl Point {
-    #[inline]
-    pub fn reached(self) {
-        if cfg!(feature = "fault-injection") && self.is_named() {
+impl Failpoint {
+    /// Kills the process if this failpoint is selected.
+    pub fn hit(self) {
+        if self.is_selected() {
             eprintln!("crash at {self:?}");
-            // What ends the process runs nothing of it any more.
+            // SIGKILL prevents destructors and exit handlers from running.
             if kill_process(getpid(), Signal::KILL).is_err() {
                 std::process::abort();
             }
         }
     }
 
-    fn is_named(self) -> bool {
-        static TIMES: AtomicU64 = AtomicU64::new(1);
-        let Ok(named) = std::env::var("HALTGATE_CRASH") else {
+    fn is_selected(self) -> bool {
+        static HITS: AtomicU64 = AtomicU64::new(1);
+        let Ok(selected) = std::env::var("HALTGATE_CRASH") else {
             return false;
         };
-        let (name, time) = named.split_once(':').unwrap_or((&named, "1"));
-        name == format!("{self:?}") && time.parse() == Ok(TIMES.fetch_add(1, Ordering::Relaxed))
+        let (name, count) = selected.split_once(':').unwrap_or((&selected, "1"));
+        name == format!("{self:?}") && count.parse() == Ok(HITS.fetch_add(1, Ordering::Relaxed))
     }
 }

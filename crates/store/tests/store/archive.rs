@@ -1,12 +1,13 @@
-//! The audit chain apart from the state: it reads as one, and what a snapshot leaves out comes from others.
+//! Tests of archiving audit entries, reading across the archive and the state, and backfilling
+//! gaps.
 
 use audit::{Signer, seal};
 use machine::Command;
 use machine::command::RegisterKey;
 use store::{CrashSurvival, Gap, Options, Store, StoreError};
 
-use crate::fixture::{Disks, apply, entries, reference, with};
-use crate::snapshots::{build, carry, install};
+use crate::fixture::{Backend, apply, entries, reference_hash, with};
+use crate::snapshots::{build, transfer, install};
 
 fn options() -> Options {
     Options {
@@ -19,15 +20,15 @@ fn signer() -> Signer {
     Signer::from_seed(&[7; 32])
 }
 
-/// Applies these entries, and has them sealed; gives the next index.
+/// Applies and seals a range of the workload. Returns the next log index.
 async fn fill(store: &mut Store, range: std::ops::Range<u64>) -> u64 {
     let next = range.end;
     apply(store, entries(range)).await;
     seal_all(store, next, 30).await
 }
 
-/// Has all that is not sealed yet sealed, so many at a time; gives the next index.
-pub async fn seal_all(store: &mut Store, mut next: u64, at_once: usize) -> u64 {
+/// Seals all unsealed audit entries, `per_seal` at a time. Returns the next log index.
+pub async fn seal_all(store: &mut Store, mut next: u64, per_seal: usize) -> u64 {
     let key = RegisterKey {
         node: "a".to_owned(),
         public: signer().public(),
@@ -36,7 +37,7 @@ pub async fn seal_all(store: &mut Store, mut next: u64, at_once: usize) -> u64 {
     loop {
         next += 1;
         let sealed_to = store.reader.chain().unwrap().unwrap().sealed_to;
-        let unsealed = store.reader.entries(sealed_to + 1, at_once).unwrap();
+        let unsealed = store.reader.entries(sealed_to + 1, per_seal).unwrap();
         if unsealed.is_empty() {
             return next;
         }
@@ -46,9 +47,9 @@ pub async fn seal_all(store: &mut Store, mut next: u64, at_once: usize) -> u64 {
 }
 
 #[tokio::test]
-async fn old_entries_leave_the_state_and_read_as_before() {
-    for disks in Disks::both() {
-        let mut store = disks.open_with(options());
+async fn archived_entries_leave_the_state_and_stay_readable() {
+    for backend in Backend::both() {
+        let mut store = backend.open_with(options());
         let next = fill(&mut store, 0..60).await;
         let all = |store: &Store| {
             let reader = &store.reader;
@@ -59,8 +60,8 @@ async fn old_entries_leave_the_state_and_read_as_before() {
         };
         let (before, hash) = (all(&store), store.reader.state_hash().await.unwrap());
         let size = build(&mut store).await.info().bytes;
-        store.archive.settle().await.unwrap();
-        assert_eq!(store.archive.missing().unwrap(), None);
+        store.archive.archive_sealed().await.unwrap();
+        assert_eq!(store.archive.newest_gap().unwrap(), None);
         assert_eq!(all(&store), before);
         assert_eq!(store.reader.state_hash().await.unwrap(), hash);
         let count = before.0.len();
@@ -87,54 +88,54 @@ async fn old_entries_leave_the_state_and_read_as_before() {
             .iter()
             .map(|entry| machine::row::bytes(entry).len())
             .sum();
-        let gone = usize::try_from(size - smaller).unwrap();
-        assert!(gone > entries / 4 * 3, "{gone} bytes of {entries} are gone");
+        let saved = usize::try_from(size - smaller).unwrap();
+        assert!(saved > entries / 4 * 3, "the snapshot shrank by {saved} bytes, but the entries have {entries}");
 
-        // What left the state is not lost with the power.
+        // The archived entries survive a restart.
         drop(store);
-        if let Disks::Memory(node) = &disks {
+        if let Backend::Memory(node) = &backend {
             node.crash(CrashSurvival::Nothing);
             continue;
         }
-        let store = disks.open_with(options());
+        let store = backend.open_with(options());
         assert_eq!(store.reader.entries(1, count).unwrap(), before.0);
     }
 }
 
 #[tokio::test]
-async fn a_node_that_began_with_a_snapshot_fetches_what_was_before() {
-    for disks in Disks::both() {
-        let mut from = disks.open_with(options());
+async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
+    for backend in Backend::both() {
+        let mut from = backend.open_with(options());
         let next = fill(&mut from, 0..60).await;
-        from.archive.settle().await.unwrap();
+        from.archive.archive_sealed().await.unwrap();
         let data = build(&mut from).await;
-        let others = disks.another();
-        let mut to = others.open_with(options());
-        let received = carry(&data, &to).await.unwrap();
+        let other_backend = backend.another();
+        let mut to = other_backend.open_with(options());
+        let received = transfer(&data, &to).await.unwrap();
         install(&mut to, received).await.unwrap();
 
         let Gap {
             from: first,
             to: last,
-        } = to.archive.missing().unwrap().unwrap();
-        assert_eq!((first, to.archive.lacks()), (1, last));
-        assert!(matches!(to.reader.entries(1, 10), Err(StoreError::Elsewhere(1))));
-        assert!(matches!(to.reader.entry(last), Err(StoreError::Elsewhere(_))));
+        } = to.archive.newest_gap().unwrap().unwrap();
+        assert_eq!((first, to.archive.missing_count()), (1, last));
+        assert!(matches!(to.reader.entries(1, 10), Err(StoreError::NotBackfilled(1))));
+        assert!(matches!(to.reader.entry(last), Err(StoreError::NotBackfilled(_))));
         assert!(matches!(
             to.reader.seals_from(last, 1),
-            Err(StoreError::Elsewhere(_))
+            Err(StoreError::NotBackfilled(_))
         ));
         assert_eq!(to.archive.sealed(last).await.unwrap(), None);
         let after = to.reader.entries(last + 1, 10_000).unwrap();
         assert_eq!(after, from.reader.entries(last + 1, 10_000).unwrap());
 
-        // It goes on meanwhile, and archives what is new.
+        // The node continues to archive new entries while it has a gap.
         for store in [&mut from, &mut to] {
             fill(store, next..next + 60).await;
-            store.archive.settle().await.unwrap();
+            store.archive.archive_sealed().await.unwrap();
         }
         assert_eq!(
-            to.archive.missing().unwrap(),
+            to.archive.newest_gap().unwrap(),
             Some(Gap {
                 from: first,
                 to: last
@@ -142,22 +143,22 @@ async fn a_node_that_began_with_a_snapshot_fetches_what_was_before() {
         );
 
         let (sealed, mut changed) = from.archive.sealed(last).await.unwrap().unwrap();
-        let whole = changed.clone();
+        let intact = changed.clone();
         changed[0].reason = "another".to_owned();
-        for wrong in [changed, whole[1..].to_vec(), Vec::new()] {
-            let refused = to.archive.fill(sealed.clone(), wrong).await;
-            assert!(matches!(refused, Err(StoreError::Archive(_))), "{refused:?}");
+        for wrong in [changed, intact[1..].to_vec(), Vec::new()] {
+            let result = to.archive.backfill(sealed.clone(), wrong).await;
+            assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
         }
         let mut forged = sealed;
         forged.signatures[0][0] ^= 1;
         assert!(matches!(
-            to.archive.fill(forged, whole).await,
-            Err(StoreError::Archive(_))
+            to.archive.backfill(forged, intact).await,
+            Err(StoreError::Backfill(_))
         ));
 
-        while let Some(gap) = to.archive.missing().unwrap() {
+        while let Some(gap) = to.archive.newest_gap().unwrap() {
             let (seal, entries) = from.archive.sealed(gap.to).await.unwrap().unwrap();
-            to.archive.fill(seal, entries).await.unwrap();
+            to.archive.backfill(seal, entries).await.unwrap();
         }
         assert_eq!(
             to.reader.entries(1, 10_000).unwrap(),
@@ -169,44 +170,44 @@ async fn a_node_that_began_with_a_snapshot_fetches_what_was_before() {
         );
         let expected = from.reader.state_hash().await.unwrap();
         assert_eq!(to.reader.state_hash().await.unwrap(), expected);
-        assert_ne!(expected, reference(59).await);
+        assert_ne!(expected, reference_hash(59).await);
     }
 }
 
 #[tokio::test]
-async fn what_the_old_state_had_stays_when_a_snapshot_comes() {
-    for disks in Disks::both() {
-        let others = disks.another();
-        let (mut from, mut to) = (disks.open_with(options()), others.open_with(options()));
+async fn snapshot_install_archives_the_entries_of_the_old_state() {
+    for backend in Backend::both() {
+        let other_backend = backend.another();
+        let (mut from, mut to) = (backend.open_with(options()), other_backend.open_with(options()));
         let next = fill(&mut from, 0..60).await;
         fill(&mut to, 0..60).await;
-        let had = to.reader.chain().unwrap().unwrap().sealed_to;
+        let stored_to = to.reader.chain().unwrap().unwrap().sealed_to;
         fill(&mut from, next..next + 60).await;
-        from.archive.settle().await.unwrap();
+        from.archive.archive_sealed().await.unwrap();
         let data = build(&mut from).await;
-        let received = carry(&data, &to).await.unwrap();
+        let received = transfer(&data, &to).await.unwrap();
         install(&mut to, received).await.unwrap();
 
-        let gap = to.archive.missing().unwrap().unwrap();
-        assert_eq!(gap.from, had + 1);
-        let have = usize::try_from(had).unwrap();
+        let gap = to.archive.newest_gap().unwrap().unwrap();
+        assert_eq!(gap.from, stored_to + 1);
+        let stored_count = usize::try_from(stored_to).unwrap();
         assert_eq!(
-            to.reader.entries(1, have).unwrap(),
-            from.reader.entries(1, have).unwrap()
+            to.reader.entries(1, stored_count).unwrap(),
+            from.reader.entries(1, stored_count).unwrap()
         );
 
-        // A seal over what is here as well would stand beside the one that is here.
-        let more = usize::try_from(gap.to - had + 1).unwrap();
-        let covered = from.reader.entries(had, more).unwrap();
+        // A seal that overlaps stored entries is rejected, because they would then have two seals.
+        let count = usize::try_from(gap.to - stored_to + 1).unwrap();
+        let covered = from.reader.entries(stored_to, count).unwrap();
         let overlaps = audit::seal(&signer(), &covered).unwrap();
-        let refused = to.archive.fill(overlaps, covered).await;
-        assert!(matches!(refused, Err(StoreError::Archive(_))), "{refused:?}");
+        let result = to.archive.backfill(overlaps, covered).await;
+        assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
 
-        while let Some(gap) = to.archive.missing().unwrap() {
+        while let Some(gap) = to.archive.newest_gap().unwrap() {
             let (seal, entries) = from.archive.sealed(gap.to).await.unwrap().unwrap();
-            to.archive.fill(seal, entries).await.unwrap();
+            to.archive.backfill(seal, entries).await.unwrap();
         }
-        assert_eq!(to.archive.lacks(), 0);
+        assert_eq!(to.archive.missing_count(), 0);
         assert_eq!(
             to.reader.entries(1, 10_000).unwrap(),
             from.reader.entries(1, 10_000).unwrap()

@@ -1,4 +1,4 @@
-//! Backups: what is refused, and what a directory is after a restore.
+//! Tests of backup validation and of the data directory that a restore creates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,17 +10,18 @@ use machine::restore::Restore;
 use machine::row::{Key, Read as _, Row, SessionStatus};
 use machine::{Scope, invariants};
 use sha2::{Digest as _, Sha256};
-use store::{Backup, CHUNK_BYTES, Chunk, Options, Restoring, SnapshotData, Store, StoreError};
+use store::{Backup, BackupError, CHUNK_BYTES, Chunk, Options, RestoreTarget, SnapshotData, Store, StoreError};
+use tempfile::TempDir;
 
-use crate::fixture::{SESSIONS, TempDir, apply, bulk, entries, member, recover};
+use crate::fixture::{SESSIONS, apply, register_sessions, entries, member, recover};
 
-/// Sessions besides the workload's: more than one step ends, and more than one chunk holds.
-const MORE: u64 = 1_500;
+/// Enough additional sessions that a restore takes several steps and the backup has several chunks.
+const EXTRA_SESSIONS: u64 = 1_500;
 
 async fn snapshot(dir: &TempDir) -> SnapshotData {
     let mut store = Store::open(&dir.path().join("old"), Options::default()).unwrap();
     apply(&mut store, entries(0..50)).await;
-    apply(&mut store, vec![bulk(50, 1_000..1_000 + MORE)]).await;
+    apply(&mut store, vec![register_sessions(50, 1_000..1_000 + EXTRA_SESSIONS)]).await;
     store.snapshots.build().await.unwrap()
 }
 
@@ -35,7 +36,7 @@ fn bytes_of(data: SnapshotData) -> Vec<u8> {
 }
 
 fn restore(backup: &Backup, into: &Path) -> Result<(), StoreError> {
-    let order = Restore {
+    let command = Restore {
         chain_id: "cluster-b".to_owned(),
         by: Principal::of_cluster("cluster/restore/node-b"),
         justification: "fire".to_owned(),
@@ -48,23 +49,23 @@ fn restore(backup: &Backup, into: &Path) -> Result<(), StoreError> {
         revocations: Vec::new(),
         authorities: None,
     };
-    Restoring::begin(into)?.finish(backup, &order, member("b"))
+    RestoreTarget::begin(into)?.finish(backup, &command, member("b"))
 }
 
 #[tokio::test]
-async fn a_restored_directory_is_another_clusters_halted_and_without_a_session() {
-    let dir = TempDir::new();
+async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
+    let dir = TempDir::new().unwrap();
     let backup = Backup::open(&written(&dir, &bytes_of(snapshot(&dir).await))).unwrap();
     let new = dir.path().join("new");
     restore(&backup, &new).unwrap();
-    for taken in [&new, &dir.path().join("old")] {
-        let refused = restore(&backup, taken).unwrap_err().to_string();
-        assert!(refused.contains("is not empty"), "{refused}");
+    for occupied in [&new, &dir.path().join("old")] {
+        let rejection = restore(&backup, occupied).unwrap_err().to_string();
+        assert!(rejection.contains("is not empty"), "{rejection}");
     }
 
     let mut store = Store::open(&new, Options::default()).unwrap();
     recover(&mut store).await;
-    assert_eq!(store.owner.identity().cluster_id, "cluster-b");
+    assert_eq!(store.identity.identity().cluster_id, "cluster-b");
     assert_eq!(store.snapshots.current().unwrap().info().cluster_id, "cluster-b");
     let rows = store
         .reader
@@ -77,13 +78,13 @@ async fn a_restored_directory_is_another_clusters_halted_and_without_a_session()
         (Key::Session(_), Row::Session(session)) => Some(session.status),
         _ => None,
     });
-    let all = usize::try_from(SESSIONS + MORE).unwrap();
+    let all = usize::try_from(SESSIONS + EXTRA_SESSIONS).unwrap();
     assert_eq!(Vec::from_iter(sessions), vec![SessionStatus::Terminated; all]);
     let chain = store.reader.entries(1, usize::MAX).unwrap();
     let (last, before) = chain.split_last().unwrap();
     assert!(
         audit::chain::lead_to(before, last),
-        "nothing is left of the old chain"
+        "the restored audit log must not contain entries of the old one"
     );
     assert_eq!(
         last.sequence,
@@ -99,38 +100,40 @@ async fn a_restored_directory_is_another_clusters_halted_and_without_a_session()
 }
 
 #[tokio::test]
-async fn a_backup_that_is_cut_or_changed_anywhere_is_refused_in_words() {
-    let dir = TempDir::new();
+async fn truncated_or_modified_backup_is_rejected_with_a_reason() {
+    let dir = TempDir::new().unwrap();
     let data = snapshot(&dir).await;
     assert!(data.info().chunks > 2);
-    let whole = bytes_of(data);
+    let intact = bytes_of(data);
     let frame = CHUNK_BYTES + 32;
-    // All of the file's end, both sides of a chunk's, and some places within.
-    let places = (whole.len() - 160..whole.len()).chain([0, 31, 32, frame - 1, frame, frame + 32]);
-    let refused = |bytes: &[u8]| match Backup::open(&written(&dir, bytes)) {
-        Err(StoreError::Backup { why, .. }) => why,
+    // Test every byte of the footer, both sides of a chunk boundary, and some offsets within
+    // chunks.
+    let offsets = (intact.len() - 160..intact.len()).chain([0, 31, 32, frame - 1, frame, frame + 32]);
+    let rejection = |bytes: &[u8]| match Backup::open(&written(&dir, bytes)) {
+        Err(StoreError::Backup { reason, .. }) => reason.to_string(),
         other => unreachable!("{other:?}"),
     };
-    for place in places.chain((1..8).map(|part| whole.len() / 8 * part)) {
-        let cut = refused(&whole[..place]);
-        assert!(cut.contains("cut short"), "{place}: {cut}");
-        let mut flipped = whole.clone();
-        flipped[place] ^= 1;
-        refused(&flipped);
+    for offset in offsets.chain((1..8).map(|part| intact.len() / 8 * part)) {
+        let message = rejection(&intact[..offset]);
+        assert!(message.contains("truncated"), "{offset}: {message}");
+        let mut flipped = intact.clone();
+        flipped[offset] ^= 1;
+        rejection(&flipped);
     }
-    let swapped = [&whole[frame..2 * frame], &whole[..frame], &whole[2 * frame..]].concat();
-    assert!(refused(&swapped).contains("not those that its end names"));
-    assert!(refused(&whole[frame..]).contains("its end is damaged"));
-    let newer = [&whole[..whole.len() - 2], b"2\n"].concat();
-    assert!(refused(&newer).contains("newer format"));
+    let swapped = [&intact[frame..2 * frame], &intact[..frame], &intact[2 * frame..]].concat();
+    assert!(rejection(&swapped).contains("do not match the snapshot's checksum"));
+    assert!(rejection(&intact[frame..]).contains("footer is corrupt"));
+    let newer = [&intact[..intact.len() - 2], b"2\n"].concat();
+    assert!(rejection(&newer).contains("newer format"));
 }
 
 #[tokio::test]
-async fn a_backup_of_newer_rules_says_which_it_needs() {
-    let dir = TempDir::new();
+async fn backup_of_newer_version_reports_the_required_version() {
+    let dir = TempDir::new().unwrap();
     let data = snapshot(&dir).await;
     let mut chunks = Vec::from_iter((0..data.info().chunks).map(|number| data.chunk(number).unwrap()));
-    // The first record is the cluster's row, behind its tag, two lengths and its key.
+    // The first record is the cluster row. Its value follows the tag, two lengths and a one-byte
+    // key.
     let Ok(Row::Cluster(mut cluster)) = minicbor::decode(&chunks[0].bytes[10..]) else {
         unreachable!()
     };
@@ -149,7 +152,10 @@ async fn a_backup_of_newer_rules_says_which_it_needs() {
         .into_iter()
         .for_each(|chunk| receiving.chunk(chunk).unwrap());
     let newer = bytes_of(receiving.finish().await.unwrap());
-    let why = Backup::open(&written(&dir, &newer)).unwrap_err().to_string();
-    let needs = format!("start a release that has version {}", machine::VERSION + 1);
-    assert!(why.contains(&needs), "{why}");
+    let error = Backup::open(&written(&dir, &newer)).unwrap_err();
+    let StoreError::Backup { reason: BackupError::Version(fault), .. } = &error else {
+        unreachable!("{error:?}")
+    };
+    assert_eq!(Err(fault), machine::version::check(machine::VERSION + 1).as_ref());
+    assert!(error.to_string().contains(&format!("version {}", machine::VERSION + 1)), "{error}");
 }

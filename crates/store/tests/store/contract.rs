@@ -1,4 +1,4 @@
-//! What openraft asks of a store, and what we promise beyond it.
+//! Runs openraft's storage test suite, and tests the store's additional guarantees.
 
 use decision::DurationNs;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
@@ -6,14 +6,15 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader, StorageError};
 use store::{Entry, LogStore, MemoryNode, Options, Payload, Raft, StateMachine, Store, Vote};
+use tempfile::TempDir;
 
-use crate::fixture::{Disks, TempDir, append, apply, entries, entry, log_id, read};
+use crate::fixture::{Backend, append, apply, entries, entry, log_id, read};
 
 struct OnRocks;
 
 impl StoreBuilder<Raft, LogStore, StateMachine, TempDir> for OnRocks {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<Raft>> {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let store = Store::open(dir.path(), Options::default()).unwrap();
         Ok((dir, store.log, store.state))
     }
@@ -29,17 +30,17 @@ impl StoreBuilder<Raft, LogStore, StateMachine> for InMemory {
 }
 
 #[tokio::test]
-async fn openrafts_suite_passes_on_rocksdb() {
+async fn openraft_suite_passes_on_rocksdb() {
     Suite::test_all(OnRocks).await.unwrap();
 }
 
 #[tokio::test]
-async fn openrafts_suite_passes_in_memory() {
+async fn openraft_suite_passes_in_memory() {
     Suite::test_all(InMemory).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_entry_is_readable_at_once_and_reported_when_it_is_synced() {
+async fn entry_is_readable_immediately_and_acknowledged_after_sync() {
     let node = MemoryNode::new(1);
     let mut store = Store::in_memory(&node, Options::default()).unwrap();
     node.log().stall();
@@ -51,7 +52,7 @@ async fn an_entry_is_readable_at_once_and_reported_when_it_is_synced() {
         .await
         .unwrap();
     assert_eq!(read(&mut store, 0..9).await, entries(0..3));
-    assert!(flushed.try_recv().is_err(), "reported before it was synced");
+    assert!(flushed.try_recv().is_err(), "the append was acknowledged before it was synced");
     assert_eq!((node.log().waiting(), node.log().syncs()), (1, syncs));
     node.log().resume();
     flushed.await.unwrap().unwrap();
@@ -59,27 +60,27 @@ async fn an_entry_is_readable_at_once_and_reported_when_it_is_synced() {
 }
 
 #[tokio::test]
-async fn vote_truncate_and_purge_are_one_sync_each() {
+async fn vote_truncate_and_purge_each_sync_once() {
     let node = MemoryNode::new(1);
     let mut store = Store::in_memory(&node, Options::default()).unwrap();
     append(&mut store, 0..5).await;
     apply(&mut store, entries(0..3)).await;
     let mut syncs = node.log().syncs();
-    let mut one_more = || {
+    let mut assert_one_more_sync = || {
         syncs += 1;
         assert_eq!(node.log().syncs(), syncs);
     };
     store.log.save_vote(&Vote::new(1, 1)).await.unwrap();
-    one_more();
+    assert_one_more_sync();
     store.log.truncate_after(Some(log_id(3))).await.unwrap();
-    one_more();
+    assert_one_more_sync();
     store.log.purge(log_id(1)).await.unwrap();
-    one_more();
+    assert_one_more_sync();
     assert_eq!(read(&mut store, 0..9).await, entries(2..4));
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_reported_and_nothing_succeeds_after_it() {
+async fn all_writes_fail_after_a_failed_sync() {
     let node = MemoryNode::new(1);
     let mut store = Store::in_memory(&node, Options::default()).unwrap();
     append(&mut store, 0..2).await;
@@ -102,15 +103,15 @@ async fn purging_makes_the_state_durable_first() {
         (store.reader.durable_applied(), node.state().syncs()),
         (Some(log_id(8)), 1)
     );
-    // No second sync where the state is durable already.
+    // The state is already durable, so there is no second sync.
     store.log.purge(log_id(7)).await.unwrap();
     assert_eq!(node.state().syncs(), 1);
 }
 
 #[tokio::test]
-async fn a_log_that_would_have_a_hole_is_refused() {
-    for disks in Disks::both() {
-        let mut store = disks.open();
+async fn non_consecutive_append_is_rejected() {
+    for backend in Backend::both() {
+        let mut store = backend.open();
         append(&mut store, 0..3).await;
         assert!(store.log.blocking_append(entries(4..5)).await.is_err());
         assert!(store.log.blocking_append(entries(2..3)).await.is_err());
@@ -119,12 +120,12 @@ async fn a_log_that_would_have_a_hole_is_refused() {
 }
 
 #[tokio::test]
-async fn a_limited_read_gives_a_mebibyte_and_at_least_one_entry() {
-    for disks in Disks::both() {
-        // With and without the entries in memory.
+async fn limited_read_returns_up_to_one_mib_and_at_least_one_entry() {
+    for backend in Backend::both() {
+        // Test with and without the log cache.
         for log_memory_bytes in [64 << 20, 0] {
-            let disks = disks.another();
-            let mut store = disks.open_with(Options {
+            let backend = backend.another();
+            let mut store = backend.open_with(Options {
                 log_memory_bytes,
                 ..Options::default()
             });
@@ -157,11 +158,11 @@ async fn a_limited_read_gives_a_mebibyte_and_at_least_one_entry() {
 }
 
 #[tokio::test]
-async fn a_range_is_the_same_from_memory_from_disk_and_from_both() {
-    for disks in Disks::both() {
+async fn range_reads_are_independent_of_cache_size() {
+    for backend in Backend::both() {
         for log_memory_bytes in [0, 2_000, 1 << 20] {
-            let disks = disks.another();
-            let mut store = disks.open_with(Options {
+            let backend = backend.another();
+            let mut store = backend.open_with(Options {
                 log_memory_bytes,
                 ..Options::default()
             });
@@ -175,16 +176,16 @@ async fn a_range_is_the_same_from_memory_from_disk_and_from_both() {
             assert_eq!(read(&mut store, 28..31).await, entries(28..31));
             assert_eq!(read(&mut store, 35..99).await, []);
             drop(store);
-            let mut store = disks.open();
+            let mut store = backend.open();
             assert_eq!(read(&mut store, 0..99).await, entries(5..35));
         }
     }
 }
 
 #[tokio::test]
-async fn progress_and_events_follow_each_apply() {
-    for disks in Disks::both() {
-        let mut store = disks.open();
+async fn apply_publishes_progress_and_events() {
+    for backend in Backend::both() {
+        let mut store = backend.open();
         let (mut progress, mut events) = (store.reader.progress(), store.reader.events());
         let mut followed = store.reader.followed();
         apply(&mut store, entries(0..11)).await;
@@ -196,16 +197,16 @@ async fn progress_and_events_follow_each_apply() {
             (now.head_sequence, now.head_hash),
             (chain.head.sequence, chain.head.hash)
         );
-        // A slow machine applies them in several runs.
-        let runs = std::iter::from_fn(|| events.try_recv().ok());
-        let seen = Vec::from_iter(runs.flat_map(|run| run.to_vec()));
+        // A slow machine may apply the entries in several groups.
+        let groups = std::iter::from_fn(|| events.try_recv().ok());
+        let seen = Vec::from_iter(groups.flat_map(|group| group.to_vec()));
         assert!(
             seen.iter()
                 .any(|event| matches!(event, machine::Event::Engaged { epoch: 1, .. }))
         );
-        let told = followed.try_recv().unwrap();
-        assert!(told.len() < seen.len());
-        assert!(told.iter().all(machine::Event::is_followed));
+        let stream_events = followed.try_recv().unwrap();
+        assert!(stream_events.len() < seen.len());
+        assert!(stream_events.iter().all(machine::Event::is_followed));
 
         let audit = store.reader.entries(1, 1_000).unwrap();
         let sequences: Vec<u64> = audit.iter().map(|entry| entry.sequence).collect();
@@ -213,24 +214,24 @@ async fn progress_and_events_follow_each_apply() {
         assert_eq!(store.reader.entry(3).unwrap().as_ref(), audit.get(2));
         assert_eq!(store.reader.entry(now.head_sequence + 1).unwrap(), None);
         assert_eq!(store.reader.entries(2, 3).unwrap(), audit[1..4]);
-        // What another node would publish when it starts is the same.
+        // After a restart, the progress is the same.
         drop(store);
-        assert_eq!(*disks.open().reader.progress().borrow(), now);
+        assert_eq!(*backend.open().reader.progress().borrow(), now);
     }
 }
 
 #[tokio::test]
-async fn an_entry_that_cannot_be_applied_stops_the_node_and_changes_nothing() {
-    for disks in Disks::both() {
-        let mut store = disks.open();
+async fn invalid_entry_fails_apply_without_changing_the_state() {
+    for backend in Backend::both() {
+        let mut store = backend.open();
         apply(&mut store, entries(0..5)).await;
         let before = store.reader.state_hash().await.unwrap();
         let broken = Entry {
             payload: EntryPayload::Normal(Payload::from_bytes(vec![0xff])),
             ..entry(6)
         };
-        for run in [vec![entry(5), broken], vec![entry(4)]] {
-            let items = run.into_iter().map(|entry| Ok((entry, None)));
+        for group in [vec![entry(5), broken], vec![entry(4)]] {
+            let items = group.into_iter().map(|entry| Ok((entry, None)));
             assert!(store.state.apply(futures::stream::iter(items)).await.is_err());
             assert_eq!(store.reader.state_hash().await.unwrap(), before);
         }
@@ -239,9 +240,9 @@ async fn an_entry_that_cannot_be_applied_stops_the_node_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_due_is_known_without_a_scan_of_what_was_done() {
-    for disks in Disks::both() {
-        let mut store = disks.open();
+async fn timer_cache_agrees_with_a_full_scan() {
+    for backend in Backend::both() {
+        let mut store = backend.open();
         apply(&mut store, entries(0..200)).await;
         let now = store.reader.progress().borrow().log_time;
         for seconds in [0, 1, 30, 90, 599, 601, 10_000] {

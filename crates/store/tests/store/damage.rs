@@ -1,4 +1,7 @@
-//! Records of RocksDB that are not as they were written. Synced ones are refused, unless they look cut off; of others a prefix is kept.
+//! Tests of opening a store whose RocksDB files are corrupt.
+//!
+//! A corrupt record in a synced file must be rejected, unless it looks like an interrupted write.
+//! From an unsynced file, a prefix of the writes must be recovered.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,8 +9,9 @@ use std::process::Command;
 
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use store::{Options, StateHash, Store, StoreError, Vote};
+use tempfile::TempDir;
 
-use crate::fixture::{TempDir, append, apply, entries, read, reference};
+use crate::fixture::{append, apply, entries, read, reference_hash};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
@@ -21,11 +25,11 @@ async fn vote_of(store: &mut Store) -> Option<Vote> {
     store.log.get_log_reader().await.read_vote().await.unwrap()
 }
 
-/// A directory whose last write was a vote.
-async fn written(so_many: u64) -> TempDir {
-    let dir = TempDir::new();
+/// Creates a data directory with `count` applied entries, whose last write is a vote.
+async fn populated_dir(count: u64) -> TempDir {
+    let dir = TempDir::new().unwrap();
     let mut store = open(&dir).unwrap();
-    for index in 0..so_many {
+    for index in 0..count {
         append(&mut store, index..index + 1).await;
         apply(&mut store, entries(index..index + 1)).await;
     }
@@ -33,9 +37,9 @@ async fn written(so_many: u64) -> TempDir {
     dir
 }
 
-/// A copy in which one file is changed.
-fn changed(dir: &TempDir, file: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
-    let copy = TempDir::new();
+/// Returns a copy of the directory in which one file has been modified.
+fn modified_copy(dir: &TempDir, file: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
+    let copy = TempDir::new().unwrap();
     let parts = ["log", "state-1", "archive", "snapshot", "IDENTITY", "CURRENT"];
     let mut cp = Command::new("cp");
     cp.arg("-a").args(parts).arg(copy.path()).current_dir(dir.path());
@@ -46,7 +50,7 @@ fn changed(dir: &TempDir, file: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Tem
     copy
 }
 
-/// The largest file of a database with this in its name.
+/// Returns the largest file in a database whose name contains `name`.
 fn file(dir: &TempDir, database: &str, name: &str) -> PathBuf {
     let files = fs::read_dir(dir.path().join(database)).unwrap();
     let named = files
@@ -56,7 +60,7 @@ fn file(dir: &TempDir, database: &str, name: &str) -> PathBuf {
     largest.unwrap().path()
 }
 
-/// Where the records of a manifest or a write-ahead log begin.
+/// Returns the offsets of the records in a manifest or a write-ahead log.
 fn records(file: &Path) -> Vec<usize> {
     let (bytes, mut starts, mut at) = (fs::read(file).unwrap(), Vec::new(), 0);
     while at < bytes.len() {
@@ -69,35 +73,35 @@ fn records(file: &Path) -> Vec<usize> {
     starts
 }
 
-/// What happens to a record, given from its beginning to the file's end.
+/// Corrupts a record. The slice extends from the start of the record to the end of the file.
 type Damage = fn(&mut [u8]);
 
 const DAMAGE: [(&str, Damage); 6] = [
-    ("a type of recycled files", |record| record[6] ^= 4),
+    ("a record type for recycled files", |record| record[6] ^= 4),
     ("a length beyond the file", |record| record[5] ^= 0x40),
     ("a length beyond the block", |record| record[..6].fill(0xee)),
     ("noise", |record| record[..7].fill(0x3e)),
     ("zeros", |record| record[..7].fill(0)),
-    ("another payload", |record| record[7] ^= 0x40),
+    ("a modified payload", |record| record[7] ^= 0x40),
 ];
 
 #[tokio::test]
-async fn a_damaged_record_that_was_synced_is_refused() {
-    let dir = written(ENTRIES).await;
+async fn corrupt_synced_record_is_rejected() {
+    let dir = populated_dir(ENTRIES).await;
     for (database, name) in [("log", ".log"), ("log", "MANIFEST"), ("state-1", "MANIFEST")] {
         let file = file(&dir, database, name);
         let starts = records(&file);
         for start in [0, starts[starts.len() / 2], starts[starts.len() - 1]] {
-            for (what, damage) in DAMAGE {
-                let copy = changed(&dir, &file, |bytes| damage(&mut bytes[start..]));
-                let said = open(&copy)
+            for (description, damage) in DAMAGE {
+                let copy = modified_copy(&dir, &file, |bytes| damage(&mut bytes[start..]));
+                let message = open(&copy)
                     .err()
                     .map(|error| error.to_string())
                     .unwrap_or_default();
-                let words = format!("damaged: the record at byte {start} of");
+                let expected = format!("corrupt: invalid record at byte {start} of");
                 assert!(
-                    said.contains(&words),
-                    "{what} at {start} of {}: {said}",
+                    message.contains(&expected),
+                    "{description} at {start} of {}: {message}",
                     file.display()
                 );
             }
@@ -105,54 +109,74 @@ async fn a_damaged_record_that_was_synced_is_refused() {
     }
 }
 
+/// RocksDB itself checks only 16 table files at startup.
+#[tokio::test]
+async fn truncated_table_file_is_rejected_at_startup() {
+    let dir = TempDir::new().unwrap();
+    // Each start writes the previous entry to a new table. The tables do not overlap, so compaction
+    // does not merge them.
+    for index in 0..24 {
+        append(&mut open(&dir).unwrap(), index..index + 1).await;
+    }
+    let files = fs::read_dir(dir.path().join("log")).unwrap().map(|file| file.unwrap().path());
+    let tables = Vec::from_iter(files.filter(|path| path.extension().is_some_and(|suffix| suffix == "sst")));
+    assert!(tables.len() > 16, "only {} tables", tables.len());
+    for table in tables {
+        let copy = modified_copy(&dir, &table, |bytes| bytes.truncate(bytes.len() - 1));
+        assert!(open(&copy).is_err(), "{}", table.display());
+    }
+}
 async fn hash_of(dir: &TempDir) -> StateHash {
     open(dir).unwrap().reader.state_hash().await.unwrap()
 }
 
 #[tokio::test]
-async fn a_state_goes_back_to_before_a_damaged_record_and_has_no_hole() {
-    let dir = written(ENTRIES).await;
+async fn state_recovers_the_prefix_before_a_corrupt_record() {
+    let dir = populated_dir(ENTRIES).await;
     let file = file(&dir, "state-1", ".log");
     let &[.., start, _, later, _] = records(&file).as_slice() else {
         panic!()
     };
-    for (what, damage) in DAMAGE {
-        let copy = changed(&dir, &file, |bytes| {
-            // Where a block begins with a write, nothing tells RocksDB that it has skipped some.
+    for (description, damage) in DAMAGE {
+        let copy = modified_copy(&dir, &file, |bytes| {
+            // If the next block starts with a complete write, RocksDB cannot detect that it skipped
+            // records.
             let next_block = bytes.split_off(later);
             damage(&mut bytes[start..]);
             bytes.resize(later.next_multiple_of(BLOCK_BYTES), 0);
             bytes.extend(next_block);
         });
-        assert_eq!(hash_of(&copy).await, reference(ENTRIES - 5).await, "{what}");
+        assert_eq!(hash_of(&copy).await, reference_hash(ENTRIES - 5).await, "{description}");
     }
 }
 
-/// The power is lost just after RocksDB has begun a second file, which reaches the disk before the end of the first.
+/// Simulates power loss just after RocksDB has started a second WAL, which reaches the disk before
+/// the end of the first one does.
 #[tokio::test]
-async fn a_state_takes_a_second_file_of_writes_only_behind_the_whole_first() {
-    let dir = written(ENTRIES).await;
+async fn second_wal_is_replayed_only_after_a_complete_first_one() {
+    let dir = populated_dir(ENTRIES).await;
     let file = file(&dir, "state-1", ".log");
     let &[.., start, _, later, _] = records(&file).as_slice() else {
         panic!()
     };
     let (all, before, none) = (
-        reference(ENTRIES - 1).await,
-        reference(ENTRIES - 5).await,
-        hash_of(&TempDir::new()).await,
+        reference_hash(ENTRIES - 1).await,
+        reference_hash(ENTRIES - 5).await,
+        hash_of(&TempDir::new().unwrap()).await,
     );
-    // How much of the first file is left, and how many zeros behind it.
-    let left = [
+    // Each case gives the remaining length of the first WAL, the number of zeros after it, and the
+    // expected state.
+    let remaining = [
         (later, 0, &all),
         (later, 6, &all),
         (start, 0, &before),
         (start, 4_096, &before),
         (0, 0, &none),
     ];
-    for (left, zeros, expected) in left {
-        let copy = changed(&dir, &file, |bytes| {
-            bytes.truncate(left);
-            bytes.resize(left + zeros, 0);
+    for (remaining, zeros, expected) in remaining {
+        let copy = modified_copy(&dir, &file, |bytes| {
+            bytes.truncate(remaining);
+            bytes.resize(remaining + zeros, 0);
         });
         fs::write(
             copy.path().join("state-1/000099.log"),
@@ -160,52 +184,53 @@ async fn a_state_takes_a_second_file_of_writes_only_behind_the_whole_first() {
         )
         .unwrap();
         for start in 1..=2 {
-            assert_eq!(&hash_of(&copy).await, expected, "{left}, {zeros}: start {start}");
+            assert_eq!(&hash_of(&copy).await, expected, "{remaining}, {zeros}: start {start}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_record_cut_off_at_the_end_is_a_write_that_never_was() {
-    let dir = written(ENTRIES).await;
+async fn truncated_last_record_is_discarded() {
+    let dir = populated_dir(ENTRIES).await;
     let file = file(&dir, "log", ".log");
     let (vote, end) = (*records(&file).last().unwrap(), fs::read(&file).unwrap().len());
-    // How much of the vote is left, and how many zeros behind it: a file may have grown before it was written to.
-    for (left, zeros) in [(0, 4_096), (3, 0), (6, 1), (7, 0), (8, 3), (end - vote - 1, 0)] {
-        let copy = changed(&dir, &file, |bytes| {
-            bytes.truncate(vote + left);
-            bytes.resize(vote + left + zeros, 0);
+    // Each case gives the remaining bytes of the vote and the number of zeros after them. A crash
+    // can extend a file without writing its data.
+    for (remaining, zeros) in [(0, 4_096), (3, 0), (6, 1), (7, 0), (8, 3), (end - vote - 1, 0)] {
+        let copy = modified_copy(&dir, &file, |bytes| {
+            bytes.truncate(vote + remaining);
+            bytes.resize(vote + remaining + zeros, 0);
         });
         let mut store = open(&copy).unwrap();
         assert_eq!(
             read(&mut store, 0..99).await,
             entries(0..ENTRIES),
-            "{left}, {zeros}"
+            "{remaining}, {zeros}"
         );
         assert_eq!(vote_of(&mut store).await, None);
     }
 }
 
 #[tokio::test]
-#[ignore = "by hand: opens a directory some thousand times"]
-async fn every_flipped_bit_of_every_header_of_the_log_is_refused() {
-    for so_many in [ENTRIES, 200] {
-        let dir = written(so_many).await;
+#[ignore = "slow: opens a data directory several thousand times"]
+async fn every_flipped_header_bit_is_rejected() {
+    for count in [ENTRIES, 200] {
+        let dir = populated_dir(count).await;
         for name in [".log", "MANIFEST"] {
             let file = file(&dir, "log", name);
             let mut starts = records(&file);
-            // Of a long file, those around the ends of its blocks.
+            // In a long file, test only the records near the end of a block or of the file.
             let end = fs::read(&file).unwrap().len();
-            starts.retain(|at| so_many == ENTRIES || (at + 700) % BLOCK_BYTES < 1_400 || end - at < 700);
+            starts.retain(|at| count == ENTRIES || (at + 700) % BLOCK_BYTES < 1_400 || end - at < 700);
             println!("{}: {end} bytes, {} records", file.display(), starts.len());
             for (start, bit) in starts
                 .iter()
                 .flat_map(|start| (0..56).map(move |bit| (start, bit)))
             {
-                let copy = changed(&dir, &file, |bytes| bytes[start + bit / 8] ^= 1 << (bit % 8));
+                let copy = modified_copy(&dir, &file, |bytes| bytes[start + bit / 8] ^= 1 << (bit % 8));
                 let opened = open(&copy).map(drop);
                 assert!(
-                    matches!(opened, Err(StoreError::Damaged(_))),
+                    matches!(opened, Err(StoreError::Corrupt(_))),
                     "{name}: bit {bit} at {start}: {opened:?}"
                 );
             }

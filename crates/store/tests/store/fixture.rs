@@ -1,10 +1,8 @@
-//! One workload for all tests: the entry at an index is always the same one.
+//! Shared test helpers, and a deterministic workload in which each log index always has the same
+//! entry.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName};
 use machine::command::{
@@ -17,54 +15,23 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine, StorageHelper};
 use openraft::{EntryPayload, RaftLogReader};
 use store::{Entry, LogId, Member, Membership, MemoryNode, Options, Payload, StateHash, Store};
+use tempfile::TempDir;
 
-/// A directory that goes with the test.
-pub struct TempDir(PathBuf);
-
-impl TempDir {
-    pub fn new() -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let dir = std::env::temp_dir().join(format!("haltgate-store-{}-{number}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        Self(dir)
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        // openraft's suite drops a store whose snapshot is still being built, and this folder after it: the build goes
-        // on until it sees that, and may yet write here.
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while let Err(error) = std::fs::remove_dir_all(&self.0) {
-            if error.kind() == std::io::ErrorKind::NotFound {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{}: {error}", self.0.display());
-            std::thread::yield_now();
-        }
-    }
-}
-
-/// A node's disks, of either kind.
-pub enum Disks {
+/// The storage of one node, on either backend.
+pub enum Backend {
     Rocks(TempDir),
     Memory(MemoryNode),
 }
 
-impl Disks {
+impl Backend {
     pub fn both() -> [Self; 2] {
-        [Self::Rocks(TempDir::new()), Self::Memory(MemoryNode::new(1))]
+        [Self::Rocks(TempDir::new().unwrap()), Self::Memory(MemoryNode::new(1))]
     }
 
-    /// Empty disks of the same kind.
+    /// Returns empty storage on the same backend.
     pub fn another(&self) -> Self {
         match self {
-            Self::Rocks(_) => Self::Rocks(TempDir::new()),
+            Self::Rocks(_) => Self::Rocks(TempDir::new().unwrap()),
             Self::Memory(_) => Self::Memory(MemoryNode::new(2)),
         }
     }
@@ -104,7 +71,7 @@ pub fn entry(index: u64) -> Entry {
             Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, member("a"))])).unwrap(),
         ),
         1 => EntryPayload::Blank,
-        _ => EntryPayload::Normal(Payload::of(&batch(index))),
+        _ => EntryPayload::Normal(Payload::encode(&batch(index))),
     };
     Entry {
         log_id: log_id(index),
@@ -135,32 +102,32 @@ fn batch(index: u64) -> Batch {
     }
 }
 
-/// A batch that opens many sessions, for large states.
-pub fn bulk(index: u64, sessions: std::ops::Range<u64>) -> Entry {
+/// Returns an entry that opens many sessions, to create a large state.
+pub fn register_sessions(index: u64, sessions: std::ops::Range<u64>) -> Entry {
     with(index, sessions.map(register).collect())
 }
 
 pub fn with(index: u64, commands: Vec<Command>) -> Entry {
     let batch = Batch {
-        // So close together that no session falls silent in a long run.
+        // The entries are 1 ms apart, so that no session becomes idle during a long test.
         proposed: Timestamp::from_nanos(1_700_000_002_000_000_000 + index * 1_000_000),
         commands,
         ..batch(index)
     };
     Entry {
         log_id: log_id(index),
-        payload: EntryPayload::Normal(Payload::of(&batch)),
+        payload: EntryPayload::Normal(Payload::encode(&batch)),
     }
 }
 
-/// Opens a session for each of so many agents.
-pub fn crowd(index: u64, agents: std::ops::Range<u64>) -> Entry {
+/// Returns an entry that opens one session for each agent in the range.
+pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
     with(
         index,
         agents
             .map(|number| {
                 Command::Register(Register {
-                    by: crowd_identity(),
+                    by: sidecar_identity(),
                     organization: organization(),
                     agent: AgentId::parse(&format!("agent-{number}")).unwrap(),
                     resume: None,
@@ -176,7 +143,7 @@ pub fn crowd(index: u64, agents: std::ops::Range<u64>) -> Entry {
     )
 }
 
-fn crowd_identity() -> Principal {
+fn sidecar_identity() -> Principal {
     Principal {
         name: "org/acme/sidecar/host".to_owned(),
         organization: Some(organization()),
@@ -186,14 +153,14 @@ fn crowd_identity() -> Principal {
     }
 }
 
-/// One call in each of these sessions, unlike all that they made before: the index only rises.
+/// Returns an entry with one call in each session. Every index produces a different call.
 pub fn calls(index: u64, sessions: &BTreeSet<SessionId>) -> Entry {
     let Command::PreExec(call) = pre_exec(index) else {
         unreachable!()
     };
     let call_in = |session: &SessionId| {
         Command::PreExec(PreExec {
-            by: crowd_identity(),
+            by: sidecar_identity(),
             session: session.clone(),
             call_number: index,
             request: None,
@@ -217,11 +184,11 @@ fn init() -> Command {
     })
 }
 
-/// Opens a session that says much of itself.
+/// Returns a command that opens a session with a large amount of metadata.
 fn register(number: u64) -> Command {
     let metadata = (0..8).map(|pair: u64| {
-        let said = Digest::of(&(number << 8 | pair).to_be_bytes());
-        (format!("key-{pair}"), said.to_string())
+        let value = Digest::of(&(number << 8 | pair).to_be_bytes());
+        (format!("key-{pair}"), value.to_string())
     });
     Command::Register(Register {
         by: agent_identity(),
@@ -258,13 +225,13 @@ fn pre_exec(index: u64) -> Command {
     })
 }
 
-/// Settles the call of some entries before; a third stay open until log time closes them.
+/// Settles the current call or an earlier one. Some calls stay unsettled until their holds expire.
 fn post_exec(index: u64) -> Command {
-    let of = index.saturating_sub(index % 3 * 7);
+    let settled = index.saturating_sub(index % 3 * 7);
     Command::PostExec(PostExec {
         by: agent_identity(),
-        session: session(of % SESSIONS),
-        call_number: of / SESSIONS + 1,
+        session: session(settled % SESSIONS),
+        call_number: settled / SESSIONS + 1,
         actual: Some(NanoUsd::new(500_000)),
         success: true,
         error_signal: false,
@@ -336,11 +303,11 @@ fn agent_identity() -> Principal {
     }
 }
 
-/// The sessions that the first batch opens, in their order.
+/// The sessions that the first batch opens, in order.
 static OPENED: LazyLock<Vec<SessionId>> = LazyLock::new(|| {
     let rows = BTreeMap::new();
-    let mut working = Overlay::over(&rows);
-    let applied = machine::apply(&mut working, Position { term: 1, index: 2 }, &batch(2)).unwrap();
+    let mut overlay = Overlay::over(&rows);
+    let applied = machine::apply(&mut overlay, Position { term: 1, index: 2 }, &batch(2)).unwrap();
     let opened = applied.replies.into_iter().filter_map(|reply| match reply {
         Reply::Registered(registered) => Some(registered.session),
         _ => None,
@@ -379,7 +346,7 @@ pub async fn read(store: &mut Store, range: std::ops::Range<u64>) -> Vec<Entry> 
         .unwrap()
 }
 
-/// Does what openraft does when a node starts: installs what was not, applies again what was committed.
+/// Runs openraft's startup recovery, which installs a newer snapshot and applies committed entries.
 pub async fn recover(store: &mut Store) {
     StorageHelper::new(&mut store.log, &mut store.state)
         .with_id(1)
@@ -388,22 +355,22 @@ pub async fn recover(store: &mut Store) {
         .unwrap();
 }
 
-/// The state hash that every replica has after these entries.
-pub async fn reference(applied: u64) -> StateHash {
+/// Returns the state hash that every replica must have after applying the workload up to `applied`.
+pub async fn reference_hash(applied: u64) -> StateHash {
     let mut store = Store::in_memory(&MemoryNode::new(9), Options::default()).unwrap();
     apply(&mut store, entries(0..applied + 1)).await;
     store.reader.state_hash().await.unwrap()
 }
 
-/// A small generator, so that a failure's seed repeats it.
-pub struct Dice(pub u64);
+/// A seeded random number generator (SplitMix64), which makes failures reproducible.
+pub struct Rng(pub u64);
 
-impl Dice {
-    pub fn roll(&mut self, below: u64) -> u64 {
+impl Rng {
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % below
+        (mixed ^ (mixed >> 31)) % bound
     }
 }

@@ -1,4 +1,7 @@
-//! Data directories that earlier binaries wrote and were killed over: `directories/`, each made by `scripts/make-data-fixture`.
+//! Checks that data directories written by earlier binaries can still be opened.
+//!
+//! `scripts/make-data-fixture` creates each archive in `tests/directories` by running a node and
+//! killing it. The file `expected` in the archive contains the status that the node last reported.
 
 use std::fs;
 use std::path::Path;
@@ -8,12 +11,13 @@ use machine::invariants;
 use openraft::RaftLogReader as _;
 use openraft::storage::RaftLogStorage as _;
 use store::{MemoryNode, Options, Store};
+use tempfile::TempDir;
 
-use crate::fixture::{TempDir, apply, read};
-use crate::snapshots::{carry, install};
+use crate::fixture::{apply, read};
+use crate::snapshots::{transfer, install};
 
-/// As `scripts/make-data-fixture` has written down what the node said of itself.
-async fn said(store: &Store) -> String {
+/// Formats the store's status in the same way as the `expected` file.
+async fn status(store: &Store) -> String {
     let (state, progress) = (
         store.reader.state_hash().await.unwrap(),
         *store.reader.progress().borrow(),
@@ -26,21 +30,21 @@ async fn said(store: &Store) -> String {
 }
 
 #[tokio::test]
-async fn what_earlier_binaries_wrote_opens_and_is_what_they_said() {
-    let kept = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/directories")).unwrap();
-    let kept = Vec::from_iter(kept.map(|file| file.unwrap().path()));
-    assert!(!kept.is_empty());
-    for archive in kept {
-        let dir = TempDir::new();
+async fn data_directories_of_earlier_binaries_open_and_replay() {
+    let archives = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/directories")).unwrap();
+    let archives = Vec::from_iter(archives.map(|file| file.unwrap().path()));
+    assert!(!archives.is_empty());
+    for archive in archives {
+        let dir = TempDir::new().unwrap();
         let unpacked = Command::new("tar")
             .arg("-xzf")
             .arg(&archive)
             .current_dir(dir.path())
             .status();
         assert!(unpacked.unwrap().success());
-        let expected = fs::read_to_string(dir.path().join("said")).unwrap();
+        let expected = fs::read_to_string(dir.path().join("expected")).unwrap();
         let mut store = Store::open(&dir.path().join("data-1"), Options::default()).unwrap();
-        assert_eq!(said(&store).await, expected, "the state of {archive:?}");
+        assert_eq!(status(&store).await, expected, "the state of {archive:?}");
         let broken = store
             .reader
             .at(|view| invariants::broken_in(view))
@@ -51,28 +55,28 @@ async fn what_earlier_binaries_wrote_opens_and_is_what_they_said() {
         let (last, before) = chain.split_last().unwrap();
         assert!(audit::chain::lead_to(before, last));
         let vote = store.log.get_log_reader().await.read_vote().await.unwrap();
-        assert_eq!(vote.unwrap().leader_id.node_id, store.owner.identity().raft_id);
-        let mut held = 0;
-        store.held.retain(|_, _| {
-            held += 1;
+        assert_eq!(vote.unwrap().leader_id.node_id, store.identity.identity().raft_id);
+        let mut pending = 0;
+        store.pending_params.retain(|_, _| {
+            pending += 1;
             true
         });
-        assert_eq!(held, 1, "the arguments of the call that waits");
+        assert_eq!(pending, 1, "the fixture has the parameters of one pending call");
 
-        // Its log leads there too, by the rules of then: from nothing, and from its snapshot.
+        // Replaying the log gives the same state, both from an empty state and from the snapshot.
         let snapshot = store.snapshots.current().unwrap();
         for from_snapshot in [false, true] {
             let mut other = Store::in_memory(&MemoryNode::new(1), Options::default()).unwrap();
             let mut from = 0;
             if from_snapshot {
-                let received = carry(&snapshot, &other).await.unwrap();
+                let received = transfer(&snapshot, &other).await.unwrap();
                 install(&mut other, received).await.unwrap();
                 from = snapshot.info().applied.unwrap().index + 1;
             }
             let log = read(&mut store, from..u64::MAX).await;
             assert!(!log.is_empty());
             apply(&mut other, log).await;
-            assert_eq!(said(&other).await, expected, "the log of {archive:?} from {from}");
+            assert_eq!(status(&other).await, expected, "the log of {archive:?} from {from}");
         }
     }
 }

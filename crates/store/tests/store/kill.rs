@@ -1,4 +1,7 @@
-//! kill -9 at random moments: a child writes and says what was acknowledged, the parent kills it and looks.
+//! Kills a process that uses the store at random times.
+//!
+//! The child process prints each acknowledged operation. The parent sends it SIGKILL, opens the
+//! store and checks that none of those operations was lost.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -7,17 +10,18 @@ use std::process::{Command, Stdio};
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use store::{Options, Store, Vote};
+use tempfile::TempDir;
 
-use crate::fixture::{Dice, TempDir, append, apply, entries, log_id, read, recover, reference};
+use crate::fixture::{Rng, append, apply, entries, log_id, read, recover, reference_hash};
 
 const DIR: &str = "HALTGATE_STORE_KILL_DIR";
 const KILLS: u64 = 40;
 
 #[test]
-fn what_was_acknowledged_survives_kill_nine() {
-    let dir = TempDir::new();
-    let mut dice = Dice(0x6b11);
-    let mut said: BTreeMap<String, u64> = BTreeMap::new();
+fn acknowledged_writes_survive_sigkill() {
+    let dir = TempDir::new().unwrap();
+    let mut rng = Rng(0x6b11);
+    let mut acknowledged: BTreeMap<String, u64> = BTreeMap::new();
     for kill in 0..KILLS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["kill::child", "--exact", "--ignored", "--nocapture"])
@@ -26,53 +30,53 @@ fn what_was_acknowledged_survives_kill_nine() {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut left = 1 + dice.roll(60);
-        while left > 0 {
+        let mut remaining = 1 + rng.below(60);
+        while remaining > 0 {
             let line = lines
                 .next()
-                .expect("the child ended before it was killed")
+                .expect("the child exited before it was killed")
                 .unwrap();
-            left -= u64::from(note(&mut said, &line));
+            remaining -= u64::from(record(&mut acknowledged, &line));
         }
         child.kill().unwrap();
         child.wait().unwrap();
-        // What it had said until then counts too; a line may be cut off.
+        // Read the remaining output too. Its last line may be truncated.
         for line in lines.map_while(Result::ok) {
-            note(&mut said, &line);
+            record(&mut acknowledged, &line);
         }
         tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap()
-            .block_on(look(&dir, &said, kill));
+            .block_on(verify(&dir, &acknowledged, kill));
     }
     assert!(
-        said["append"] > 100 && said["purge"] > 0 && said["snapshot"] > 0,
-        "too little happened: {said:?}"
+        acknowledged["append"] > 100 && acknowledged["purge"] > 0 && acknowledged["snapshot"] > 0,
+        "the test performed too few operations: {acknowledged:?}"
     );
 }
 
-/// Takes in a line such as `append 7.`; says whether it was one.
-fn note(said: &mut BTreeMap<String, u64>, line: &str) -> bool {
-    let Some((what, number)) = line.strip_suffix('.').and_then(|line| line.split_once(' ')) else {
+/// Records a line such as `append 7.`, and returns whether it was such a line.
+fn record(acknowledged: &mut BTreeMap<String, u64>, line: &str) -> bool {
+    let Some((operation, number)) = line.strip_suffix('.').and_then(|line| line.split_once(' ')) else {
         return false;
     };
     let Ok(number) = number.parse() else { return false };
-    said.insert(what.to_owned(), number);
+    acknowledged.insert(operation.to_owned(), number);
     true
 }
 
-async fn look(dir: &TempDir, said: &BTreeMap<String, u64>, kill: u64) {
-    let said = |what: &str| said.get(what).copied().unwrap_or(0);
+async fn verify(dir: &TempDir, acknowledged: &BTreeMap<String, u64>, kill: u64) {
+    let acknowledged = |operation: &str| acknowledged.get(operation).copied().unwrap_or(0);
     let mut store = Store::open(dir.path(), Options::default()).unwrap();
     let log = store.log.get_log_state().await.unwrap();
     let first = log.last_purged_log_id.map_or(0, |id| id.index + 1);
     let next = log.last_log_id.map_or(0, |id| id.index + 1);
     assert!(
-        next >= said("append"),
+        next >= acknowledged("append"),
         "kill {kill}: {next} entries, {} were acknowledged",
-        said("append")
+        acknowledged("append")
     );
-    assert!(first >= said("purge"), "kill {kill}");
+    assert!(first >= acknowledged("purge"), "kill {kill}");
     assert_eq!(
         read(&mut store, 0..u64::MAX).await,
         entries(first..next),
@@ -80,10 +84,10 @@ async fn look(dir: &TempDir, said: &BTreeMap<String, u64>, kill: u64) {
     );
     let vote = store.log.get_log_reader().await.read_vote().await.unwrap();
     assert!(
-        vote.map_or(0, |vote| vote.leader_id.term) >= said("vote"),
+        vote.map_or(0, |vote| vote.leader_id.term) >= acknowledged("vote"),
         "kill {kill}"
     );
-    // The process died, the machine did not: what was applied is there, too.
+    // Only the process died, so the unsynced state survives too.
     let applied = store
         .state
         .applied_state()
@@ -91,26 +95,26 @@ async fn look(dir: &TempDir, said: &BTreeMap<String, u64>, kill: u64) {
         .unwrap()
         .0
         .map_or(0, |id| id.index + 1);
-    assert!(applied >= said("apply"), "kill {kill}");
+    assert!(applied >= acknowledged("apply"), "kill {kill}");
     let snapshot = store
         .snapshots
         .current()
         .and_then(|data| data.info().applied)
         .map_or(0, |id| id.index + 1);
-    assert!(snapshot >= said("snapshot"), "kill {kill}");
+    assert!(snapshot >= acknowledged("snapshot"), "kill {kill}");
     if applied > 0 {
         assert_eq!(
             store.reader.state_hash().await.unwrap(),
-            reference(applied - 1).await,
+            reference_hash(applied - 1).await,
             "kill {kill}"
         );
     }
     recover(&mut store).await;
 }
 
-/// Not a test: the process that is killed.
+/// The entry point of the child process.
 #[test]
-#[ignore = "run by what_was_acknowledged_survives_kill_nine"]
+#[ignore = "started by acknowledged_writes_survive_sigkill"]
 fn child() {
     let Some(dir) = std::env::var_os(DIR) else { return };
     let store = Store::open(
@@ -128,9 +132,9 @@ fn child() {
 }
 
 async fn write_forever(mut store: Store) {
-    let say = |what: &str, number: u64| {
+    let report = |operation: &str, number: u64| {
         let mut out = std::io::stdout().lock();
-        writeln!(out, "{what} {number}.").unwrap();
+        writeln!(out, "{operation} {number}.").unwrap();
         out.flush().unwrap();
     };
     let log = store.log.get_log_state().await.unwrap();
@@ -152,37 +156,37 @@ async fn write_forever(mut store: Store) {
         .unwrap()
         .0
         .map_or(0, |id| id.index + 1);
-    let mut dice = Dice(next);
-    // INVARIANT: a purge follows every snapshot before the log grows far, so the reference stays cheap.
+    let mut rng = Rng(next);
+    // The log is bounded, so that computing the reference hash stays cheap.
     while next < 2_000 {
-        match dice.roll(16) {
+        match rng.below(16) {
             0..=7 => {
-                let until = next + 1 + dice.roll(5);
+                let until = next + 1 + rng.below(5);
                 append(&mut store, next..until).await;
                 next = until;
-                say("append", next);
+                report("append", next);
             }
             8..=11 if next > applied => {
-                let until = applied + 1 + dice.roll(next - applied);
+                let until = applied + 1 + rng.below(next - applied);
                 store.log.save_committed(Some(log_id(until - 1))).await.unwrap();
-                let run = read(&mut store, applied..until).await;
-                apply(&mut store, run).await;
+                let group = read(&mut store, applied..until).await;
+                apply(&mut store, group).await;
                 applied = until;
-                say("apply", applied);
+                report("apply", applied);
             }
             12 | 13 => {
                 term += 1;
                 store.log.save_vote(&Vote::new(term, 1)).await.unwrap();
-                say("vote", term);
+                report("vote", term);
             }
             14 if applied > purged => {
-                purged += 1 + dice.roll(applied - purged);
+                purged += 1 + rng.below(applied - purged);
                 store.log.purge(log_id(purged - 1)).await.unwrap();
-                say("purge", purged);
+                report("purge", purged);
             }
-            15 if applied > 0 && dice.roll(4) == 0 => {
+            15 if applied > 0 && rng.below(4) == 0 => {
                 store.snapshots.build().await.unwrap();
-                say("snapshot", applied);
+                report("snapshot", applied);
             }
             _ => {}
         }

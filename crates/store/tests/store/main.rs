@@ -1,14 +1,16 @@
-//! The store as `cluster` uses it, over RocksDB and over its twin in memory.
+//! Integration tests of the store's public API, on RocksDB and on the in-memory backend.
+//!
+//! The modules with a `path` attribute are the state machine's random command generator, which
+//! `random` reuses.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "helpers of tests fail as tests do"
+    reason = "a panic in a test helper fails the test"
 )]
 
 mod archive;
 mod backup;
-// One generator of commands for the machine's properties and for the stores.
 mod contract;
 mod damage;
 mod directory;

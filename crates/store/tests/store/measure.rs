@@ -1,4 +1,5 @@
-//! What the store costs on this machine: `cargo nextest run -p store --run-ignored only --no-capture measure`.
+//! Benchmarks of the store. Run them with `cargo nextest run -p haltgate-store --run-ignored only
+//! --no-capture measure`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,30 +15,31 @@ use decision::{SessionId, Verdict};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorageExt;
 use store::{Entry, Store};
+use tempfile::TempDir;
 
 use crate::archive::seal_all;
-use crate::fixture::{Dice, Disks, TempDir, apply, calls, crowd, entries};
+use crate::fixture::{Rng, Backend, apply, calls, register_agents, entries};
 use crate::snapshots::build;
 
 const ENTRIES: u32 = 20_000;
 
 #[tokio::test]
-#[ignore = "prints times; it asserts nothing"]
+#[ignore = "a benchmark that prints timings"]
 async fn measure() {
-    for disks in Disks::both() {
-        let name = if matches!(disks, Disks::Rocks(_)) {
+    for backend in Backend::both() {
+        let name = if matches!(backend, Backend::Rocks(_)) {
             "rocksdb"
         } else {
             "memory"
         };
-        let mut store = disks.open();
+        let mut store = backend.open();
         let all = entries(0..u64::from(ENTRIES));
         let start = Instant::now();
         for sixteen in all.chunks(16) {
             store.log.blocking_append(sixteen.to_vec()).await.unwrap();
         }
         println!(
-            "{name}: append, 16 entries a sync: {:?} an entry",
+            "{name}: append (16 entries per sync): {:?} per entry",
             start.elapsed() / ENTRIES
         );
         let start = Instant::now();
@@ -45,7 +47,7 @@ async fn measure() {
             apply(&mut store, eight.to_vec()).await;
         }
         println!(
-            "{name}: apply, 8 entries of 4 commands a run: {:?} an entry",
+            "{name}: apply (groups of 8 entries with 4 commands each): {:?} per entry",
             start.elapsed() / ENTRIES
         );
         let start = Instant::now();
@@ -54,26 +56,29 @@ async fn measure() {
     }
 }
 
-/// Appends of each kind that are timed.
+/// The number of timed appends of each kind.
 const APPENDS: usize = 2_000;
 
-/// The log as it is, and by turns the least that any log of files takes: the same bytes into a file that has its blocks
-/// already, by a thread of its own as well. Alone, and beside somebody who writes all that the disk bears. `TMPDIR` names the disk.
+/// Compares the log's append latency with the best that any file-based log could achieve: writing
+/// and syncing the same bytes in a preallocated file, also on another thread.
+///
+/// The comparison runs on an idle disk, and again while another writer saturates it. Set `TMPDIR`
+/// to choose the disk.
 #[tokio::test]
-#[ignore = "prints times; it asserts nothing"]
-async fn measure_the_log_beside_a_busy_disk() {
-    let (disks, beside) = (Disks::Rocks(TempDir::new()), TempDir::new());
-    let mut store = disks.open();
-    let file = Arc::new(File::create(beside.path().join("log")).unwrap());
+#[ignore = "a benchmark that prints timings"]
+async fn measure_append_latency_on_a_busy_disk() {
+    let (backend, scratch) = (Backend::Rocks(TempDir::new().unwrap()), TempDir::new().unwrap());
+    let mut store = backend.open();
+    let file = Arc::new(File::create(scratch.path().join("log")).unwrap());
     file.write_all_at(&vec![0; 64 << 20], 0).unwrap();
     file.sync_all().unwrap();
-    // As many as an entry has with 64 connections. Nobody applies them.
+    // Twelve calls per entry is typical with 64 connections. The entries are never applied.
     let sessions = (0..12).map(|number| SessionId::parse(&format!("ses_{number:032x}")).unwrap());
     let sessions: BTreeSet<SessionId> = sessions.collect();
     let (mut index, mut end) = (0, 0);
-    for name in ["alone", "beside a busy writer"] {
-        let stop = Arc::new(AtomicBool::new(name == "alone"));
-        let busy = write_until(Arc::clone(&stop), beside.path().join("busy"));
+    for name in ["idle disk", "busy disk"] {
+        let stop = Arc::new(AtomicBool::new(name == "idle disk"));
+        let busy = write_until(Arc::clone(&stop), scratch.path().join("busy"));
         let (mut by_log, mut by_file) = (Vec::new(), Vec::new());
         for _ in 0..APPENDS {
             let entry = calls(index, &sessions);
@@ -94,15 +99,15 @@ async fn measure_the_log_beside_a_busy_disk() {
         }
         stop.store(true, Ordering::Relaxed);
         busy.join().unwrap();
-        for (what, mut took) in [("the log", by_log), ("a file with its blocks", by_file)] {
-            took.sort_unstable();
-            let (p50, p99) = (took[APPENDS / 2], took[APPENDS * 99 / 100]);
-            println!("{name}, {what}: p50 {p50:?}, p99 {p99:?}");
+        for (target, mut elapsed) in [("the log", by_log), ("a preallocated file", by_file)] {
+            elapsed.sort_unstable();
+            let (p50, p99) = (elapsed[APPENDS / 2], elapsed[APPENDS * 99 / 100]);
+            println!("{name}, {target}: p50 {p50:?}, p99 {p99:?}");
         }
     }
 }
 
-/// Writes a MiB and syncs it, over and over.
+/// Repeatedly writes and syncs 1 MiB until `stop` is set.
 fn write_until(stop: Arc<AtomicBool>, path: PathBuf) -> JoinHandle<()> {
     std::thread::spawn(move || {
         let (file, mebibyte) = (File::create(path).unwrap(), vec![1; 1 << 20]);
@@ -115,71 +120,72 @@ fn write_until(stop: Arc<AtomicBool>, path: PathBuf) -> JoinHandle<()> {
     })
 }
 
-/// How many sessions are opened; `SESSIONS` says another number.
+/// The number of sessions to open. The environment variable `SESSIONS` overrides it.
 const SESSIONS: u64 = 1_000_000;
-const TENTH: u64 = 10;
-const AT_ONCE: u64 = 500;
-/// Calls of each session that is picked.
+const STEPS: u64 = 10;
+const BATCH_SIZE: u64 = 500;
+/// The number of calls in each sampled session.
 const ROUNDS: u64 = 20;
 
-/// Registrations and calls with more and more sessions open, what they take in memory, and the time of a snapshot and
-/// of a start. A refusal would be quicker than what is measured here: there must be none.
+/// Measures registrations, calls, memory use and snapshots as the number of sessions grows, and
+/// then the startup time. Every command must succeed, because a rejection would distort the
+/// timings.
 #[tokio::test]
-#[ignore = "prints times; of them it asserts nothing"]
+#[ignore = "a benchmark that prints timings"]
 async fn measure_many_sessions() {
     let sessions = std::env::var("SESSIONS").map_or(SESSIONS, |sessions| sessions.parse().unwrap());
-    let disks = Disks::Rocks(TempDir::new());
-    let mut store = disks.open();
-    // The last of them funds the organization: every call changes its account.
+    let backend = Backend::Rocks(TempDir::new().unwrap());
+    let mut store = backend.open();
+    // The last of these entries funds the organization, so every call updates its account.
     apply(&mut store, entries(0..4)).await;
-    let (mut index, mut dice) = (4, Dice(1));
+    let (mut index, mut rng) = (4, Rng(1));
     let mut first_resident = None;
-    for part in 1..=TENTH {
-        let opened = sessions / TENTH * (part - 1)..sessions / TENTH * part;
+    for step in 1..=STEPS {
+        let opened = sessions / STEPS * (step - 1)..sessions / STEPS * step;
         let (before, mut opening) = (head(&store), Duration::ZERO);
         for first in opened.clone().step_by(500) {
-            opening += time_to_apply(&mut store, crowd(index, first..first + AT_ONCE)).await;
+            opening += time_to_apply(&mut store, register_agents(index, first..first + BATCH_SIZE)).await;
             index += 1;
         }
         assert!(
-            head(&store) >= before + sessions / TENTH,
+            head(&store) >= before + sessions / STEPS,
             "a registration was refused"
         );
 
-        let picked = somewhere(&store, &mut dice);
+        let picked = random_sessions(&store, &mut rng);
         let (before, mut calling) = (head(&store), Duration::ZERO);
         for _ in 0..ROUNDS {
             calling += time_to_apply(&mut store, calls(index, &picked)).await;
             index += 1;
         }
         let called = picked.len() * usize::try_from(ROUNDS).unwrap();
-        let answers = store.reader.entries(before + 1, called + 1).unwrap();
-        let allowed = answers
+        let audit_entries = store.reader.entries(before + 1, called + 1).unwrap();
+        let allowed = audit_entries
             .iter()
             .filter(|entry| entry.verdict == Some(Verdict::Allow));
-        assert_eq!(allowed.count(), called, "the last is {:?}", answers.last());
+        assert_eq!(allowed.count(), called, "the last is {:?}", audit_entries.last());
 
         index = seal_all(&mut store, index, 4_096).await;
-        store.archive.settle().await.unwrap();
+        store.archive.archive_sealed().await.unwrap();
         let start = Instant::now();
         let snapshot = build(&mut store).await.info().bytes >> 20;
-        let took = start.elapsed();
-        // What is there with any number of sessions is there after the first tenth.
+        let elapsed = start.elapsed();
+        // The first step includes all memory that does not depend on the number of sessions.
         let resident = resident_kib();
         let grown = resident.saturating_sub(*first_resident.get_or_insert(resident)) << 10;
         println!(
-            "{} sessions: {:?} a registration, {:?} a call, {} MiB in memory, of which since the first tenth \
-             {} bytes a session; a snapshot of {snapshot} MiB in {took:?}",
+            "{} sessions: {:?} per registration, {:?} per call, {} MiB resident, {} bytes per session since the \
+             first step; a snapshot of {snapshot} MiB in {elapsed:?}",
             opened.end,
-            opening / u32::try_from(sessions / TENTH).unwrap(),
+            opening / u32::try_from(sessions / STEPS).unwrap(),
             calling / u32::try_from(called).unwrap(),
             resident >> 10,
-            grown / (opened.end - sessions / TENTH).max(1),
+            grown / (opened.end - sessions / STEPS).max(1),
         );
     }
     drop(store);
     let start = Instant::now();
-    let store = disks.open();
+    let store = backend.open();
     println!("opened again in {:?}", start.elapsed());
     drop(store);
 }
@@ -194,12 +200,12 @@ fn head(store: &Store) -> u64 {
     store.reader.chain().unwrap().unwrap().head.sequence
 }
 
-/// Sessions that chance picks among all that were ever opened: most of them are in no cache.
-fn somewhere(store: &Store, dice: &mut Dice) -> BTreeSet<SessionId> {
+/// Returns a random sample of all opened sessions, most of which are not cached.
+fn random_sessions(store: &Store, rng: &mut Rng) -> BTreeSet<SessionId> {
     let head = head(store);
-    let entries = std::iter::repeat_with(|| store.reader.entry(1 + dice.roll(head)).unwrap().unwrap());
+    let entries = std::iter::repeat_with(|| store.reader.entry(1 + rng.below(head)).unwrap().unwrap());
     let opened = entries.filter(|entry| entry.kind == Kind::SessionRegistered);
-    let picked = opened.take(usize::try_from(AT_ONCE).unwrap());
+    let picked = opened.take(usize::try_from(BATCH_SIZE).unwrap());
     picked
         .map(|entry| SessionId::parse(&entry.session_id).unwrap())
         .collect()

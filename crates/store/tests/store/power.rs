@@ -1,11 +1,12 @@
-//! Power loss on the twin in memory: synced writes stay, any prefix of the unsynced ones may.
+//! Simulates power loss on the in-memory backend, which keeps all synced writes and any prefix of
+//! the unsynced ones.
 
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::type_config::TypeConfigExt;
 use store::{CrashSurvival, MemoryNode, Options, Raft, Store, Vote};
 
-use crate::fixture::{Dice, append, apply, entries, log_id, read, recover, reference};
+use crate::fixture::{Rng, append, apply, entries, log_id, read, recover, reference_hash};
 
 fn open(node: &MemoryNode) -> Store {
     Store::in_memory(
@@ -20,7 +21,7 @@ fn open(node: &MemoryNode) -> Store {
 }
 
 #[tokio::test]
-async fn unsynced_writes_vanish_and_synced_ones_stay() {
+async fn power_loss_discards_only_unsynced_writes() {
     let node = MemoryNode::new(1);
     let mut store = open(&node);
     append(&mut store, 0..5).await;
@@ -47,7 +48,7 @@ async fn unsynced_writes_vanish_and_synced_ones_stay() {
 }
 
 #[tokio::test]
-async fn a_dead_process_on_a_living_machine_loses_nothing() {
+async fn process_crash_keeps_unsynced_writes() {
     let node = MemoryNode::new(1);
     let mut store = open(&node);
     append(&mut store, 0..5).await;
@@ -57,7 +58,7 @@ async fn a_dead_process_on_a_living_machine_loses_nothing() {
     let mut store = open(&node);
     assert_eq!(read(&mut store, 0..99).await, entries(0..5));
     assert_eq!(store.state.applied_state().await.unwrap().0, Some(log_id(4)));
-    // What is committed is written down now and then; its leader says the rest.
+    // The committed index is saved only after it has advanced by 64.
     store.log.save_committed(Some(log_id(64))).await.unwrap();
     node.crash(CrashSurvival::Everything);
     let mut store = open(&node);
@@ -65,7 +66,7 @@ async fn a_dead_process_on_a_living_machine_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_node_from_before_the_crash_can_write_no_more() {
+async fn store_is_unusable_after_a_simulated_crash() {
     let node = MemoryNode::new(1);
     let mut before = open(&node);
     append(&mut before, 0..2).await;
@@ -77,12 +78,13 @@ async fn a_node_from_before_the_crash_can_write_no_more() {
     assert_eq!(read(&mut after, 0..9).await, entries(0..3));
 }
 
-/// What was acknowledged is there, in order; the vote never goes back; applied index and rows agree.
+/// After each crash, all acknowledged entries and the vote are present, and the rows match the
+/// applied index.
 #[tokio::test]
-async fn crashes_anywhere_lose_nothing_that_was_acknowledged() {
+async fn acknowledged_writes_survive_random_power_loss() {
     let mut expected = Vec::new();
     for applied in 0..160 {
-        expected.push(reference(applied).await);
+        expected.push(reference_hash(applied).await);
     }
     for seed in 0..150 {
         crash_often(seed, &expected).await;
@@ -90,27 +92,27 @@ async fn crashes_anywhere_lose_nothing_that_was_acknowledged() {
 }
 
 async fn crash_often(seed: u64, expected: &[store::StateHash]) {
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     let node = MemoryNode::new(1);
     let mut store = open(&node);
     let (mut appended, mut applied, mut purged, mut term, mut snapshots) = (0, 0, 0, 0, 0);
     let mut crashes = 0;
     while crashes < 6 {
-        match dice.roll(12) {
+        match rng.below(12) {
             0..=3 => {
-                let until = (appended + 1 + dice.roll(6)).min(160);
+                let until = (appended + 1 + rng.below(6)).min(160);
                 if until > appended {
                     append(&mut store, appended..until).await;
                     appended = until;
                 }
             }
             4..=6 => {
-                let until = (applied + 1 + dice.roll(9)).min(appended);
+                let until = (applied + 1 + rng.below(9)).min(appended);
                 if until > applied {
                     store.log.save_committed(Some(log_id(until - 1))).await.unwrap();
-                    let run = read(&mut store, applied..until).await;
-                    assert_eq!(run, entries(applied..until), "seed {seed}");
-                    apply(&mut store, run).await;
+                    let group = read(&mut store, applied..until).await;
+                    assert_eq!(group, entries(applied..until), "seed {seed}");
+                    apply(&mut store, group).await;
                     applied = until;
                 }
             }
@@ -119,8 +121,8 @@ async fn crash_often(seed: u64, expected: &[store::StateHash]) {
                 store.log.save_vote(&Vote::new(term, 1)).await.unwrap();
             }
             8 => {
-                // Entries that are not committed may go, and come again.
-                let keep = applied + dice.roll(appended - applied + 1);
+                // Uncommitted entries can be truncated and appended again.
+                let keep = applied + rng.below(appended - applied + 1);
                 if keep > 0 {
                     store.log.truncate_after(Some(log_id(keep - 1))).await.unwrap();
                     appended = keep;
@@ -128,21 +130,22 @@ async fn crash_often(seed: u64, expected: &[store::StateHash]) {
             }
             9 => {
                 if applied > purged {
-                    purged += 1 + dice.roll(applied - purged);
+                    purged += 1 + rng.below(applied - purged);
                     store.log.purge(log_id(purged - 1)).await.unwrap();
                 }
             }
             10 => {
-                if applied > snapshots && dice.roll(3) == 0 {
+                if applied > snapshots && rng.below(3) == 0 {
                     store.snapshots.build().await.unwrap();
                     snapshots = applied;
                 }
             }
             _ => {
                 crashes += 1;
-                node.crash(CrashSurvival::Prefix(dice.roll(u64::MAX)));
+                node.crash(CrashSurvival::Prefix(rng.below(u64::MAX)));
                 store = open(&node);
-                // Whatever is there is one state: rows, chain and applied index of the same moment.
+                // The rows, the audit log and the applied index must all be from the same point in
+                // time.
                 let found = store.reader.state_hash().await.unwrap();
                 let index = usize::try_from(found.applied_index).unwrap();
                 if store.state.applied_state().await.unwrap().0.is_some() {
@@ -169,7 +172,7 @@ async fn crash_often(seed: u64, expected: &[store::StateHash]) {
                     .unwrap()
                     .0
                     .map_or(0, |id| id.index + 1);
-                // Nothing that was purged was lost with the state.
+                // The recovered state must include every purged entry.
                 assert!(
                     recovered >= purged && recovered <= applied,
                     "seed {seed}: {recovered}"
@@ -179,8 +182,8 @@ async fn crash_often(seed: u64, expected: &[store::StateHash]) {
         }
     }
     if appended > applied {
-        let run = entries(applied..appended);
-        apply(&mut store, run).await;
+        let group = entries(applied..appended);
+        apply(&mut store, group).await;
         let last = usize::try_from(appended - 1).unwrap();
         assert_eq!(
             store.reader.state_hash().await.unwrap(),
@@ -190,18 +193,18 @@ async fn crash_often(seed: u64, expected: &[store::StateHash]) {
     }
 }
 
-/// Others may commit an entry before this node's own disk has it, and its state is written without a sync.
+/// A quorum can commit an entry, and this node can apply it, before its own log write has finished.
 #[tokio::test]
-async fn a_state_that_went_ahead_of_the_log_survives_a_dead_process_and_a_lost_log_does_not() {
+async fn state_may_be_ahead_of_the_log_only_by_unsynced_entries() {
     let node = MemoryNode::new(1);
     let mut store = open(&node);
-    store.owner.set_cluster_id("cluster-a").unwrap();
+    store.identity.set_cluster_id("cluster-a").unwrap();
     store.log.save_vote(&Vote::new(1, 1)).await.unwrap();
     append(&mut store, 0..20).await;
     apply(&mut store, entries(0..10)).await;
     store.snapshots.build().await.unwrap();
     node.log().stall();
-    // The callback comes once the disk has them, which is never.
+    // The stalled disk never stores these entries.
     let submitted = store.log.append(entries(20..25), IOFlushed::noop());
     submitted.await.unwrap();
     apply(&mut store, entries(10..25)).await;
@@ -212,17 +215,17 @@ async fn a_state_that_went_ahead_of_the_log_survives_a_dead_process_and_a_lost_l
     let mut store = open(&node);
     recover(&mut store).await;
     assert_eq!(store.reader.state_hash().await.unwrap(), expected);
-    // openraft ends where its log begins after the snapshot.
+    // openraft stops if no snapshot covers the purged log, so a placeholder must be reported.
     let snapshot = store.state.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(snapshot.meta.last_log_id, Some(log_id(24)));
     append(&mut store, 25..40).await;
     apply(&mut store, entries(25..40)).await;
-    // All of these were on disk: a log without them was lost.
+    // These entries were durable when they were applied, so a log without them has lost data.
     store.log.truncate_after(Some(log_id(30))).await.unwrap();
     drop(store);
-    let refused = Store::in_memory(&node, Options::default()).unwrap_err();
+    let error = Store::in_memory(&node, Options::default()).unwrap_err();
     assert!(
-        refused.to_string().contains("synced entries are missing"),
-        "{refused}"
+        error.to_string().contains("synced entries are missing"),
+        "{error}"
     );
 }

@@ -1,4 +1,4 @@
-//! Snapshots: built, carried over in chunks, installed as a whole or not at all.
+//! Tests of building, transferring and atomically installing snapshots.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -6,17 +6,18 @@ use std::os::unix::fs::FileExt;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{RaftLogReader, RaftSnapshotBuilder};
 use store::{
-    CHUNK_BYTES, CrashSurvival, Options, Snapshot, SnapshotData, SnapshotInfo, Stage, Store, StoreError, Vote,
+    CHUNK_BYTES, CrashSurvival, Options, Snapshot, SnapshotData, SnapshotInfo, InstallStage, Store, StoreError, Vote,
 };
+use tempfile::TempDir;
 
-use crate::fixture::{Disks, TempDir, append, apply, bulk, entries, entry, log_id, recover, reference};
+use crate::fixture::{Backend, append, apply, register_sessions, entries, entry, log_id, recover, reference_hash};
 
 pub async fn build(store: &mut Store) -> SnapshotData {
     store.snapshots.build().await.unwrap()
 }
 
-/// Carries a snapshot over as `cluster` does.
-pub async fn carry(from: &SnapshotData, to: &Store) -> Result<SnapshotData, StoreError> {
+/// Transfers a snapshot to another store, as the `cluster` crate does.
+pub async fn transfer(from: &SnapshotData, to: &Store) -> Result<SnapshotData, StoreError> {
     let mut receiving = to
         .snapshots
         .receive(SnapshotInfo::decode(&from.info().encode())?)?;
@@ -31,32 +32,32 @@ pub async fn install(store: &mut Store, data: SnapshotData) -> Result<(), std::i
     store.state.install_snapshot(&meta, data).await
 }
 
-/// A state of many chunks, and then some.
+/// Creates a state whose snapshot has several chunks.
 async fn fill(store: &mut Store) {
     apply(store, entries(0..50)).await;
     for step in 0..8 {
         apply(
             store,
-            vec![bulk(50 + step, 1_000 + step * 500..1_500 + step * 500)],
+            vec![register_sessions(50 + step, 1_000 + step * 500..1_500 + step * 500)],
         )
         .await;
     }
 }
 
 #[tokio::test]
-async fn a_snapshot_of_many_chunks_carries_the_whole_state_over() {
-    for disks in Disks::both() {
-        let mut from = disks.open();
-        from.owner.set_cluster_id("cluster-a").unwrap();
+async fn multi_chunk_snapshot_transfers_the_whole_state() {
+    for backend in Backend::both() {
+        let mut from = backend.open();
+        from.identity.set_cluster_id("cluster-a").unwrap();
         fill(&mut from).await;
         let data = build(&mut from).await;
         assert!(data.info().chunks >= 5, "{} chunks", data.info().chunks);
         assert_eq!(data.info().applied, Some(log_id(57)));
 
-        let others = disks.another();
-        let mut to = others.open();
+        let other_backend = backend.another();
+        let mut to = other_backend.open();
         apply(&mut to, entries(0..20)).await;
-        let received = carry(&data, &to).await.unwrap();
+        let received = transfer(&data, &to).await.unwrap();
         assert!(matches!(
             to.snapshots.receive(data.info().clone()),
             Err(StoreError::Busy(_))
@@ -76,11 +77,11 @@ async fn a_snapshot_of_many_chunks_carries_the_whole_state_over() {
             from.reader.entries(1, 10_000).unwrap()
         );
         assert_eq!(to.snapshots.current().unwrap().info(), data.info());
-        // It joined the cluster whose state it now has; another's is refused from now on.
-        assert_eq!(to.owner.identity().cluster_id, "cluster-a");
+        // Installing the snapshot made the node a member of the snapshot's cluster.
+        assert_eq!(to.identity.identity().cluster_id, "cluster-a");
         drop(to);
-        // Both go on alike, the one that installed also after a restart.
-        let mut to = others.open();
+        // After a restart, the receiver applies further entries exactly as the sender does.
+        let mut to = other_backend.open();
         assert_eq!(to.reader.state_hash().await.unwrap(), expected);
         for store in [&mut from, &mut to] {
             apply(store, entries(58..90)).await;
@@ -89,7 +90,7 @@ async fn a_snapshot_of_many_chunks_carries_the_whole_state_over() {
             to.reader.state_hash().await.unwrap(),
             from.reader.state_hash().await.unwrap()
         );
-        if let Disks::Rocks(dir) = &others {
+        if let Backend::Rocks(dir) = &other_backend {
             let states = fs::read_dir(dir.path()).unwrap().filter(|entry| {
                 entry
                     .as_ref()
@@ -99,21 +100,21 @@ async fn a_snapshot_of_many_chunks_carries_the_whole_state_over() {
                     .unwrap()
                     .starts_with("state-")
             });
-            assert_eq!(states.count(), 1, "the old state goes");
+            assert_eq!(states.count(), 1, "the old state database must be deleted");
         }
     }
 }
 
 #[tokio::test]
-async fn an_empty_state_has_a_snapshot_too() {
-    for disks in Disks::both() {
-        let mut from = disks.open();
+async fn snapshot_of_empty_state_can_be_installed() {
+    for backend in Backend::both() {
+        let mut from = backend.open();
         apply(&mut from, entries(0..2)).await;
         let data = build(&mut from).await;
         assert_eq!((data.info().chunks, data.info().bytes), (0, 0));
-        let others = disks.another();
-        let mut to = others.open();
-        let received = carry(&data, &to).await.unwrap();
+        let other_backend = backend.another();
+        let mut to = other_backend.open();
+        let received = transfer(&data, &to).await.unwrap();
         install(&mut to, received).await.unwrap();
         assert_eq!(
             to.state.applied_state().await.unwrap(),
@@ -123,13 +124,13 @@ async fn an_empty_state_has_a_snapshot_too() {
 }
 
 #[tokio::test]
-async fn openraft_gets_each_built_snapshot_once_and_waits_for_none() {
-    for disks in Disks::both() {
-        let mut store = disks.open();
+async fn openraft_receives_each_built_snapshot_once() {
+    for backend in Backend::both() {
+        let mut store = backend.open();
         apply(&mut store, entries(0..30)).await;
         assert!(
             store.state.try_create_snapshot_builder(false).await.is_none(),
-            "none was built"
+            "no snapshot has been built yet"
         );
         let built = build(&mut store).await;
         apply(&mut store, entries(30..60)).await;
@@ -139,20 +140,20 @@ async fn openraft_gets_each_built_snapshot_once_and_waits_for_none() {
         assert_eq!(snapshot.info(), built.info());
         assert!(
             store.state.try_create_snapshot_builder(false).await.is_none(),
-            "taken"
+            "openraft has already taken the snapshot"
         );
-        let others = disks.another();
-        let mut to = others.open();
-        let received = carry(&snapshot, &to).await.unwrap();
+        let other_backend = backend.another();
+        let mut to = other_backend.open();
+        let received = transfer(&snapshot, &to).await.unwrap();
         install(&mut to, received).await.unwrap();
-        assert_eq!(to.reader.state_hash().await.unwrap(), reference(29).await);
+        assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(29).await);
     }
 }
 
 #[tokio::test]
-async fn an_older_snapshot_does_not_replace_a_newer_one_and_an_open_one_stays_readable() {
-    for disks in Disks::both() {
-        let mut store = disks.open();
+async fn newest_snapshot_is_current_and_replaced_one_stays_readable() {
+    for backend in Backend::both() {
+        let mut store = backend.open();
         fill(&mut store).await;
         let first = build(&mut store).await;
         apply(&mut store, entries(58..70)).await;
@@ -161,32 +162,32 @@ async fn an_older_snapshot_does_not_replace_a_newer_one_and_an_open_one_stays_re
         for number in 0..first.info().chunks {
             first.chunk(number).unwrap();
         }
-        // Again the same: the current one is kept, and nothing is left over.
+        // Building at the same index returns the current snapshot and leaves no temporary file.
         assert_eq!(build(&mut store).await.info(), second.info());
-        if let Disks::Rocks(dir) = &disks {
+        if let Backend::Rocks(dir) = &backend {
             assert_eq!(fs::read_dir(dir.path().join("snapshot")).unwrap().count(), 1);
         }
         drop((first, store));
-        assert_eq!(disks.open().snapshots.current().unwrap().info(), second.info());
+        assert_eq!(backend.open().snapshots.current().unwrap().info(), second.info());
     }
 }
 
 #[tokio::test]
-async fn chunks_that_are_wrong_are_refused_and_can_be_sent_again() {
-    for disks in Disks::both() {
-        let mut from = disks.open();
+async fn invalid_chunks_are_rejected_and_can_be_resent() {
+    for backend in Backend::both() {
+        let mut from = backend.open();
         fill(&mut from).await;
         let data = build(&mut from).await;
-        let others = disks.another();
-        let to = others.open();
+        let other_backend = backend.another();
+        let to = other_backend.open();
         let refused = |result: Result<(), StoreError>| {
             assert!(matches!(result, Err(StoreError::Snapshot(_))), "{result:?}");
         };
         let mut receiving = to.snapshots.receive(data.info().clone()).unwrap();
         refused(receiving.chunk(data.chunk(1).unwrap()));
-        let mut damaged = data.chunk(0).unwrap();
-        damaged.bytes[CHUNK_BYTES / 2] ^= 1;
-        refused(receiving.chunk(damaged));
+        let mut corrupt = data.chunk(0).unwrap();
+        corrupt.bytes[CHUNK_BYTES / 2] ^= 1;
+        refused(receiving.chunk(corrupt));
         let mut short = data.chunk(0).unwrap();
         short.bytes.pop();
         refused(receiving.chunk(short));
@@ -194,7 +195,7 @@ async fn chunks_that_are_wrong_are_refused_and_can_be_sent_again() {
         receiving.chunk(data.chunk(0).unwrap()).unwrap();
         assert!(matches!(receiving.finish().await, Err(StoreError::Snapshot(_))));
 
-        // Whole chunks of another snapshot: each is right, the whole is not.
+        // Each chunk is valid, but the overall hash does not match.
         let info = SnapshotInfo {
             sha256: [7; 32],
             ..data.info().clone()
@@ -205,42 +206,42 @@ async fn chunks_that_are_wrong_are_refused_and_can_be_sent_again() {
         }
         assert!(matches!(receiving.finish().await, Err(StoreError::Snapshot(_))));
         assert!(to.snapshots.current().is_none());
-        // What was begun and let go of is no hindrance.
-        carry(&data, &to).await.unwrap();
+        // A failed transfer does not block the next one.
+        transfer(&data, &to).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn another_clusters_snapshot_is_refused() {
-    for disks in Disks::both() {
-        let mut from = disks.open();
-        from.owner.set_cluster_id("cluster-a").unwrap();
+async fn snapshot_of_another_cluster_is_rejected() {
+    for backend in Backend::both() {
+        let mut from = backend.open();
+        from.identity.set_cluster_id("cluster-a").unwrap();
         fill(&mut from).await;
         let data = build(&mut from).await;
-        let others = disks.another();
-        let mut to = others.open();
-        to.owner.set_cluster_id("cluster-b").unwrap();
+        let other_backend = backend.another();
+        let mut to = other_backend.open();
+        to.identity.set_cluster_id("cluster-b").unwrap();
         assert!(matches!(
             to.snapshots.receive(data.info().clone()),
             Err(StoreError::OtherCluster { .. })
         ));
         apply(&mut to, entries(0..20)).await;
         assert!(install(&mut to, data).await.is_err());
-        assert_eq!(to.reader.state_hash().await.unwrap(), reference(19).await);
+        assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(19).await);
     }
 }
 
 #[tokio::test]
-async fn a_flipped_byte_on_disk_is_refused_and_the_old_state_stays() {
-    let disks = Disks::both().into_iter().next().unwrap();
-    let mut from = disks.open();
+async fn installing_a_corrupt_snapshot_keeps_the_old_state() {
+    let backend = Backend::both().into_iter().next().unwrap();
+    let mut from = backend.open();
     fill(&mut from).await;
     let data = build(&mut from).await;
-    let others = disks.another();
-    let mut to = others.open();
+    let other_backend = backend.another();
+    let mut to = other_backend.open();
     apply(&mut to, entries(0..20)).await;
-    let received = carry(&data, &to).await.unwrap();
-    let Disks::Rocks(dir) = &others else {
+    let received = transfer(&data, &to).await.unwrap();
+    let Backend::Rocks(dir) = &other_backend else {
         unreachable!()
     };
     let part = fs::read_dir(dir.path().join("snapshot"))
@@ -257,13 +258,13 @@ async fn a_flipped_byte_on_disk_is_refused_and_the_old_state_stays() {
 
     assert!(matches!(received.chunk(2), Err(StoreError::Snapshot(_))));
     assert!(install(&mut to, received).await.is_err());
-    assert_eq!(to.reader.state_hash().await.unwrap(), reference(19).await);
+    assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(19).await);
     apply(&mut to, entries(20..40)).await;
     drop(to);
-    let mut to = others.open();
-    assert_eq!(to.reader.state_hash().await.unwrap(), reference(39).await);
-    // The state that was begun is no hindrance to the next install.
-    let received = carry(&data, &to).await.unwrap();
+    let mut to = other_backend.open();
+    assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(39).await);
+    // The unfinished state database does not block the next installation.
+    let received = transfer(&data, &to).await.unwrap();
     install(&mut to, received).await.unwrap();
     assert_eq!(
         to.reader.state_hash().await.unwrap(),
@@ -272,15 +273,15 @@ async fn a_flipped_byte_on_disk_is_refused_and_the_old_state_stays() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_file_is_removed_and_the_state_stays() {
-    let dir = TempDir::new();
-    let disks = Disks::Rocks(dir);
-    let mut store = disks.open();
+async fn truncated_snapshot_is_removed_at_startup() {
+    let dir = TempDir::new().unwrap();
+    let backend = Backend::Rocks(dir);
+    let mut store = backend.open();
     fill(&mut store).await;
     let hash = store.reader.state_hash().await.unwrap();
     build(&mut store).await;
     drop(store);
-    let Disks::Rocks(dir) = &disks else { unreachable!() };
+    let Backend::Rocks(dir) = &backend else { unreachable!() };
     let path = fs::read_dir(dir.path().join("snapshot"))
         .unwrap()
         .next()
@@ -289,19 +290,20 @@ async fn a_damaged_snapshot_file_is_removed_and_the_state_stays() {
         .path();
     let file = fs::File::options().write(true).open(&path).unwrap();
     file.set_len(file.metadata().unwrap().len() - 1).unwrap();
-    let mut store = disks.open();
+    let mut store = backend.open();
     assert!(store.snapshots.current().is_none());
     assert_eq!(store.reader.state_hash().await.unwrap(), hash);
     build(&mut store).await;
 }
 
 #[tokio::test]
-async fn a_start_needs_no_room_for_a_snapshot() {
-    // Whether there is an older one, and the entries that the log has of 20 that are applied. A whole log was purged.
+async fn startup_needs_no_disk_space_for_a_snapshot() {
+    // Each case gives whether an older snapshot exists, and how many of the 20 applied entries are
+    // in the log. If all of them are, part of the log is purged.
     for (has_older, logged) in [(false, 15), (true, 15), (false, 20), (true, 20)] {
-        let disks = Disks::Rocks(TempDir::new());
-        let mut store = disks.open();
-        store.owner.set_cluster_id("cluster-a").unwrap();
+        let backend = Backend::Rocks(TempDir::new().unwrap());
+        let mut store = backend.open();
+        store.identity.set_cluster_id("cluster-a").unwrap();
         store.log.save_vote(&Vote::new(1, 1)).await.unwrap();
         append(&mut store, 0..logged).await;
         apply(&mut store, entries(0..10)).await;
@@ -315,73 +317,73 @@ async fn a_start_needs_no_room_for_a_snapshot() {
         drop(store);
 
         let full = Options {
-            room_wanted: Some(u64::MAX),
+            min_free_bytes: Some(u64::MAX),
             ..Options::default()
         };
-        // The second start finds what the first has left.
+        // The second start must also succeed after the changes that the first one made.
         for _ in 0..2 {
-            let mut store = disks.open_with(full);
+            let mut store = backend.open_with(full);
             recover(&mut store).await;
             assert!(store.snapshots.build().await.is_err());
-            assert_eq!(store.reader.state_hash().await.unwrap(), reference(19).await);
+            assert_eq!(store.reader.state_hash().await.unwrap(), reference_hash(19).await);
         }
 
-        let (mut store, others) = (disks.open(), disks.another());
+        let (mut store, other_backend) = (backend.open(), backend.another());
         recover(&mut store).await;
-        let mut peer = others.open();
+        let mut peer = other_backend.open();
         let missing = store.state.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(missing.meta.last_log_id, Some(log_id(19)));
-        assert!(missing.snapshot.is_damaged());
-        assert!(carry(&missing.snapshot, &peer).await.is_err());
+        assert!(missing.snapshot.is_corrupt());
+        assert!(transfer(&missing.snapshot, &peer).await.is_err());
         build(&mut store).await;
         let built = store.state.get_current_snapshot().await.unwrap().unwrap();
-        let received = carry(&built.snapshot, &peer).await.unwrap();
+        let received = transfer(&built.snapshot, &peer).await.unwrap();
         install(&mut peer, received).await.unwrap();
-        assert_eq!(peer.reader.state_hash().await.unwrap(), reference(19).await);
+        assert_eq!(peer.reader.state_hash().await.unwrap(), reference_hash(19).await);
     }
 }
 
 #[tokio::test]
-async fn a_crash_at_any_stage_of_an_install_leaves_the_old_state_or_the_new_one() {
-    for disks in Disks::both() {
-        let mut from = disks.open();
+async fn install_is_atomic_at_every_stage() {
+    for backend in Backend::both() {
+        let mut from = backend.open();
         fill(&mut from).await;
         let data = build(&mut from).await;
         let new = from.reader.state_hash().await.unwrap();
-        let old = reference(19).await;
+        let old = reference_hash(19).await;
         let stages = [
-            (Stage::Loading, old, old),
-            (Stage::Loaded, old, old),
-            // The snapshot is there: openraft installs it when the node starts.
-            (Stage::Kept, old, new),
-            (Stage::Switched, new, new),
+            (InstallStage::Loading, old, old),
+            (InstallStage::Loaded, old, old),
+            // The snapshot is committed, so openraft installs it at startup.
+            (InstallStage::Committed, old, new),
+            (InstallStage::Switched, new, new),
         ];
         for (stage, opened, recovered) in stages {
-            let others = disks.another();
+            let other_backend = backend.another();
             let options = Options {
                 stop_install_at: Some(stage),
                 ..Options::default()
             };
-            let mut to = others.open_with(options);
+            let mut to = other_backend.open_with(options);
             append(&mut to, 0..20).await;
             apply(&mut to, entries(0..20)).await;
             to.reader.flush().await.unwrap();
-            let received = carry(&data, &to).await.unwrap();
+            let received = transfer(&data, &to).await.unwrap();
             assert!(install(&mut to, received).await.is_err());
-            // It goes on with what it has until it stops.
+            // Until it restarts, the node continues to use the old state.
             assert_eq!(to.reader.state_hash().await.unwrap(), old, "{stage:?}");
             drop(to);
-            if let Disks::Memory(node) = &others {
+            if let Backend::Memory(node) = &other_backend {
                 node.crash(CrashSurvival::Nothing);
             }
-            let mut to = others.open();
+            let mut to = other_backend.open();
             assert_eq!(to.reader.state_hash().await.unwrap(), opened, "{stage:?}");
             recover(&mut to).await;
             assert_eq!(to.reader.state_hash().await.unwrap(), recovered, "{stage:?}");
             let next = recovered.applied_index + 1;
             apply(&mut to, vec![entry(next)]).await;
             if recovered == old {
-                let received = carry(&data, &to).await.unwrap();
+                let received = transfer(&data, &to).await.unwrap();
                 install(&mut to, received).await.unwrap();
                 assert_eq!(to.reader.state_hash().await.unwrap(), new, "{stage:?}");
             }
@@ -391,26 +393,26 @@ async fn a_crash_at_any_stage_of_an_install_leaves_the_old_state_or_the_new_one(
 
 #[tokio::test]
 async fn one_snapshot_is_built_at_a_time() {
-    let disks = Disks::both().into_iter().next().unwrap();
-    let mut store = disks.open();
+    let backend = Backend::both().into_iter().next().unwrap();
+    let mut store = backend.open();
     fill(&mut store).await;
     let (first, second) = tokio::join!(store.snapshots.build(), store.snapshots.build());
-    // The first may have ended by now; if not, the second is refused, and asked for later it is not.
+    // The second build is refused if the first is still running, and a later one succeeds.
     first.unwrap();
     assert!(second.is_ok() || matches!(second, Err(StoreError::Busy(_))));
     assert_eq!(build(&mut store).await.info().applied, Some(log_id(57)));
 }
 
 #[tokio::test]
-async fn a_transfer_that_was_cut_off_goes_on_with_the_next_chunk() {
-    for disks in Disks::both() {
-        let mut from = disks.open();
+async fn interrupted_transfer_resumes_at_the_next_chunk() {
+    for backend in Backend::both() {
+        let mut from = backend.open();
         fill(&mut from).await;
         let first = build(&mut from).await;
         apply(&mut from, entries(58..70)).await;
         let second = build(&mut from).await;
-        let others = disks.another();
-        let mut to = others.open();
+        let other_backend = backend.another();
+        let mut to = other_backend.open();
         apply(&mut to, entries(0..20)).await;
         let receive = |data: &SnapshotData| to.snapshots.receive(data.info().clone()).unwrap();
         let mut receiving = receive(&first);
@@ -422,18 +424,18 @@ async fn a_transfer_that_was_cut_off_goes_on_with_the_next_chunk() {
         assert_eq!(to.snapshots.received(second.info()), 0);
         assert_eq!(receive(&first).next(), 3);
 
-        // Another takes its place, and is whole after two cuts.
+        // A different snapshot replaces the interrupted one, and is itself interrupted twice.
         assert_eq!(receive(&second).next(), 0);
         assert_eq!(to.snapshots.received(first.info()), 0);
-        for _cut in 0..2 {
+        for _interruption in 0..2 {
             let mut receiving = receive(&second);
             receiving.chunk(second.chunk(receiving.next()).unwrap()).unwrap();
         }
         assert_eq!(to.snapshots.received(second.info()), 2);
-        // Whoever does not know what came sends all of it again, and is taken the second time.
+        // A sender that restarts at chunk 0 is refused once, and its next attempt succeeds.
         assert!(receive(&second).chunk(second.chunk(0).unwrap()).is_err());
         assert_eq!(to.snapshots.received(second.info()), 0);
-        let received = carry(&second, &to).await.unwrap();
+        let received = transfer(&second, &to).await.unwrap();
         assert_eq!(to.snapshots.received(second.info()), 0);
         install(&mut to, received).await.unwrap();
         let expected = from.reader.state_hash().await.unwrap();
@@ -442,12 +444,12 @@ async fn a_transfer_that_was_cut_off_goes_on_with_the_next_chunk() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_turns_out_to_be_damaged_is_replaced_by_the_next() {
-    let disks = Disks::Rocks(TempDir::new());
-    let mut store = disks.open();
+async fn corrupt_snapshot_is_replaced_by_the_next_build() {
+    let backend = Backend::Rocks(TempDir::new().unwrap());
+    let mut store = backend.open();
     fill(&mut store).await;
-    let damaged = build(&mut store).await;
-    let Disks::Rocks(dir) = &disks else { unreachable!() };
+    let corrupt = build(&mut store).await;
+    let Backend::Rocks(dir) = &backend else { unreachable!() };
     let path = fs::read_dir(dir.path().join("snapshot"))
         .unwrap()
         .next()
@@ -456,38 +458,38 @@ async fn a_snapshot_that_turns_out_to_be_damaged_is_replaced_by_the_next() {
         .path();
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(&[0; 64], 1_000).unwrap();
-    assert!(!store.snapshots.current().unwrap().is_damaged());
-    assert!(damaged.chunk(0).is_err());
-    assert!(store.snapshots.current().unwrap().is_damaged());
-    // Nothing was applied since: it is of the same log index.
+    assert!(!store.snapshots.current().unwrap().is_corrupt());
+    assert!(corrupt.chunk(0).is_err());
+    assert!(store.snapshots.current().unwrap().is_corrupt());
+    // Nothing has been applied since, so the new snapshot has the same log index.
     let built = build(&mut store).await;
-    assert_eq!(built.info().applied, damaged.info().applied);
+    assert_eq!(built.info().applied, corrupt.info().applied);
     let current = store.snapshots.current().unwrap();
-    assert!(!current.is_damaged());
+    assert!(!current.is_corrupt());
     current.chunk(0).unwrap();
 }
 
 #[tokio::test]
-async fn purged_entries_give_their_room_back() {
-    let disks = Disks::Rocks(TempDir::new());
-    let mut store = disks.open();
-    let Disks::Rocks(dir) = &disks else { unreachable!() };
+async fn compaction_reclaims_the_space_of_purged_entries() {
+    let backend = Backend::Rocks(TempDir::new().unwrap());
+    let mut store = backend.open();
+    let Backend::Rocks(dir) = &backend else { unreachable!() };
     let on_disk = || {
         let files = fs::read_dir(dir.path().join("log")).unwrap();
         files
-            .map(|file| file.unwrap().metadata().map_or(0, |about| about.len()))
+            .map(|file| file.unwrap().metadata().map_or(0, |metadata| metadata.len()))
             .sum::<u64>()
     };
     let before = store.snapshots.log_growth();
     for index in 0..40 {
-        let entry = bulk(index, index * 1_000..index * 1_000 + 1_000);
+        let entry = register_sessions(index, index * 1_000..index * 1_000 + 1_000);
         store.log.blocking_append([entry]).await.unwrap();
     }
     let grown = store.snapshots.log_growth() - before;
     assert!(grown > 4 << 20, "{grown} bytes");
     assert!(on_disk() >= grown);
     store.log.purge(log_id(38)).await.unwrap();
-    store.snapshots.give_back_purged().await.unwrap();
+    store.snapshots.compact_log().await.unwrap();
     assert!(
         on_disk() < grown / 4,
         "{} of {grown} bytes are still there",
@@ -496,7 +498,7 @@ async fn purged_entries_give_their_room_back() {
     build(&mut store).await;
     assert_eq!(store.snapshots.log_growth(), 0);
     drop(store);
-    let mut store = disks.open();
-    let kept = store.log.get_log_reader().await.try_get_log_entries(0..100).await;
-    assert_eq!(kept.unwrap().len(), 1);
+    let mut store = backend.open();
+    let remaining = store.log.get_log_reader().await.try_get_log_entries(0..100).await;
+    assert_eq!(remaining.unwrap().len(), 1);
 }

@@ -1,12 +1,23 @@
-//! What RocksDB 10.4 believes unchecked when it opens a database. It acts on a record's type and length before it has looked at
-//! the checksum that covers them: damage there makes it spin without end, skip records, or take the middle of a file for its end.
-//! And it goes on with the next write-ahead log though the one before has lost its end, which leaves a hole.
+//! Validates RocksDB's manifest and write-ahead logs (WALs) before a database is opened.
 //!
-//! Its manifest and its write-ahead logs are blocks of 32 KiB. No record crosses a block's end:
+//! RocksDB's own recovery has two weaknesses:
+//!
+//! - It acts on a record's type and length before it verifies the checksum that covers them. A
+//!   corrupt header can make it loop forever, skip records, or mistake the middle of a file for the
+//!   end.
+//! - It continues with the next WAL even if the previous one has lost its last records, which
+//!   leaves a hole in the sequence of writes.
+//!
+//! Both kinds of file consist of 32 KiB blocks, and a record never crosses a block boundary:
 //!
 //! ```text
-//!   checksum of type and payload (4) │ length (2) │ type (1) │ payload (length)
+//!   CRC-32C of type and payload (4 bytes) | length (2) | type (1) | payload (length)
 //! ```
+//!
+//! This module matches `db/log_format.h`, `db/log_reader.cc` and `db/db_impl/db_impl_open.cc` in
+//! RocksDB 11.8.1, so compare those files when upgrading. It assumes that these options are off, as
+//! they are by default: `recycle_log_file_num`, `wal_compression`, `track_and_verify_wals` and
+//! `async_wal_precreate`.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _};
@@ -17,14 +28,17 @@ use crate::kv::Durability;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
-/// With our options a record is a whole write (1), or its first, a middle or its last part (2 to 4). 0 was not written yet.
+/// The highest record type that our options produce. Type 1 is a complete write, and types 2 to 4
+/// are its first, middle and last fragments. Type 0 is preallocated space.
 const TYPE_MAX: u8 = 4;
 
-/// Comes before a database is opened; `writes` says how its write-ahead logs were written. What was synced has to be whole, but
-/// for a last record as a crash leaves it. Of what was not, RocksDB will recover a prefix.
-pub(super) fn check(database: &Path, writes: Durability) -> Result<(), StoreError> {
-    let failed = |path: &Path| StoreError::file(format!("checking {}", path.display()));
-    // Another manifest than this one may be half made.
+/// Checks the files of the database in `database`. `durability` is how its WALs were written.
+///
+/// A synced file must be intact, except that a crash may have truncated its last record. An
+/// unsynced WAL is truncated where necessary, so that RocksDB recovers a prefix of the writes.
+pub(super) fn check(database: &Path, durability: Durability) -> Result<(), StoreError> {
+    let failed = |path: &Path| StoreError::io(format!("checking {}", path.display()));
+    // Only the manifest that CURRENT names is checked, because any other one may be incomplete.
     let manifest = match fs::read(database.join("CURRENT")) {
         // There is no database yet.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -33,7 +47,7 @@ pub(super) fn check(database: &Path, writes: Durability) -> Result<(), StoreErro
     let (mut synced, mut unsynced) = (Vec::new(), Vec::new());
     for file in fs::read_dir(database).map_err(failed(database))? {
         let file = file.map_err(failed(database))?;
-        match (file.file_name().as_encoded_bytes(), writes) {
+        match (file.file_name().as_encoded_bytes(), durability) {
             (name, _) if name == manifest.trim_ascii_end() => synced.push(file.path()),
             ([.., b'.', b'l', b'o', b'g'], Durability::Synced) => synced.push(file.path()),
             ([.., b'.', b'l', b'o', b'g'], Durability::Unsynced) => unsynced.push(file.path()),
@@ -41,89 +55,93 @@ pub(super) fn check(database: &Path, writes: Durability) -> Result<(), StoreErro
         }
     }
     for path in &synced {
-        let end = End::of(path).map_err(failed(path))?;
-        if end.is_damaged {
-            let place = format!("the record at byte {} of {}", end.byte, path.display());
-            return Err(StoreError::Damaged(place));
+        let end = ValidEnd::find(path).map_err(failed(path))?;
+        if end.is_corrupt {
+            let problem = format!("invalid record at byte {} of {}", end.offset, path.display());
+            return Err(StoreError::Corrupt(problem));
         }
     }
     for path in &unsynced {
-        let end = End::of(path).map_err(failed(path))?;
-        if end.is_damaged {
-            tracing::warn!(file = %path.display(), byte = end.byte, "writes from a damaged one on are dropped");
+        let end = ValidEnd::find(path).map_err(failed(path))?;
+        if end.is_corrupt {
+            tracing::warn!(file = %path.display(), offset = end.offset, "discarding the rest of a write-ahead log after a corrupt record");
         }
-        if end.is_damaged || unsynced.len() > 1 {
-            end.mark(path).map_err(failed(path))?;
+        if end.is_corrupt || unsynced.len() > 1 {
+            end.truncate(path).map_err(failed(path))?;
         }
     }
     Ok(())
 }
 
-/// Where the whole records of a file end.
-struct End {
-    byte: usize,
-    /// Something follows that is no write which was cut off.
-    is_damaged: bool,
+/// The offset at which the valid records of a file end.
+struct ValidEnd {
+    offset: usize,
+    /// Whether the data after the offset is corrupt, as opposed to blank or an interrupted write.
+    is_corrupt: bool,
 }
 
-impl End {
-    fn of(path: &Path) -> io::Result<Self> {
-        let (mut file, mut block, mut before) = (File::open(path)?, Vec::new(), 0);
+impl ValidEnd {
+    fn find(path: &Path) -> io::Result<Self> {
+        let (mut file, mut block, mut block_offset) = (File::open(path)?, Vec::new(), 0);
         loop {
             block.clear();
-            file.by_ref().take(wide(BLOCK_BYTES)).read_to_end(&mut block)?;
+            file.by_ref().take(to_u64(BLOCK_BYTES)).read_to_end(&mut block)?;
             let mut rest = block.as_slice();
-            while let Some(behind) = Record::at(rest).and_then(|record| record.behind()) {
-                rest = behind;
+            while let Some(after) = Record::parse(rest).and_then(|record| record.after()) {
+                rest = after;
             }
             let start = block.len() - rest.len();
             if start + HEADER_BYTES <= BLOCK_BYTES {
-                let is_damaged = match Record::at(rest) {
+                let is_corrupt = match Record::parse(rest) {
                     Some(record) if record.is_blank() => !is_blank(file)?,
-                    Some(record) => !record.is_cut_off(start),
+                    Some(record) => !record.is_truncated(start),
                     None => false,
                 };
-                let byte = before + start;
-                return Ok(Self { byte, is_damaged });
+                let offset = block_offset + start;
+                return Ok(Self { offset, is_corrupt });
             }
-            before += BLOCK_BYTES;
+            block_offset += BLOCK_BYTES;
         }
     }
 
-    /// Leaves one byte of a header there. At that RocksDB stops, and takes a later file only if it begins with the very next write.
-    /// Behind an empty file it takes none; but RocksDB writes to no later file while an empty one still counts.
-    fn mark(&self, path: &Path) -> io::Result<()> {
+    /// Resizes the file so that it ends with the first byte of a header.
+    ///
+    /// RocksDB stops at a truncated header, and replays a later WAL only if that starts with the
+    /// next sequence number. If this file has no records, RocksDB ignores all later WALs. That is
+    /// safe, because it does not write to a later WAL while an empty one is still live.
+    fn truncate(&self, path: &Path) -> io::Result<()> {
         File::options()
             .write(true)
             .open(path)?
-            .set_len(wide(self.byte + 1))
+            .set_len(to_u64(self.offset + 1))
     }
 }
 
-fn wide(bytes: usize) -> u64 {
+fn to_u64(bytes: usize) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// Whether the rest of a file is zeros: it may have grown before it was written to.
+/// Returns whether the rest of the file is zeros. A crash can extend a file without writing its
+/// data.
 fn is_blank(file: File) -> io::Result<bool> {
-    let other = BufReader::new(file).bytes().find(|byte| !matches!(byte, Ok(0)));
-    Ok(other.transpose()?.is_none())
+    let nonzero = BufReader::new(file).bytes().find(|byte| !matches!(byte, Ok(0)));
+    Ok(nonzero.transpose()?.is_none())
 }
 
-/// What a header says, true or not.
+/// A record header that has not been verified yet.
 struct Record<'a> {
     checksum: u32,
     length: usize,
     r#type: u8,
-    /// From the header's end to the block's.
+    /// The bytes from the end of the header to the end of the block.
     rest: &'a [u8],
 }
 
 impl<'a> Record<'a> {
-    fn at(bytes: &'a [u8]) -> Option<Self> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (&[a, b, c, d, low, high, r#type], rest) = bytes.split_first_chunk()?;
         Some(Self {
-            // RocksDB stores it rotated, with a constant added.
+            // RocksDB masks the checksum by rotating it and adding a constant.
             checksum: u32::from_le_bytes([a, b, c, d])
                 .wrapping_sub(0xa282_ead8)
                 .rotate_left(15),
@@ -133,30 +151,35 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// The rest of the block, behind a record that is whole.
-    fn behind(&self) -> Option<&'a [u8]> {
-        let (payload, behind) = self.rest.split_at_checked(self.length)?;
+    /// Returns the rest of the block after this record, or `None` if the record is invalid.
+    fn after(&self) -> Option<&'a [u8]> {
+        let (payload, after) = self.rest.split_at_checked(self.length)?;
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&[self.r#type]), payload);
-        (checksum == self.checksum).then_some(behind)
+        (checksum == self.checksum).then_some(after)
     }
 
     fn is_blank(&self) -> bool {
         self.length == 0 && self.r#type == 0 && self.rest.iter().all(|byte| *byte == 0)
     }
 
-    /// Whether the file ends within this record, which begins at `start` of its block, and its header can be true.
-    fn is_cut_off(&self, start: usize) -> bool {
+    /// Returns whether this record is an interrupted write: its header is plausible, and the file
+    /// ends before its payload does. `start` is the record's offset in its block.
+    fn is_truncated(&self, start: usize) -> bool {
         self.length > self.rest.len()
             && start + HEADER_BYTES + self.length <= BLOCK_BYTES
             && self.r#type <= TYPE_MAX
-            && !self.is_whole_if_shorter()
+            && !self.is_valid_if_shorter()
     }
 
-    /// Among thousands of lengths one may fit by chance, so the next record has to be whole as well, if there is one.
-    fn is_whole_if_shorter(&self) -> bool {
-        let (mut checksum, mut behind) = (crc32c::crc32c(&[self.r#type]), self.rest);
-        while checksum != self.checksum || Self::at(behind).is_some_and(|next| next.behind().is_none()) {
-            let Some(byte) = behind.split_off(..1) else {
+    /// Returns whether the checksum matches a shorter payload, which means that the length is
+    /// corrupt.
+    ///
+    /// One of thousands of lengths might match by chance, so the following record must also be
+    /// valid, if there is one.
+    fn is_valid_if_shorter(&self) -> bool {
+        let (mut checksum, mut after) = (crc32c::crc32c(&[self.r#type]), self.rest);
+        while checksum != self.checksum || Self::parse(after).is_some_and(|next| next.after().is_none()) {
+            let Some(byte) = after.split_off(..1) else {
                 return false;
             };
             checksum = crc32c::crc32c_append(checksum, byte);

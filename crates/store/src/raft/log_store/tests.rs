@@ -4,7 +4,8 @@ use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 use super::READ_BYTES_MAX;
 use crate::error::StoreError;
 use crate::keys;
-use crate::kv::memory::{CrashSurvival, MemoryNode};
+use crate::data_dir::memory::MemoryNode;
+use crate::kv::memory::CrashSurvival;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::raft::type_config::{Entry, LogId, Payload};
@@ -23,8 +24,8 @@ fn entry(index: u64, byte: u8) -> Entry {
     }
 }
 
-/// A log of entries 0 to 9 that are on disk only, with one of the disk's records changed.
-async fn changed(op: Op) -> Result<Store, StoreError> {
+/// Writes entries 0 to 9, applies `op` directly to the database, and reopens the store.
+async fn reopen_with(op: Op) -> Result<Store, StoreError> {
     let node = MemoryNode::new(1);
     let mut store = Store::in_memory(&node, Options::default()).unwrap();
     store
@@ -41,7 +42,7 @@ fn key(index: u64) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_record_that_is_broken_or_missing_is_refused_by_its_index() {
+async fn corrupt_or_missing_entry_is_reported_with_its_index() {
     let put = |index, value: Vec<u8>| Op::Put(Keyspace::LogEntries, key(index), value);
     let cases = [
         put(4, vec![0xff]),
@@ -50,40 +51,40 @@ async fn a_record_that_is_broken_or_missing_is_refused_by_its_index() {
         Op::Delete(Keyspace::LogEntries, key(4)),
     ];
     for op in cases {
-        let mut store = changed(op).await.unwrap();
+        let mut store = reopen_with(op).await.unwrap();
         let mut reader = store.log.get_log_reader().await;
-        for refused in [
+        for error in [
             reader.try_get_log_entries(0..10).await,
             reader.limited_get_log_entries(4, 10).await,
         ] {
-            let refused = refused.unwrap_err().to_string();
-            assert!(refused.contains("log entry 4"), "{refused}");
+            let error = error.unwrap_err().to_string();
+            assert!(error.contains("log entry 4"), "{error}");
         }
         assert_eq!(reader.try_get_log_entries(0..4).await.unwrap().len(), 4);
     }
-    // The last one is read when the log is opened, and the first one is held against what was purged.
+    // Opening the log decodes the last entry, and compares the first entry with the purged log ID.
     assert!(
-        changed(put(9, vec![0xff]))
+        reopen_with(put(9, vec![0xff]))
             .await
             .unwrap_err()
             .to_string()
             .contains("log entry 9")
     );
     let purged = codec::encode_log_id(&entry(3, 0).log_id);
-    let refused = changed(Op::Put(Keyspace::LogMeta, keys::PURGED.to_vec(), purged))
+    let error = reopen_with(Op::Put(Keyspace::LogMeta, keys::PURGED.to_vec(), purged))
         .await
         .unwrap_err();
     assert!(
-        refused
+        error
             .to_string()
-            .contains("log entry 4 is missing: 0 is the first"),
-        "{refused}"
+            .contains("log entry 4 is missing; the first stored entry is 0"),
+        "{error}"
     );
 }
 
-/// An entry that took the place of a truncated one is not taken for written when the old one's write ends.
+/// An entry that replaces a truncated one must stay cached until its own write has finished.
 #[tokio::test]
-async fn memory_lets_go_of_an_entry_only_when_that_entry_is_on_disk() {
+async fn cache_evicts_only_written_entries() {
     let node = MemoryNode::new(1);
     let options = Options {
         log_memory_bytes: 0,
@@ -119,7 +120,7 @@ async fn memory_lets_go_of_an_entry_only_when_that_entry_is_on_disk() {
 }
 
 #[tokio::test]
-async fn a_stream_reads_a_range_larger_than_one_piece_in_order() {
+async fn stream_reads_multiple_chunks_in_order() {
     use futures::StreamExt;
     let node = MemoryNode::new(1);
     let mut store = Store::in_memory(

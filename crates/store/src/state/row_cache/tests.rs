@@ -6,16 +6,16 @@ use machine::row::{Key, Nonces, Row, Rows, Timer};
 use machine::{Change, GuardScope, Scope};
 use proptest::prelude::*;
 
-use super::{CachedReader, StateDisk};
+use super::{CachedReader, StateDb};
 use crate::kv::memory::MemoryDisk;
 use crate::kv::{Durability, KvStore};
-use crate::state::rows::DiskRows;
+use crate::state::rows::DbRows;
 
 fn session(number: u8) -> SessionId {
     SessionId::parse(&format!("s{number}")).unwrap()
 }
 
-/// Apart enough that the horizon of due work moves many times.
+/// Returns times that are far enough apart for the timer cache to move its horizon many times.
 fn seconds(at: u64) -> Timestamp {
     Timestamp::from_nanos(at * 4_000_000_000)
 }
@@ -49,11 +49,11 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1024))]
 
-    /// However little it keeps, the cache reads as a map does.
+    /// With any capacity, reads through the cache return the same rows as a map.
     #[test]
-    fn a_cache_over_a_disk_reads_as_a_map_does(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..64_usize) {
-        let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
-        let cache = StateDisk::over(Arc::clone(&disk), rows_max);
+    fn cache_behaves_like_a_map(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..64_usize) {
+        let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
+        let cache = StateDb::new(Arc::clone(&db), rows_max);
         let mut model: BTreeMap<Key, Row> = BTreeMap::new();
         for step in steps {
             match step {
@@ -66,15 +66,15 @@ proptest! {
                             None => Change::Delete(key),
                         })
                         .collect();
-                    let ops = StateDisk::ops(&mut changes);
-                    disk.write(&ops, Durability::Unsynced).unwrap();
+                    let ops = StateDb::ops(&mut changes);
+                    db.write(&ops, Durability::Unsynced).unwrap();
                     for change in &changes {
                         match change {
                             Change::Put(key, row, _) => drop(model.insert(key.clone(), row.clone())),
                             Change::Delete(key) => drop(model.remove(key)),
                         }
                     }
-                    cache.take_in(changes, ops);
+                    cache.record_writes(changes, ops);
                 }
                 Step::Read(key) => {
                     let expected = Ok(model.get(&key).cloned());
@@ -83,11 +83,11 @@ proptest! {
                 }
                 Step::Due { from, until, limit } => {
                     let at = |at| Key::Due(seconds(at), Timer::HoldExpiry(session(0), 0));
-                    scans_alike(&cache, disk.as_ref(), &model, [at(from), at(until)], limit)?;
+                    assert_scans_match(&cache, db.as_ref(), &model, [at(from), at(until)], limit)?;
                 }
                 Step::Nonces { from, until, limit } => {
                     let at = |block| Key::Nonces(session(1), block);
-                    scans_alike(&cache, disk.as_ref(), &model, [at(from), at(until)], limit)?;
+                    assert_scans_match(&cache, db.as_ref(), &model, [at(from), at(until)], limit)?;
                 }
             }
         }
@@ -99,9 +99,9 @@ fn put(key: Key, row: Row) -> Change {
     Change::Put(key, row, bytes)
 }
 
-fn scans_alike(
-    cache: &StateDisk,
-    disk: &dyn KvStore,
+fn assert_scans_match(
+    cache: &StateDb,
+    db: &dyn KvStore,
     model: &BTreeMap<Key, Row>,
     [from, until]: [Key; 2],
     limit: usize,
@@ -111,9 +111,9 @@ fn scans_alike(
     } else {
         Ok(Vec::new())
     };
-    let view = disk.view();
+    let view = db.view();
     prop_assert_eq!(
-        DiskRows(view.as_ref()).scan(&from, &until, limit),
+        DbRows(view.as_ref()).scan(&from, &until, limit),
         expected.clone()
     );
     prop_assert_eq!(cache.scan(&from, &until, limit), expected);
@@ -121,73 +121,73 @@ fn scans_alike(
 }
 
 #[test]
-fn more_may_be_due_at_once_than_is_read_at_once() {
-    let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
+fn timer_scan_spans_multiple_reads() {
+    let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
     let at = |number: u64| Key::Due(Timestamp::from_nanos(5), Timer::HoldExpiry(session(0), number));
-    let mark = Row::Nonces(Nonces::default());
-    let mut changes: Vec<Change> = (0..10_000).map(|number| put(at(number), mark.clone())).collect();
-    disk.write(&StateDisk::ops(&mut changes), Durability::Unsynced)
+    let row = Row::Nonces(Nonces::default());
+    let mut changes: Vec<Change> = (0..10_000).map(|number| put(at(number), row.clone())).collect();
+    db.write(&StateDb::ops(&mut changes), Durability::Unsynced)
         .unwrap();
-    let cache = StateDisk::over(Arc::clone(&disk), 16);
+    let cache = StateDb::new(Arc::clone(&db), 16);
     for (limit, expected) in [(1, 1), (4_096, 4_096), (5_000, 5_000), (20_000, 10_000)] {
         let found = cache.scan(&at(0), &at(u64::MAX), limit).unwrap();
         let keys: Vec<Key> = found.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, (0..expected).map(at).collect::<Vec<_>>());
     }
-    let mut gone: Vec<Change> = (0..9_999).map(|number| Change::Delete(at(number))).collect();
-    let ops = StateDisk::ops(&mut gone);
-    disk.write(&ops, Durability::Unsynced).unwrap();
-    cache.take_in(gone, ops);
-    assert_eq!(cache.scan(&at(0), &at(u64::MAX), 9), Ok(vec![(at(9_999), mark)]));
+    let mut deletes: Vec<Change> = (0..9_999).map(|number| Change::Delete(at(number))).collect();
+    let ops = StateDb::ops(&mut deletes);
+    db.write(&ops, Durability::Unsynced).unwrap();
+    cache.record_writes(deletes, ops);
+    assert_eq!(cache.scan(&at(0), &at(u64::MAX), 9), Ok(vec![(at(9_999), row)]));
 }
 
 #[test]
-fn every_halt_is_found_however_many_there_are() {
-    let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
-    let open = || StateDisk::over(Arc::clone(&disk), 16);
+fn halts_are_found_after_the_key_filter_overflows() {
+    let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
+    let open = || StateDb::new(Arc::clone(&db), 16);
     let halt = |number| Key::Halt(Scope::Session(SessionId::parse(&format!("s{number}")).unwrap()));
     let running = open();
     assert_eq!(running.read(&halt(0)), Ok(None));
     let mut changes: Vec<Change> = (0..20_000).map(|number| put(halt(number), Row::Mark)).collect();
-    let ops = StateDisk::ops(&mut changes);
-    disk.write(&ops, Durability::Unsynced).unwrap();
-    running.take_in(changes, ops);
+    let ops = StateDb::ops(&mut changes);
+    db.write(&ops, Durability::Unsynced).unwrap();
+    running.record_writes(changes, ops);
     for cache in [running, open()] {
         assert!((0..20_000).all(|number| cache.read(&halt(number)) == Ok(Some(Row::Mark))));
     }
 }
 
 #[test]
-fn neither_the_rows_of_many_calls_nor_glances_push_out_a_session() {
-    let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
-    let cache = StateDisk::over(Arc::clone(&disk), 64);
-    let of_calls = (0..1_000).map(|number| Key::Hold(session(0), number));
-    let keys = [Key::Session(session(0))].into_iter().chain(of_calls);
+fn transient_rows_and_cached_reads_do_not_evict_sessions() {
+    let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
+    let cache = StateDb::new(Arc::clone(&db), 64);
+    let holds = (0..1_000).map(|number| Key::Hold(session(0), number));
+    let keys = [Key::Session(session(0))].into_iter().chain(holds);
     let mut changes: Vec<Change> = keys.map(|key| put(key, Row::Mark)).collect();
-    let ops = StateDisk::ops(&mut changes);
-    // The disk has none of them: what is read was kept.
-    cache.take_in(changes, ops);
-    let glance = CachedReader(Arc::clone(&cache));
-    assert!((1..200).all(|unknown| glance.read(&Key::Session(session(unknown))) == Ok(None)));
-    assert_eq!(glance.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
+    let ops = StateDb::ops(&mut changes);
+    // These rows were not written to the database, so a successful read must come from the cache.
+    cache.record_writes(changes, ops);
+    let reader = CachedReader(Arc::clone(&cache));
+    assert!((1..200).all(|unknown| reader.read(&Key::Session(session(unknown))) == Ok(None)));
+    assert_eq!(reader.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
     assert_eq!(cache.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
     assert_eq!(cache.read(&Key::Hold(session(0), 0)), Ok(None));
 }
 
-/// Agents choose how large their rows are, and the memory is everybody's.
+/// Agents control the size of their rows, and all tenants share the cache.
 #[test]
-fn what_is_kept_is_bounded_in_bytes() {
+fn cache_size_is_bounded_in_bytes() {
     let mut rows = super::Generations {
         rows_max: 64,
         ..Default::default()
     };
     let row = || Some(Row::Nonces(Nonces { bits: [1, 0, 0, 0] }));
-    for (bytes, most) in [(100, 64), (10 << 10, 8)] {
+    for (bytes, max) in [(100, 64), (10 << 10, 8)] {
         for number in 0..1_000_u32 {
             let key = number.to_be_bytes().to_vec();
-            rows.insert(key, super::Kept::of(row(), bytes));
+            rows.insert(key, super::CachedRow::new(row(), bytes));
         }
-        let kept = rows.young.len() + rows.old.len();
-        assert!(kept <= most && kept > 0, "{kept} rows of {bytes} bytes");
+        let cached = rows.young.len() + rows.old.len();
+        assert!(cached <= max && cached > 0, "{cached} rows of {bytes} bytes");
     }
 }

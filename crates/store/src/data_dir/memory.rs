@@ -1,19 +1,22 @@
+//! An in-memory data directory for tests.
+
 use std::io;
 use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
-use crate::guarded::Guarded;
 use crate::kv::KvStore;
 use crate::kv::memory::{CrashSurvival, MemoryDisk};
 use crate::pending_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
-/// All that a simulated node has on disk: a cheap handle that survives the node.
+/// The simulated data directory of one node. Clones share the same data, which outlives the node.
 #[derive(Debug, Clone)]
-pub struct MemoryNode(Arc<Guarded<Disks>>);
+pub struct MemoryNode(Arc<Mutex<Disks>>);
 
 #[derive(Debug)]
 struct Disks {
@@ -23,13 +26,13 @@ struct Disks {
     new_state: Option<MemoryDisk>,
     archive: MemoryDisk,
     snapshot: Option<SnapshotData>,
-    held: PendingParams,
+    pending_params: PendingParams,
 }
 
 impl MemoryNode {
-    /// Makes the empty disks of a node with this Raft id.
+    /// Creates an empty data directory for the node with this Raft ID.
     pub fn new(raft_id: u64) -> Self {
-        Self(Arc::new(Guarded::new(Disks {
+        Self(Arc::new(Mutex::new(Disks {
             identity: Identity {
                 cluster_id: String::new(),
                 raft_id,
@@ -40,58 +43,61 @@ impl MemoryNode {
             new_state: None,
             archive: MemoryDisk::default(),
             snapshot: None,
-            held: PendingParams::in_memory(),
+            pending_params: PendingParams::in_memory(),
         })))
     }
 
-    /// Loses power: see [`MemoryDisk::crash`]. A state that was being installed goes.
-    pub fn crash(&self, kept: CrashSurvival) {
+    /// Simulates a crash of all disks (see [`MemoryDisk::crash`]), and discards any state that was
+    /// being installed.
+    pub fn crash(&self, survival: CrashSurvival) {
         let mut disks = self.0.lock();
-        disks.log.crash(kept);
-        // The disks are written apart: what one keeps says nothing of the others.
-        let other = |bits| match kept {
+        disks.log.crash(survival);
+        // The databases are independent, so each one loses a different number of writes.
+        let vary = |bits| match survival {
             CrashSurvival::Prefix(seed) => CrashSurvival::Prefix(seed.rotate_left(bits)),
-            CrashSurvival::Nothing | CrashSurvival::Everything => kept,
+            CrashSurvival::Nothing | CrashSurvival::Everything => survival,
         };
-        disks.state.crash(other(32));
-        disks.archive.crash(other(16));
+        disks.state.crash(vary(32));
+        disks.archive.crash(vary(16));
         disks.new_state = None;
-        if kept == CrashSurvival::Nothing {
-            disks.held = PendingParams::in_memory();
+        if survival == CrashSurvival::Nothing {
+            disks.pending_params = PendingParams::in_memory();
         }
     }
 
-    /// Another node's worth of disks with what is on these now: what a backup of the data directory is.
+    /// Returns an independent copy, like a file system backup of the data directory. Pending
+    /// parameters are not copied.
     pub fn copy(&self) -> Self {
         let disks = self.0.lock();
-        Self(Arc::new(Guarded::new(Disks {
+        Self(Arc::new(Mutex::new(Disks {
             identity: disks.identity.clone(),
             log: disks.log.copy(),
             state: disks.state.copy(),
             new_state: None,
             archive: disks.archive.copy(),
             snapshot: disks.snapshot.clone(),
-            held: PendingParams::in_memory(),
+            pending_params: PendingParams::in_memory(),
         })))
     }
 
+    /// Returns the disk of the Raft log.
     pub fn log(&self) -> MemoryDisk {
         self.0.lock().log.clone()
     }
 
-    /// The disk of the live state; an install puts another in its place.
+    /// Returns the disk of the active state. Installing a snapshot replaces it.
     pub fn state(&self) -> MemoryDisk {
         self.0.lock().state.clone()
     }
 }
 
 impl DataDir for MemoryNode {
-    fn held(&self) -> PendingParams {
-        self.0.lock().held.clone()
+    fn pending_params(&self) -> PendingParams {
+        self.0.lock().pending_params.clone()
     }
 
-    fn room(&self) -> DiskMonitor {
-        DiskMonitor::without_end()
+    fn disk_monitor(&self) -> DiskMonitor {
+        DiskMonitor::unbounded()
     }
 
     fn identity(&self) -> Identity {
@@ -111,14 +117,14 @@ impl DataDir for MemoryNode {
         Ok(Arc::new(session))
     }
 
-    fn use_new_state(&self) -> Result<(), StoreError> {
+    fn activate_new_state(&self) -> Result<(), StoreError> {
         let mut disks = self.0.lock();
         match disks.new_state.take() {
             Some(state) => {
                 disks.state = state;
                 Ok(())
             }
-            None => Err(StoreError::Damaged("there is no new state".to_owned())),
+            None => Err(StoreError::Corrupt("no new state database has been created".to_owned())),
         }
     }
 
@@ -127,14 +133,14 @@ impl DataDir for MemoryNode {
     }
 
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {
-        Ok(Box::new(MemorySink(Vec::new())))
+        Ok(Box::new(MemorySnapshotWriter(Vec::new())))
     }
 
-    fn keep_snapshot(&self, data: &SnapshotData) -> Result<SnapshotData, StoreError> {
+    fn commit_snapshot(&self, data: &SnapshotData) -> Result<SnapshotData, StoreError> {
         let current = &mut self.0.lock().snapshot;
         match current {
             Some(current) if current.info().applied >= data.info().applied => Ok(current.clone()),
-            Some(_) | None => Ok(current.insert(data.kept()).clone()),
+            Some(_) | None => Ok(current.insert(data.without_permit()).clone()),
         }
     }
 
@@ -143,9 +149,9 @@ impl DataDir for MemoryNode {
     }
 }
 
-struct MemorySink(Vec<Chunk>);
+struct MemorySnapshotWriter(Vec<Chunk>);
 
-impl SnapshotWriter for MemorySink {
+impl SnapshotWriter for MemorySnapshotWriter {
     fn append(&mut self, chunk: Chunk) -> io::Result<()> {
         self.0.push(chunk);
         Ok(())
