@@ -32,35 +32,35 @@ use machine::{Change, Overlay};
 type Rows = BTreeMap<Key, Row>;
 
 /// The reason for skipping a case: the API would reject it, or rows cannot represent it.
-type Kind = &'static str;
+type SkipReason = &'static str;
 
 /// A nonce that no case uses, and the number of the call under test.
-const FRESH: u64 = 1 << 40;
-const ASKING: u64 = 2;
+const FRESH_NONCE: u64 = 1 << 40;
+const CALL_NUMBER: u64 = 2;
 
 #[test]
 #[ignore = "needs the published conformance files; set HALTGATE_CONFORMANCE to their directory"]
 fn pre_exec_matches_the_core_on_published_cases() {
     let text = published();
-    let mut left_out = BTreeMap::<Kind, usize>::new();
-    let mut answered = BTreeMap::<String, usize>::new();
+    let mut skipped = BTreeMap::<SkipReason, usize>::new();
+    let mut matched = BTreeMap::<String, usize>::new();
     let cluster = cluster();
     for line in text.lines() {
-        match ask(&cluster, line) {
-            Ok(reason) => *answered.entry(reason).or_default() += 1,
-            Err(kind) => *left_out.entry(kind).or_default() += 1,
+        match run_case(&cluster, line) {
+            Ok(reason) => *matched.entry(reason).or_default() += 1,
+            Err(kind) => *skipped.entry(kind).or_default() += 1,
         }
     }
-    let through: usize = answered.values().sum();
-    println!("{through} cases matched: {answered:#?}\nskipped: {left_out:#?}");
-    assert_eq!(through, 7_523);
+    let matched_count: usize = matched.values().sum();
+    println!("{matched_count} cases matched: {matched:#?}\nskipped: {skipped:#?}");
+    assert_eq!(matched_count, 7_523);
     assert_eq!(text.lines().count(), 10_000);
-    assert_eq!(answered.len(), 20, "every reason must occur, except the one for an unknown decision");
-    assert_eq!(left_out, BTreeMap::from(LEFT_OUT));
+    assert_eq!(matched.len(), 20, "every reason must occur, except the one for an unknown decision");
+    assert_eq!(skipped, BTreeMap::from(SKIPPED));
 }
 
 /// The number of published cases that are skipped for each reason.
-const LEFT_OUT: [(Kind, usize); 9] = [
+const SKIPPED: [(SkipReason, usize); 9] = [
     ("a pending call with a spent nonce", 12),
     ("a decision that does not bind both the nonce and the digest", 378),
     ("a terminal state that this kind of decision cannot have", 2),
@@ -84,7 +84,7 @@ fn pre_exec_matches_the_core_for_every_reason() {
     let cluster = cluster();
     let mut reasons = Vec::new();
     for line in OWN_CASES.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        reasons.push(ask(&cluster, line).expect(line));
+        reasons.push(run_case(&cluster, line).expect(line));
     }
     assert_eq!(reasons.len(), 20, "{reasons:?}");
 }
@@ -114,20 +114,20 @@ const OWN_CASES: &str = r#"
 
 /// Runs one case and checks the reply. Returns the verdict's reason, or the reason for skipping the
 /// case.
-fn ask(cluster: &Rows, line: &str) -> Result<String, Kind> {
+fn run_case(cluster: &Rows, line: &str) -> Result<String, SkipReason> {
     let case = Value::parse(line.as_bytes(), 256).expect(line);
-    let asked = case.field("call");
-    let params = asked.and_then(|call| call.field("params"));
+    let request = case.field("call");
+    let params = request.and_then(|call| call.field("params"));
     if params.is_some_and(is_falsy) {
         return Err("parameters that the reference treats as {} and the API treats as malformed");
     }
-    let tool = asked
+    let tool = request
         .and_then(|call| call.field("tool_name"))
         .and_then(Value::as_str);
     // The reference accepts an empty tool name, but the API does not. The name does not affect the
     // verdict.
     let tool = ToolName::parse(tool.filter(|name| !name.is_empty()).unwrap_or("unnamed")).expect(line);
-    let (rows, call, core) = with_facts(&case, |facts| -> Result<_, Kind> {
+    let (rows, call, core) = with_facts(&case, |facts| -> Result<_, SkipReason> {
         let (rows, call) = inject(cluster, facts, &tool)?;
         // Malformed parameters are not inspected, so they cannot be opaque.
         let opaque = facts.opaque && !facts.malformed;
@@ -148,7 +148,7 @@ fn ask(cluster: &Rows, line: &str) -> Result<String, Kind> {
 /// Compares the secondary reasons. A retry of a deferred call is exempt, because only its approval
 /// is checked again and not its limits.
 fn assert_also(answer: &VerdictReply, core: &Decision, line: &str) {
-    if answer.call_number == ASKING {
+    if answer.call_number == CALL_NUMBER {
         assert_eq!(answer.also, core.also, "{line}");
     }
 }
@@ -165,16 +165,16 @@ fn is_falsy(params: &Value<'_>) -> bool {
 }
 
 /// Converts the facts into the rows of one session and the call to send.
-fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, PreExec), Kind> {
+fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, PreExec), SkipReason> {
     if facts.estimate.is_negative() {
         return Err("a negative estimate");
     }
     let mut rows = cluster.clone();
     // A missing nonce is equivalent to a fresh one: it has not been seen, and no approval is bound
     // to it.
-    let nonce = facts.nonce.unwrap_or(FRESH);
+    let nonce = facts.nonce.unwrap_or(FRESH_NONCE);
     if facts.nonce_seen {
-        see(&mut rows, nonce);
+        mark_nonce_seen(&mut rows, nonce);
     }
     if let Some(account) = account(facts)? {
         rows.insert(Key::Account(AccountId::Session(id())), Row::Account(account));
@@ -187,7 +187,7 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
     let mut call = PreExec {
         by: bot(),
         session: id(),
-        call_number: ASKING,
+        call_number: CALL_NUMBER,
         tool: tool.clone(),
         digest: facts.digest,
         params: match (facts.malformed, facts.opaque) {
@@ -216,7 +216,7 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
                 call.call_number = 1;
                 call.approval = None;
             }
-            hold_for(&mut rows, &mut session, &call, approval);
+            insert_approval(&mut rows, &mut session, &call, approval);
         }
     }
     rows.insert(Key::Session(id()), Row::Session(Box::new(session)));
@@ -252,7 +252,7 @@ fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
 
 /// Returns an account that matches the budget facts. The initial amount matters only for a
 /// threshold.
-fn account(facts: &Facts<'_>) -> Result<Option<Account>, Kind> {
+fn account(facts: &Facts<'_>) -> Result<Option<Account>, SkipReason> {
     let BudgetFacts { initial, available } = facts.budget.unwrap();
     let threshold = matches!(facts.hitl, HitlRule::OnThreshold(_));
     if facts.budget_off {
@@ -283,7 +283,7 @@ fn account(facts: &Facts<'_>) -> Result<Option<Account>, Kind> {
 }
 
 /// Returns an approval that has the same effect on the verdict as `transition`.
-fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Result<Approval, Kind> {
+fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Result<Approval, SkipReason> {
     let status = match (transition.decision, transition.terminal) {
         (HumanDecision::Unknown, _) => return Err("an unknown decision"),
         (HumanDecision::Defer, _) if facts.nonce_seen => {
@@ -301,7 +301,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         (HumanDecision::Approve, Some(Terminal::Cancelled)) => ApprovalStatus::Cancelled,
         (HumanDecision::Approve, Some(_)) => ApprovalStatus::Consumed,
     };
-    let is_held = status.is_open();
+    let is_pending = status.is_open();
     let successor = match (transition.successor_nonce, transition.successor_digest) {
         (Some(nonce), Some(digest)) => Some(Successor {
             call_number: 0,
@@ -318,15 +318,15 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         requested_by: bot().name,
         call_number: 1,
         tool: call.tool.clone(),
-        digest: if is_held {
+        digest: if is_pending {
             call.digest
         } else {
             transition.original_digest
         },
-        nonce: if is_held {
+        nonce: if is_pending {
             call.nonce
         } else {
-            transition.original_nonce.unwrap_or(FRESH + 1)
+            transition.original_nonce.unwrap_or(FRESH_NONCE + 1)
         },
         estimate: facts.estimate,
         why: Reason::HitlAllCalls,
@@ -404,7 +404,7 @@ fn nothing_bound() -> Transition {
 }
 
 /// Inserts the rows for an approval and for call 1, which requested it.
-fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Approval) {
+fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Approval) {
     let approval_id = ApprovalId::parse("apr_1").unwrap();
     let over = approval.status.is_over();
     if !over {
@@ -449,7 +449,7 @@ fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Ap
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));
 }
 
-fn see(rows: &mut Rows, nonce: u64) {
+fn mark_nonce_seen(rows: &mut Rows, nonce: u64) {
     let mut nonces = Nonces::default();
     let (word, bit) = (usize::try_from(nonce >> 6 & 3).unwrap(), 1_u64 << (nonce & 63));
     *nonces.bits.get_mut(word).unwrap() |= bit;
@@ -472,9 +472,9 @@ fn run(rows: &Rows, command: Command) -> (Reply, Vec<Change>) {
         clock: None,
         commands: vec![command],
     };
-    let mut working = Overlay::over(rows);
-    let mut applied = apply(&mut working, Position { term: 1, index: 1 }, &batch).unwrap();
-    (applied.replies.pop().unwrap(), working.into_changes())
+    let mut overlay = Overlay::over(rows);
+    let mut applied = apply(&mut overlay, Position { term: 1, index: 1 }, &batch).unwrap();
+    (applied.replies.pop().unwrap(), overlay.into_changes())
 }
 
 /// Returns the rows of a new cluster that allows organizations without a budget.
@@ -519,14 +519,14 @@ fn agent() -> AgentId {
 /// Reads the reference cases, which are stored outside the repository, in the directory
 /// `HALTGATE_CONFORMANCE`.
 fn published() -> String {
-    let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
+    let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
     #[expect(
         clippy::disallowed_methods,
         reason = "an environment variable locates the conformance files"
     )]
-    let folder = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| beside.to_owned());
+    let directory = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default.to_owned());
     let packed =
-        std::fs::File::open(PathBuf::from(folder).join("decide_vectors.jsonl.gz")).expect("cannot open the reference cases");
+        std::fs::File::open(PathBuf::from(directory).join("decide_vectors.jsonl.gz")).expect("cannot open the reference cases");
     let mut text = String::new();
     flate2::read::GzDecoder::new(packed)
         .read_to_string(&mut text)

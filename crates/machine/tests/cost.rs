@@ -21,14 +21,14 @@ use machine::{AccountId, Batch, Change, Command, Guard, Overlay, Position, Reply
 
 /// In-memory rows that count reads and scans.
 #[derive(Default)]
-struct Counted {
+struct CountingRows {
     rows: BTreeMap<Key, Row>,
     reads: Cell<usize>,
     scans: Cell<usize>,
     index: u64,
 }
 
-impl Rows for Counted {
+impl Rows for CountingRows {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         self.reads.set(self.reads.get() + 1);
         self.rows.read(key)
@@ -40,7 +40,7 @@ impl Rows for Counted {
     }
 }
 
-impl Counted {
+impl CountingRows {
     fn batch(&mut self, commands: Vec<Command>) -> (Position, Batch) {
         self.index += 1;
         let at = Position {
@@ -59,14 +59,14 @@ impl Counted {
     }
 
     /// Applies a batch as a node would, but returns the changes instead of storing them.
-    fn carry_out(&self, at: Position, batch: &Batch) -> (Vec<Reply>, Vec<Change>) {
-        let mut working = Overlay::over(self);
-        let applied = apply(&mut working, at, batch).unwrap();
-        let changes = working.into_changes();
+    fn compute_changes(&self, at: Position, batch: &Batch) -> (Vec<Reply>, Vec<Change>) {
+        let mut overlay = Overlay::over(self);
+        let applied = apply(&mut overlay, at, batch).unwrap();
+        let changes = overlay.into_changes();
         (applied.replies, changes)
     }
 
-    fn take_in(&mut self, changes: Vec<Change>) {
+    fn store_changes(&mut self, changes: Vec<Change>) {
         for change in changes {
             match change {
                 Change::Put(key, row, _) => drop(self.rows.insert(key, row)),
@@ -81,12 +81,12 @@ impl Counted {
         let (at, batch) = self.batch(commands);
         self.reads.set(0);
         self.scans.set(0);
-        let (mut replies, changes) = self.carry_out(at, &batch);
+        let (mut replies, changes) = self.compute_changes(at, &batch);
         let encoded = changes
             .iter()
             .filter(|change| matches!(change, Change::Put(_, row, _) if *row != Row::Mark))
             .count();
-        self.take_in(changes);
+        self.store_changes(changes);
         (replies.pop().unwrap(), self.reads.get(), encoded)
     }
 
@@ -170,8 +170,8 @@ fn call(session: &SessionId, number: u64) -> Command {
     })
 }
 
-fn ready() -> Counted {
-    let mut rows = Counted::default();
+fn ready() -> CountingRows {
+    let mut rows = CountingRows::default();
     rows.apply(vec![Command::Init(Init {
         chain_id: "chain".into(),
         by: root(),
@@ -242,14 +242,14 @@ fn under_valgrind() {
         let calls = sessions.iter().map(|session| call(session, number)).collect();
         let (at, batch) = rows.batch(calls);
         let mut done = None;
-        let mut work = || done = Some(rows.carry_out(at, &batch));
+        let mut work = || done = Some(rows.compute_changes(at, &batch));
         // The first half of the batches brings the sessions to a steady state.
         if number <= BATCHES {
             work();
         } else {
             counted_below(&mut work);
         }
-        rows.take_in(done.unwrap().1);
+        rows.store_changes(done.unwrap().1);
     }
 }
 
@@ -279,11 +279,11 @@ fn measure_decide_apply_encode() {
         ..Facts::default()
     };
     assert_eq!(decide(&facts).verdict, Verdict::Allow);
-    let began = Instant::now();
+    let started = Instant::now();
     for _ in 0..DECISIONS {
         black_box(decide(black_box(&facts)));
     }
-    println!("decide: {:?}", began.elapsed() / DECISIONS);
+    println!("decide: {:?}", started.elapsed() / DECISIONS);
 
     let mut rows = ready();
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
@@ -291,25 +291,25 @@ fn measure_decide_apply_encode() {
     for number in 1..=BATCHES + TIMED {
         let calls = sessions.iter().map(|session| another_call(session, number));
         let (at, batch) = rows.batch(calls.collect());
-        let began = Instant::now();
-        let (replies, changes) = black_box(rows.carry_out(at, &batch));
-        let applied = began.elapsed();
+        let started = Instant::now();
+        let (replies, changes) = black_box(rows.compute_changes(at, &batch));
+        let applied = started.elapsed();
         assert!(replies.iter().all(is_allowed), "{replies:?}");
         let written = changes.iter().filter_map(|change| match change {
             Change::Put(_, row, _) => Some(row),
             Change::Delete(_) => None,
         });
         let written: Vec<&Row> = written.collect();
-        let began = Instant::now();
+        let started = Instant::now();
         for row in &written {
             black_box(bytes(*row));
         }
         if number > BATCHES {
-            encoding += began.elapsed();
+            encoding += started.elapsed();
             applying += applied;
             encoded += written.len();
         }
-        rows.take_in(changes);
+        rows.store_changes(changes);
     }
     let calls = u32::try_from(SESSIONS * TIMED).unwrap();
     println!(
@@ -336,14 +336,14 @@ fn is_allowed(reply: &Reply) -> bool {
 
 #[test]
 fn instructions_and_allocations_stay_within_the_baseline() {
-    let (instructions, allocations) = counts_of("under_valgrind");
+    let (instructions, allocations) = callgrind_counts("under_valgrind");
     println!("{instructions} instructions and {allocations} allocations per call");
     assert!(instructions * 20 <= INSTRUCTIONS * 21, "{instructions}");
     assert!(allocations * 20 <= ALLOCATIONS * 21, "{allocations}");
 }
 
 /// Runs `test` under Callgrind and returns the instructions and allocations per call.
-fn counts_of(test: &str) -> (u64, u64) {
+fn callgrind_counts(test: &str) -> (u64, u64) {
     let out = format!("{}/callgrind.{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     let run = std::process::Command::new("valgrind")
         .args(["--tool=callgrind", "--toggle-collect=*counted_below*"])

@@ -18,21 +18,21 @@ fn loop_detectors_match_the_table() {
     let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loops.json")).unwrap();
     let table = Value::parse(&text, 16).unwrap();
     let cases = table.field("cases").and_then(Value::as_array).unwrap();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for case in cases {
         let text = |name: &str| case.field(name).and_then(Value::as_str).unwrap();
         let guard = guard(text("from"), case.field("set").unwrap());
-        let said = run(&guard, text("steps"));
-        if said != text("expect") {
-            wrong.push(format!(
-                "{}:\n  expected {}\n  actual   {said}",
+        let actual = run(&guard, text("steps"));
+        if actual != text("expect") {
+            failures.push(format!(
+                "{}:\n  expected {}\n  actual   {actual}",
                 text("name"),
                 text("expect")
             ));
         }
     }
     assert!(cases.len() >= 300);
-    assert!(wrong.is_empty(), "{} cases failed:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(failures.is_empty(), "{} cases failed:\n{}", failures.len(), failures.join("\n"));
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn guard(from: &str, set: &Value<'_>) -> Guard {
 
 fn run(guard: &Guard, steps: &str) -> String {
     let mut session = Replay::new(guard).unwrap();
-    let mut said: Vec<String> = Vec::new();
+    let mut actual: Vec<String> = Vec::new();
     for (number, step) in (1_u64..).zip(steps.split(' ').filter(|step| !step.is_empty())) {
         let end = step.find(['+', '~', '?']).unwrap_or(step.len());
         let (head, outcome) = step.split_at(end);
@@ -110,10 +110,10 @@ fn run(guard: &Guard, steps: &str) -> String {
         let result = result.map(|result| Digest::of(result.as_bytes()));
         if let Some(earlier) = head.strip_prefix('@') {
             let earlier: usize = earlier.parse().unwrap();
-            if let (Some(failed), true) = (failed, said[earlier - 1].is_empty()) {
+            if let (Some(failed), true) = (failed, actual[earlier - 1].is_empty()) {
                 session.report(u64::try_from(earlier).unwrap(), failed, result);
             }
-            said.push(String::new());
+            actual.push(String::new());
             continue;
         }
         let (tool, arguments) = head.split_once('/').unwrap();
@@ -126,14 +126,14 @@ fn run(guard: &Guard, steps: &str) -> String {
         if let (Some(failed), true) = (failed, reasons.is_empty()) {
             session.report(number, failed, result);
         }
-        let words: Vec<&str> = reasons.iter().map(word).collect();
+        let names: Vec<&str> = reasons.iter().map(short_name).collect();
         let trips = if session.tripped && !was_tripped { "!" } else { "" };
-        said.push(words.join(" ") + trips);
+        actual.push(names.join(" ") + trips);
     }
-    said.join(",")
+    actual.join(",")
 }
 
-fn word(reason: &Reason) -> &'static str {
+fn short_name(reason: &Reason) -> &'static str {
     match reason {
         Reason::MaxRepeatExceeded => "repeat",
         Reason::NameRepeatExceeded => "name",

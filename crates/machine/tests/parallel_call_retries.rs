@@ -23,7 +23,7 @@ use log::{batch, run};
 
 const CALLS: u64 = 8;
 /// The numbers of the calls that require approval.
-const ASKED: [u64; 2] = [3, 6];
+const NEEDS_APPROVAL: [u64; 2] = [3, 6];
 
 struct World {
     rows: BTreeMap<Key, Row>,
@@ -132,7 +132,7 @@ fn begin() -> (World, SessionId) {
 }
 
 fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
-    let tool = if ASKED.contains(&number) { "pay" } else { "read" };
+    let tool = if NEEDS_APPROVAL.contains(&number) { "pay" } else { "read" };
     Command::PreExec(PreExec {
         by: by("org/acme/agent/bot-1", &["bot-1"]),
         session: session.clone(),
@@ -158,13 +158,13 @@ proptest! {
 
     #[test]
     fn each_parallel_call_is_allowed_exactly_once(
-        order in Just((0..3 * CALLS).map(|place| place % CALLS + 1).collect::<Vec<_>>()).prop_shuffle(),
+        order in Just((0..3 * CALLS).map(|index| index % CALLS + 1).collect::<Vec<_>>()).prop_shuffle(),
         decided_at in proptest::collection::vec(0..24_usize, 2),
         with_ids: bool,
     ) {
         let (mut world, session) = begin();
-        for (place, number) in order.iter().enumerate() {
-            if decided_at.contains(&place) {
+        for (index, number) in order.iter().enumerate() {
+            if decided_at.contains(&index) {
                 world.approve();
             }
             world.apply(call(&session, *number, with_ids));

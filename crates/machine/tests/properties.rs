@@ -41,27 +41,27 @@ proptest! {
 
     #[test]
     fn single_commands_preserve_all_invariants(guard in 0..GUARDS, steps in vec(step(), 1..150)) {
-        let mut world = World::formed(guard);
+        let mut world = World::initialized(guard);
         for step in &steps {
-            world.take(std::slice::from_ref(step)).map_err(TestCaseError::fail)?;
+            world.apply_steps(std::slice::from_ref(step)).map_err(TestCaseError::fail)?;
         }
-        world.wind_up().map_err(TestCaseError::fail)?;
+        world.finish_all().map_err(TestCaseError::fail)?;
     }
 
     #[test]
     fn batched_commands_preserve_all_invariants(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
-        let mut world = World::formed(guard);
+        let mut world = World::initialized(guard);
         for batch in &batches {
-            world.take(batch).map_err(TestCaseError::fail)?;
+            world.apply_steps(batch).map_err(TestCaseError::fail)?;
         }
-        world.wind_up().map_err(TestCaseError::fail)?;
+        world.finish_all().map_err(TestCaseError::fail)?;
     }
 
     #[test]
     fn restore_ends_all_activity_and_refunds_nothing(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
-        let mut world = World::formed(guard);
+        let mut world = World::initialized(guard);
         for batch in &batches {
-            world.take(batch).map_err(TestCaseError::fail)?;
+            world.apply_steps(batch).map_err(TestCaseError::fail)?;
         }
         let mut rows = world.rows.clone();
         restore::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
@@ -89,9 +89,9 @@ proptest! {
 
     #[test]
     fn replaying_a_log_is_deterministic(guard in 0..GUARDS, batches in vec(vec(step(), 1..6), 1..12)) {
-        let mut world = World::formed(guard);
+        let mut world = World::initialized(guard);
         for batch in &batches {
-            world.take(batch).map_err(TestCaseError::fail)?;
+            world.apply_steps(batch).map_err(TestCaseError::fail)?;
         }
         let (rows, entries) = world.replayed();
         prop_assert_eq!(&world.rows, &rows);
@@ -166,9 +166,9 @@ fn random_steps_cover_the_expected_reasons_and_entries() {
             break;
         }
         let steps: Vec<Step> = steps.new_tree(&mut runner).unwrap().current();
-        let mut world = World::formed(guard);
+        let mut world = World::initialized(guard);
         for step in &steps {
-            world.take(std::slice::from_ref(step)).unwrap();
+            world.apply_steps(std::slice::from_ref(step)).unwrap();
         }
         seen.extend(world.entries.iter().map(|entry| match entry.verdict {
             Some(_) => entry.reason.split(':').next().unwrap_or_default().to_owned(),

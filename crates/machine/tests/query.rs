@@ -35,7 +35,7 @@ fn id(name: &str) -> SessionId {
     SessionId::parse(name).unwrap()
 }
 
-fn of(organization: Option<&str>) -> Principal {
+fn principal(organization: Option<&str>) -> Principal {
     Principal {
         name: "p".to_owned(),
         organization: organization.map(org),
@@ -129,7 +129,7 @@ fn table() -> Table {
 fn lists_are_limited_to_the_callers_organization() {
     let rows = table();
     let halts_of = |by| {
-        let listed = halts(&rows, &of(by), page(10, None)).unwrap();
+        let listed = halts(&rows, &principal(by), page(10, None)).unwrap();
         listed
             .items
             .into_iter()
@@ -148,7 +148,7 @@ fn lists_are_limited_to_the_callers_organization() {
             below: below.map(|text| text.parse().unwrap()),
             page: page(10, None),
         };
-        let listed = accounts(&rows, &of(by), wanted).unwrap();
+        let listed = accounts(&rows, &principal(by), wanted).unwrap();
         listed
             .items
             .into_iter()
@@ -177,7 +177,7 @@ fn lists_are_limited_to_the_callers_organization() {
     );
 
     let guards_of = |by| {
-        let listed = guards(&rows, &of(by), page(10, None)).unwrap();
+        let listed = guards(&rows, &principal(by), page(10, None)).unwrap();
         listed
             .items
             .into_iter()
@@ -199,7 +199,7 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
     };
     let mut seen = Vec::new();
     loop {
-        let listed = sessions(&rows, &of(None), &wanted, 9).unwrap();
+        let listed = sessions(&rows, &principal(None), &wanted, 9).unwrap();
         assert!(listed.items.len() <= 2);
         seen.extend(listed.items.into_iter().map(|view| view.id.to_string()));
         match listed.next {
@@ -213,7 +213,7 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
             .page
             .after
             .as_ref()
-            .is_some_and(|place| place.session == id("s3")),
+            .is_some_and(|cursor| cursor.session == id("s3")),
         "expected exactly two pages of two sessions"
     );
 
@@ -221,12 +221,12 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
         page: page(10, None),
         ..wanted.clone()
     };
-    let listed = sessions(&rows, &of(Some("globex")), &theirs, 9).unwrap();
+    let listed = sessions(&rows, &principal(Some("globex")), &theirs, 9).unwrap();
     assert_eq!(listed.items.len(), 1);
     theirs.of = Some(Scope::Agent(org("acme"), agent("bot-1")));
-    assert_eq!(sessions(&rows, &of(None), &theirs, 9).unwrap().items.len(), 2);
+    assert_eq!(sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(), 2);
     theirs.statuses = vec![SessionStatus::Stale];
-    assert_eq!(sessions(&rows, &of(None), &theirs, 9).unwrap().items.len(), 0);
+    assert_eq!(sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(), 0);
 }
 
 #[test]
@@ -244,26 +244,26 @@ fn latches_of_removed_sessions_are_listed_per_organization() {
             ..ScopeState::default()
         })
     };
-    for (place, latch) in [
+    for (scope, latch) in [
         ("org/acme/agent/bot-1", latch.clone()),
         // This session still exists, so the session list reports its trip.
         ("org/acme/agent/bot-2", None),
         ("org/acme/guard/team", latch.clone()),
         ("org/globex/agent/bot-1", latch),
     ] {
-        rows.insert(Key::Tally(place.parse().unwrap()), tripped(latch));
+        rows.insert(Key::Tally(scope.parse().unwrap()), tripped(latch));
     }
-    let told = |by| {
-        let scopes = latched(&rows, &of(by)).unwrap();
+    let listed_items = |by| {
+        let scopes = latched(&rows, &principal(by)).unwrap();
         scopes.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     assert_eq!(
-        told(Some("acme")),
+        listed_items(Some("acme")),
         ["org/acme/agent/bot-1", "org/acme/guard/team"]
     );
-    assert_eq!(told(Some("initech")), Vec::<String>::new());
+    assert_eq!(listed_items(Some("initech")), Vec::<String>::new());
     assert_eq!(
-        told(None),
+        listed_items(None),
         [
             "org/acme/agent/bot-1",
             "org/globex/agent/bot-1",
@@ -273,9 +273,9 @@ fn latches_of_removed_sessions_are_listed_per_organization() {
 }
 
 /// Pages through every list as `by`, and returns all items and page tokens.
-fn told(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
+fn listed_items(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
     fn walk<T, P: Display + FromStr>(
-        told: &mut Vec<String>,
+        listed_items: &mut Vec<String>,
         limit: usize,
         list: impl Fn(Page<P>) -> Listed<T, P>,
         name: impl Fn(&T) -> String,
@@ -283,36 +283,36 @@ fn told(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
         let mut after = None;
         loop {
             let listed = list(page(limit, after));
-            told.extend(listed.items.iter().map(&name));
+            listed_items.extend(listed.items.iter().map(&name));
             let token = listed.next.map(|next| next.to_string());
-            told.push(format!("token {token:?}"));
+            listed_items.push(format!("token {token:?}"));
             after = token.map(|token| token.parse::<P>().ok().unwrap());
             if after.is_none() {
                 return;
             }
         }
     }
-    let mut told = Vec::new();
+    let mut listed_items = Vec::new();
     walk(
-        &mut told,
+        &mut listed_items,
         limit,
         |page| halts(rows, by, page).unwrap(),
         |(scope, _)| scope.to_string(),
     );
     walk(
-        &mut told,
+        &mut listed_items,
         limit,
         |page| accounts(rows, by, AccountsWanted { below: None, page }).unwrap(),
         |(id, _)| id.to_string(),
     );
     walk(
-        &mut told,
+        &mut listed_items,
         limit,
         |page| guards(rows, by, page).unwrap(),
         |(scope, _)| scope.to_string(),
     );
     walk(
-        &mut told,
+        &mut listed_items,
         limit,
         |page| revoked(rows, by, page).unwrap(),
         |(mark, _)| mark.clone(),
@@ -320,8 +320,8 @@ fn told(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
     let mut after = None;
     loop {
         let listed = approvals(rows, by, false, page(limit, after)).unwrap();
-        told.extend(listed.items.iter().map(|(id, _)| id.to_string()));
-        told.push(format!("token {:?}", listed.next));
+        listed_items.extend(listed.items.iter().map(|(id, _)| id.to_string()));
+        listed_items.push(format!("token {:?}", listed.next));
         after = listed.next;
         if after.is_none() {
             break;
@@ -334,15 +334,15 @@ fn told(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
         page,
     };
     walk(
-        &mut told,
+        &mut listed_items,
         limit,
         |page| sessions(rows, by, &of_all(page), 9).unwrap(),
         |view| view.id.to_string(),
     );
-    told
+    listed_items
 }
 
-fn asked(organization: &str) -> Row {
+fn pending_approval(organization: &str) -> Row {
     Row::Approval(Box::new(Approval {
         session: id("s1"),
         organization: org(organization),
@@ -368,7 +368,7 @@ fn asked(organization: &str) -> Row {
 
 #[test]
 fn approval_metering_encoding_is_stable() {
-    let Row::Approval(mut approval) = asked("acme") else {
+    let Row::Approval(mut approval) = pending_approval("acme") else {
         panic!("expected an approval row")
     };
     let id = decision::ApprovalId::parse("a").unwrap();
@@ -417,7 +417,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
     ] {
         let name = ApprovalId::parse(name).unwrap();
         shared.insert(Key::ApprovalOf(org(organization), name.clone()), Row::Mark);
-        shared.insert(Key::Approval(name), asked(organization));
+        shared.insert(Key::Approval(name), pending_approval(organization));
     }
     let alone: Table = shared.clone().into_iter().filter(|(key, _)| own(key)).collect();
     // Add more rows than one page scans, sorted before, between and after the tenant's rows.
@@ -435,15 +435,15 @@ fn lists_are_unaffected_by_other_tenants_rows() {
             shared.insert(Key::Revoked(format!("org/{other}/agent/b{number}")), revoked());
         }
     }
-    let by = of(Some("acme"));
+    let by = principal(Some("acme"));
     for limit in [1, 2, 3, 100] {
         assert_eq!(
-            told(&shared, &by, limit),
-            told(&alone, &by, limit),
+            listed_items(&shared, &by, limit),
+            listed_items(&alone, &by, limit),
             "pages of {limit}"
         );
     }
-    assert!(told(&alone, &by, 100).len() > 16);
+    assert!(listed_items(&alone, &by, 100).len() > 16);
 }
 
 #[test]
@@ -458,7 +458,7 @@ fn long_list_is_paginated_without_gaps() {
     loop {
         let listed = accounts(
             &rows,
-            &of(None),
+            &principal(None),
             AccountsWanted {
                 below: None,
                 page: page(1_000, after),

@@ -28,7 +28,7 @@ mod step;
 
 use std::path::{Path, PathBuf};
 
-use generator::{Cast, Rows};
+use generator::{Generator, Rows};
 use log::{batch, run};
 use machine::row::Read as _;
 use machine::{Batch, VERSION};
@@ -38,7 +38,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 const BATCHES: usize = 600;
 
-fn folder() -> PathBuf {
+fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases")
 }
 
@@ -49,16 +49,16 @@ type Log = (Vec<Batch>, Vec<u8>);
 #[test]
 fn logs_of_earlier_releases_replay_to_the_same_state() {
     let mut read = 0;
-    for file in std::fs::read_dir(folder()).unwrap() {
+    for file in std::fs::read_dir(directory()).unwrap() {
         let path = file.unwrap().path();
         let (log, expected): Log = minicbor::decode(&std::fs::read(&path).unwrap()).unwrap();
         let (mut rows, mut chain) = (Rows::new(), Vec::new());
-        for (place, batch) in log.iter().enumerate() {
-            let applied = run(&mut rows, &chain, place, batch);
+        for (index, batch) in log.iter().enumerate() {
+            let applied = run(&mut rows, &chain, index, batch);
             chain.extend(applied.entries);
         }
-        let came_to = rows.chain().unwrap().unwrap().fingerprint();
-        assert_eq!(came_to.to_vec(), expected, "{}", path.display());
+        let fingerprint = rows.chain().unwrap().unwrap().fingerprint();
+        assert_eq!(fingerprint.to_vec(), expected, "{}", path.display());
         read += 1;
     }
     assert!(read > 0, "tests/releases contains no logs");
@@ -70,27 +70,27 @@ fn writes_a_log() {
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[11; 32]);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let steps = vec(step::step(), 1..5);
-    let (mut rows, mut cast, mut now) = (Rows::new(), Cast::default(), 1_000_000_000);
+    let (mut rows, mut generator, mut now) = (Rows::new(), Generator::default(), 1_000_000_000);
     let (mut log, mut chain) = (Vec::new(), Vec::new());
-    let mut commands = Cast::form(0);
+    let mut commands = Generator::initial_commands(0);
     while log.len() < BATCHES {
         let batch = batch(log.len(), now, commands);
         let applied = run(&mut rows, &chain, log.len(), &batch);
         chain.extend(applied.entries);
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
-            cast.learn(&rows, command, reply);
+            generator.learn(&rows, command, reply);
         }
         log.push(batch);
         let next = steps.new_tree(&mut runner).unwrap().current();
-        commands = cast.commands(&rows, &chain, &mut now, &next);
+        commands = generator.commands(&rows, &chain, &mut now, &next);
         // Include the rare commands, because the next release must be able to decode every command.
-        commands.extend((log.len() % 4 == 0).then(|| rare_commands::seldom(log.len().try_into().unwrap())));
+        commands.extend((log.len() % 4 == 0).then(|| rare_commands::rare_command(log.len().try_into().unwrap())));
     }
-    let came_to = rows.chain().unwrap().unwrap().fingerprint().to_vec();
-    std::fs::create_dir_all(folder()).unwrap();
+    let fingerprint = rows.chain().unwrap().unwrap().fingerprint().to_vec();
+    std::fs::create_dir_all(directory()).unwrap();
     std::fs::write(
-        folder().join(format!("{VERSION}.cbor")),
-        minicbor::to_vec((log, came_to)).unwrap(),
+        directory().join(format!("{VERSION}.cbor")),
+        minicbor::to_vec((log, fingerprint)).unwrap(),
     )
     .unwrap();
 }

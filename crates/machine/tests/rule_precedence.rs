@@ -18,7 +18,7 @@ use machine::command::{Limit, Params, PreExec};
 use machine::reply::VerdictReply;
 use machine::row::HaltMode;
 use machine::{Guard, PauseScope, Window};
-use world::{ASKED, World, wide};
+use world::{CALL_NUMBER, World, lenient_guard};
 
 /// Describes how to make one rule match: the commands to apply first, and the changes to the guard,
 /// the call and the policy rule results.
@@ -148,7 +148,7 @@ fn answer(world: &mut World, causes: &[&Cause], guard: Guard) -> VerdictReply {
     // Add a policy rule, so that the call must carry rule results.
     guard.rules = vec![PolicyRule::new(RuleId::parse("a-rule").unwrap(), Effect::Ask)];
     world.put(guard);
-    let (mut call, mut matched) = (world.asked(), Matched::default());
+    let (mut call, mut matched) = (world.base_call(), Matched::default());
     for cause in causes {
         (cause.call)(&mut call);
         (cause.matched)(&mut matched);
@@ -157,7 +157,7 @@ fn answer(world: &mut World, causes: &[&Cause], guard: Guard) -> VerdictReply {
     world.call(call)
 }
 
-fn words(answer: &VerdictReply) -> Vec<String> {
+fn reasons(answer: &VerdictReply) -> Vec<String> {
     std::iter::once(&answer.reason)
         .chain(&answer.also)
         .map(|reason| reason.word().into_owned())
@@ -167,26 +167,26 @@ fn words(answer: &VerdictReply) -> Vec<String> {
 #[test]
 fn each_rule_matches_on_its_own() {
     for cause in ORDER.iter().chain([&X]) {
-        let answer = answer(&mut World::under(Guard::unlimited()), &[cause], wide());
-        assert_eq!(words(&answer), [cause.word], "{}", cause.name);
+        let answer = answer(&mut World::under(Guard::unlimited()), &[cause], lenient_guard());
+        assert_eq!(reasons(&answer), [cause.word], "{}", cause.name);
         assert_eq!(answer.verdict, cause.verdict, "{}", cause.name);
     }
-    let answer = answer(&mut World::under(Guard::unlimited()), &[], wide());
-    assert_eq!(words(&answer), ["within_thresholds"], "R10");
+    let answer = answer(&mut World::under(Guard::unlimited()), &[], lenient_guard());
+    assert_eq!(reasons(&answer), ["within_thresholds"], "R10");
 }
 
 #[test]
 fn higher_rule_decides_and_lower_rule_is_listed() {
     let mut pairs = 0;
-    for (place, upper) in ORDER.iter().enumerate() {
-        for lower in ORDER.iter().skip(place + 1) {
+    for (index, upper) in ORDER.iter().enumerate() {
+        for lower in ORDER.iter().skip(index + 1) {
             if exclude_each_other(upper, lower) {
                 continue;
             }
             let both = [upper, lower];
-            let answer = answer(&mut World::under(Guard::unlimited()), &both, wide());
+            let answer = answer(&mut World::under(Guard::unlimited()), &both, lenient_guard());
             let names = (upper.name, lower.name);
-            assert_eq!(words(&answer), [upper.word, lower.word], "{names:?}");
+            assert_eq!(reasons(&answer), [upper.word, lower.word], "{names:?}");
             assert_eq!(answer.verdict, upper.verdict, "{names:?}");
             pairs += 1;
         }
@@ -202,8 +202,8 @@ fn random_denial_applies_only_if_no_other_rule_matches() {
     // call.
     let apart = |cause: &&Cause| !matches!(cause.name, "P3 price" | "R5" | "R5b");
     for upper in ORDER.iter().filter(apart) {
-        let answer = answer(&mut World::under(Guard::unlimited()), &[upper, &X], wide());
-        assert_eq!(words(&answer), [upper.word], "{}", upper.name);
+        let answer = answer(&mut World::under(Guard::unlimited()), &[upper, &X], lenient_guard());
+        assert_eq!(reasons(&answer), [upper.word], "{}", upper.name);
     }
 }
 
@@ -211,23 +211,23 @@ fn random_denial_applies_only_if_no_other_rule_matches() {
 fn all_matching_rules_are_listed_in_order() {
     let kept = |cause: &&Cause| !matches!(cause.name, "R5b" | "R8" | "P3 params" | "R9");
     let causes: Vec<_> = ORDER.iter().filter(kept).collect();
-    let answer = answer(&mut World::under(Guard::unlimited()), &causes, wide());
+    let answer = answer(&mut World::under(Guard::unlimited()), &causes, lenient_guard());
     let order: Vec<_> = causes.iter().map(|cause| cause.word).collect();
-    assert_eq!(words(&answer), order);
+    assert_eq!(reasons(&answer), order);
 }
 
 /// Returns a world in which the call under test has been approved.
-fn released() -> World {
+fn approved_world() -> World {
     let mut world = World::under(Guard {
         pause_scope: PauseScope::Call,
         ..Guard::unlimited()
     });
     world.put(Guard {
         hitl: HitlRule::Always,
-        ..wide()
+        ..lenient_guard()
     });
-    let asked = world.asked();
-    let answer = world.call(asked);
+    let pending = world.base_call();
+    let answer = world.call(pending);
     world.approve(&answer.approval_id.unwrap());
     world
 }
@@ -235,25 +235,25 @@ fn released() -> World {
 #[test]
 fn approval_overrides_only_the_sessions_own_limits() {
     for cause in ORDER.iter().chain([&X]) {
-        let mut world = released();
+        let mut world = approved_world();
         match cause.name {
             // R4 checks the approval itself.
             "R4" => continue,
             // To make R3 match, allow another call with the same nonce first.
             "R3" => {
-                world.put(wide());
+                world.put(lenient_guard());
                 let other = PreExec {
-                    call_number: ASKED + 1,
-                    ..world.asked()
+                    call_number: CALL_NUMBER + 1,
+                    ..world.base_call()
                 };
                 assert_eq!(world.call(other).verdict, Verdict::Allow);
-                let answer = answer(&mut world, &[], wide());
-                assert_eq!(words(&answer), [cause.word], "R3");
+                let answer = answer(&mut world, &[], lenient_guard());
+                assert_eq!(reasons(&answer), [cause.word], "R3");
                 continue;
             }
             _ => {}
         }
-        let answer = answer(&mut world, &[cause], wide());
+        let answer = answer(&mut world, &[cause], lenient_guard());
         let (verdict, word) = match cause.own {
             true => (Verdict::Allow, "hitl_transition:approve"),
             false => (cause.verdict, cause.word),
@@ -266,15 +266,15 @@ fn approval_overrides_only_the_sessions_own_limits() {
         );
         // Ending the session also cancels the approval.
         let also = Vec::from_iter((cause.name == "K2").then_some("hitl_transition:terminal_no_effect"));
-        assert_eq!(words(&answer).split_off(1), also, "{}", cause.name);
+        assert_eq!(reasons(&answer).split_off(1), also, "{}", cause.name);
     }
     // The approval also overrides all of the session's own limits at once.
     let own: Vec<_> = ORDER
         .iter()
         .filter(|cause| cause.own && !matches!(cause.name, "R5b" | "R8"))
         .collect();
-    let answer = answer(&mut released(), &own, wide());
-    assert_eq!(words(&answer), ["hitl_transition:approve"]);
+    let answer = answer(&mut approved_world(), &own, lenient_guard());
+    assert_eq!(reasons(&answer), ["hitl_transition:approve"]);
 }
 
 #[test]
@@ -315,11 +315,11 @@ fn on_deny_requires_approval_only_for_eligible_rules() {
         let denials = ORDER.iter().filter(|cause| cause.verdict == Verdict::Deny);
         for cause in denials.chain([&X]) {
             let mut world = World::under(on_deny(Guard::unlimited(), rules));
-            let answer = answer(&mut world, &[cause], on_deny(wide(), rules));
+            let answer = answer(&mut world, &[cause], on_deny(lenient_guard(), rules));
             let asks = cause.liftable && listed || cause.name == "R5b";
             let verdict = if asks { Verdict::Hitl } else { Verdict::Deny };
             assert_eq!(
-                (answer.verdict, words(&answer)),
+                (answer.verdict, reasons(&answer)),
                 (verdict, vec![cause.word.to_owned()]),
                 "{}",
                 cause.name
@@ -339,9 +339,9 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
     for below in ["Q1", "Q2", "Q3", "Q5", "R6", "Q6 loop"] {
         let mut world = World::under(on_deny(Guard::unlimited()));
         let causes = [by_name("R5b"), by_name(below)];
-        let answer = answer(&mut world, &causes, on_deny(wide()));
+        let answer = answer(&mut world, &causes, on_deny(lenient_guard()));
         assert_eq!(answer.verdict, Verdict::Deny, "{below}");
-        assert_eq!(words(&answer), [by_name(below).word, "budget_overrun"], "{below}");
+        assert_eq!(reasons(&answer), [by_name(below).word, "budget_overrun"], "{below}");
     }
 }
 
@@ -353,15 +353,15 @@ fn paused_session_denies_other_calls_and_keeps_the_pending_one() {
     world.put(Guard {
         hitl: HitlRule::Always,
         pause_scope: PauseScope::Session,
-        ..wide()
+        ..lenient_guard()
     });
-    let asked = world.asked();
-    assert_eq!(words(&world.call(asked.clone())), ["hitl_all_calls"]);
+    let pending = world.base_call();
+    assert_eq!(reasons(&world.call(pending.clone())), ["hitl_all_calls"]);
     let other = PreExec {
-        call_number: ASKED + 1,
-        nonce: ASKED + 1,
-        ..asked.clone()
+        call_number: CALL_NUMBER + 1,
+        nonce: CALL_NUMBER + 1,
+        ..pending.clone()
     };
-    assert_eq!(words(&world.call(other)), ["session_paused", "hitl_all_calls"]);
-    assert_eq!(words(&world.call(asked)), ["hitl_pending"]);
+    assert_eq!(reasons(&world.call(other)), ["session_paused", "hitl_all_calls"]);
+    assert_eq!(reasons(&world.call(pending)), ["hitl_pending"]);
 }

@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use approvals::person_at_console;
+use approvals::console_command;
 use audit::chain::follows;
 use audit::{ChainHead, Entry, seal};
 use decision::{
     AgentId, ApprovalId, CredentialId, Digest, GuardId, Number, OrganizationId, RequestId, SessionId,
     SessionKey, Timestamp, ToolName,
 };
-use format::{recorded, told};
+use format::{format_entry, format_reply};
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
     AdvanceChannelCursor, AgentPattern, EndSession, Engage, Init, IssueCredential, Params, PostExec, PreExec,
@@ -30,7 +30,7 @@ use machine::reply::{Reply, VerdictReply};
 use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use machine::{Change, Overlay};
-use parse::{Failed, flag, guard, id, number, operator, request, required, root, signer, span};
+use parse::{ScriptError, flag, guard, id, number, operator, request, required, root, signer, parse_duration};
 use test_each_file::test_each_path;
 
 #[path = "script/approvals.rs"]
@@ -46,9 +46,9 @@ mod parse;
 #[path = "script/restore.rs"]
 mod restore;
 
-test_each_path! { in "crates/machine/tests/scripts" as holds => holds }
+test_each_path! { in "crates/machine/tests/scripts" as golden => run_script }
 
-fn holds(path: &Path) {
+fn run_script(path: &Path) {
     goldenscript::run(&mut Script::default(), path).unwrap();
 }
 
@@ -86,11 +86,11 @@ impl Default for Script {
 impl goldenscript::Runner for Script {
     type Command = Line;
 
-    fn run(&mut self, line: &Line, _context: &Context) -> Result<String, Failed> {
+    fn run(&mut self, line: &Line, _context: &Context) -> Result<String, ScriptError> {
         let mut args = line.consume_args();
         let mut output = match line.name.as_str() {
             "at" => {
-                self.now = Timestamp::ZERO.plus(span(args.next_pos().ok_or("missing time")?)?);
+                self.now = Timestamp::ZERO.plus(parse_duration(args.next_pos().ok_or("missing time")?)?);
                 String::new()
             }
             // Simulates the election of a new leader.
@@ -121,7 +121,7 @@ impl goldenscript::Runner for Script {
 
 // Parsing script lines into commands.
 impl Script {
-    fn command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
+    fn command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         Ok(match name {
             "init" => Command::Init(Init {
                 chain_id: "chain".to_owned(),
@@ -150,7 +150,7 @@ impl Script {
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),
-            "judged" | "saw" | "clear" | "bundle" => self.of_content(name, args)?,
+            "judged" | "saw" | "clear" | "bundle" => self.content_command(name, args)?,
             "post" => Command::PostExec(self.post_exec(args)?),
             "seen" => Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
@@ -231,11 +231,11 @@ impl Script {
                     id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
                     holder: self.agent_named(holder)?,
                     secret: Digest::of(b"secret"),
-                    valid_for: args.take_key("ttl").map_or(Ok(CREDENTIAL_LEAST), span)?,
+                    valid_for: args.take_key("ttl").map_or(Ok(CREDENTIAL_LEAST), parse_duration)?,
                     request: required(request(args)?, &format!("issue{}", self.index)),
                 })
             }
-            "link" | "open" | "used" | "leave" => person_at_console(name, args)?,
+            "link" | "open" | "used" | "leave" => console_command(name, args)?,
             "told" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
                 channel: args.next_pos().ok_or("missing channel name")?.to_owned(),
                 to: args.take_key("to").ok_or("missing argument `to`")?.parse()?,
@@ -268,7 +268,7 @@ impl Script {
         })
     }
 
-    fn pre_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PreExec, Failed> {
+    fn pre_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PreExec, ScriptError> {
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
         let by = self.owner(args, &session)?;
         let call_number = args.take_key("n").ok_or("missing argument `n`")?.parse()?;
@@ -312,7 +312,7 @@ impl Script {
         })
     }
 
-    fn post_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PostExec, Failed> {
+    fn post_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PostExec, ScriptError> {
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
         let model = args.take_key("model").unwrap_or("").to_owned();
         Ok(PostExec {
@@ -338,7 +338,7 @@ impl Script {
         })
     }
 
-    fn halt(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
+    fn halt(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let by = operator(args)?;
         let scope = args.next_pos().ok_or("missing halt scope")?;
         let scope = match scope.strip_prefix("session/") {
@@ -361,7 +361,7 @@ impl Script {
                     "drain" => HaltMode::Drain,
                     other => return Err(format!("unknown halt mode: {other}").into()),
                 },
-                ttl: args.take_key("ttl").map(span).transpose()?,
+                ttl: args.take_key("ttl").map(parse_duration).transpose()?,
                 two_person: flag(args, "two_person")?,
             })
         } else {
@@ -375,26 +375,26 @@ impl Script {
         })
     }
 
-    fn session(&self, name: &str) -> Result<SessionId, Failed> {
+    fn session(&self, name: &str) -> Result<SessionId, ScriptError> {
         let number: usize = match name.parse() {
             Ok(number) => number,
             Err(_) => return Ok(SessionId::parse(name)?),
         };
-        let minted = number.checked_sub(1).and_then(|place| self.sessions.get(place));
-        minted
+        let id = number.checked_sub(1).and_then(|index| self.sessions.get(index));
+        id
             .cloned()
             .ok_or_else(|| format!("session {number} does not exist").into())
     }
 
     /// Returns the agent that owns the session, unless the line specifies `by=`.
-    fn owner(&self, args: &mut ArgumentConsumer<'_>, session: &SessionId) -> Result<Principal, Failed> {
+    fn owner(&self, args: &mut ArgumentConsumer<'_>, session: &SessionId) -> Result<Principal, ScriptError> {
         match self.rows.get(&Key::Session(session.clone())) {
             Some(Row::Session(row)) => self.agent(args, row.organization.as_str(), row.agent.as_str()),
             _ => self.agent(args, "acme", "bot-1"),
         }
     }
 
-    fn agent(&self, args: &mut ArgumentConsumer<'_>, org: &str, agent: &str) -> Result<Principal, Failed> {
+    fn agent(&self, args: &mut ArgumentConsumer<'_>, org: &str, agent: &str) -> Result<Principal, ScriptError> {
         let own = format!("org/{org}/agent/{agent}");
         Ok(Principal {
             credential: args.take_key("key").map(CredentialId::parse).transpose()?,
@@ -402,7 +402,7 @@ impl Script {
         })
     }
 
-    fn agent_named(&self, name: &str) -> Result<Principal, Failed> {
+    fn agent_named(&self, name: &str) -> Result<Principal, ScriptError> {
         let machine::Scope::Agent(organization, agent) = name.parse()? else {
             return Err(format!("{name} is not an agent").into());
         };
@@ -418,20 +418,20 @@ impl Script {
 
 // Applying commands and formatting the results.
 impl Script {
-    fn apply(&mut self, commands: Vec<Command>) -> Result<String, Failed> {
+    fn apply(&mut self, commands: Vec<Command>) -> Result<String, ScriptError> {
         let applied = self.step(commands)?;
         let mut output = String::new();
         for reply in &applied.replies {
-            writeln!(output, "{}", told(reply))?;
+            writeln!(output, "{}", format_reply(reply))?;
         }
         // Abbreviate six or more consecutive entries of one kind to the first two and the last.
         for run in applied.entries.chunk_by(|one, next| one.kind == next.kind) {
-            for (place, entry) in run.iter().enumerate() {
-                match run.len() - place {
-                    left if place < 2 || left == 1 || run.len() < 6 => {
-                        writeln!(output, "  {}", recorded(entry))?
+            for (index, entry) in run.iter().enumerate() {
+                match run.len() - index {
+                    left if index < 2 || left == 1 || run.len() < 6 => {
+                        writeln!(output, "  {}", format_entry(entry))?
                     }
-                    left if place == 2 => writeln!(output, "  … {}", left - 1)?,
+                    left if index == 2 => writeln!(output, "  … {}", left - 1)?,
                     _ => {}
                 }
             }
@@ -440,25 +440,25 @@ impl Script {
     }
 
     /// Restores a new cluster from the current rows, as if they were a backup.
-    fn restored(&mut self, key: u8) -> Result<String, Failed> {
+    fn restored(&mut self, key: u8) -> Result<String, ScriptError> {
         let chain = match restore::restore(&mut self.rows, self.now, key) {
             Ok(chain) => chain,
-            Err(refusal) => return Ok(told(&Reply::Refused(refusal))),
+            Err(refusal) => return Ok(format_reply(&Reply::Refused(refusal))),
         };
         let old = self.head.take().ok_or("cannot restore before `init`")?;
         self.replayer = Default::default();
         chain.iter().try_for_each(|entry| self.replayer.push(entry))?;
         self.head = chain.last().map(ChainHead::at);
-        let told = chain.iter().map(|entry| format!("  {}\n", recorded(entry)));
-        let told = told
+        let output = chain.iter().map(|entry| format!("  {}\n", format_entry(entry)));
+        let output = output
             .collect::<String>()
             .replace(&decision::hex(&old.hash), "HEAD");
         self.entries = chain;
-        Ok(told)
+        Ok(output)
     }
 
     /// Applies one batch, and checks the audit chain and the invariants.
-    fn step(&mut self, commands: Vec<Command>) -> Result<Applied, Failed> {
+    fn step(&mut self, commands: Vec<Command>) -> Result<Applied, ScriptError> {
         self.index += 1;
         let batch = Batch {
             proposed: self.now,
@@ -472,21 +472,21 @@ impl Script {
             term: self.term,
             index: self.index,
         };
-        let mut working = Overlay::over(&self.rows);
+        let mut overlay = Overlay::over(&self.rows);
         let context = machine::ApplyInput {
             at,
             members: &[],
             entries: &self.entries.as_slice(),
         };
-        let applied = machine::apply(&mut working, context, &batch)?;
-        for change in working.into_changes() {
+        let applied = machine::apply(&mut overlay, context, &batch)?;
+        for change in overlay.into_changes() {
             match change {
                 Change::Put(key, row, _) => self.rows.insert(key, row),
                 Change::Delete(key) => self.rows.remove(&key),
             };
         }
         for reply in &applied.replies {
-            self.learn(reply);
+            self.record_ids(reply);
         }
         let mut head = self.head.take().unwrap_or_else(|| ChainHead::empty("chain"));
         for entry in &applied.entries {
@@ -497,8 +497,8 @@ impl Script {
             self.replayer.push(entry)?;
             head = audit::link(&head, entry.clone()).head;
         }
-        if let Some(Row::Chain(Chain { head: told, .. })) = self.rows.get(&Key::Chain)
-            && *told != head
+        if let Some(Row::Chain(Chain { head: stored, .. })) = self.rows.get(&Key::Chain)
+            && *stored != head
         {
             return Err("the stored chain head does not match the last audit entry".into());
         }
@@ -512,7 +512,7 @@ impl Script {
         }
     }
 
-    fn learn(&mut self, reply: &Reply) {
+    fn record_ids(&mut self, reply: &Reply) {
         match reply {
             Reply::Registered(registered) if !self.sessions.contains(&registered.session) => {
                 self.sessions.push(registered.session.clone());
@@ -528,12 +528,12 @@ impl Script {
     }
 
     /// Sends many calls with distinct parameters, one per batch: `fill from=1 to=300`.
-    fn fill(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failed> {
+    fn fill(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
         let (from, to) = (number(args, "from", 1)?, number(args, "to", 1)?);
         let cost = args.take_key("cost").map(str::parse).transpose()?;
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
         let (by, settle) = (self.owner(args, &session)?, flag(args, "settle")?);
-        let mut told = BTreeMap::<String, u64>::new();
+        let mut counts = BTreeMap::<String, u64>::new();
         for call_number in from..=to {
             let call = Command::PreExec(PreExec {
                 by: by.clone(),
@@ -577,20 +577,20 @@ impl Script {
                     Reply::Settled(_) => "settled".to_owned(),
                     other => format!("{other:?}"),
                 };
-                *told.entry(word).or_default() += 1;
+                *counts.entry(word).or_default() += 1;
             }
         }
-        Ok(told
+        Ok(counts
             .iter()
             .map(|(word, times)| format!("{word} × {times}\n"))
             .collect())
     }
 
     /// Sends many partial reports for one call, with the request IDs `part1` to `part<to>`.
-    fn parts(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failed> {
+    fn parts(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
         let to = number(args, "to", 1)?;
         let report = self.post_exec(args)?;
-        let mut told = BTreeMap::<String, u64>::new();
+        let mut counts = BTreeMap::<String, u64>::new();
         for part in 1..=to {
             let id = format!("part{part}");
             let report = PostExec {
@@ -603,23 +603,23 @@ impl Script {
             };
             for reply in self.step(vec![Command::PostExec(report)])?.replies {
                 let name = format!("{reply:?}");
-                *told
+                *counts
                     .entry(name.split('(').next().unwrap_or_default().to_owned())
                     .or_default() += 1;
             }
         }
-        Ok(told
+        Ok(counts
             .iter()
             .map(|(word, times)| format!("{word} × {times}\n"))
             .collect())
     }
 
     /// Seals the entries `from` to `to`, using the signing key derived from the seed `key`.
-    fn seal(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failed> {
+    fn seal(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
         let signer = signer(args.take_key("key").unwrap_or("1"))?;
         let (from, to) = (number(args, "from", 1)?, number(args, "to", 1)?);
-        let within = |entry: &&Entry| (from..=to).contains(&entry.sequence);
-        let mut range: Vec<Entry> = self.entries.iter().filter(within).cloned().collect();
+        let in_range = |entry: &&Entry| (from..=to).contains(&entry.sequence);
+        let mut range: Vec<Entry> = self.entries.iter().filter(in_range).cloned().collect();
         if range.is_empty() {
             // The range is past the head of the chain, so sign the last entry instead.
             range.extend(self.entries.last().cloned());

@@ -26,7 +26,7 @@ use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, mar
 use audit::{Entry, Kind};
 use authority::{Authority, Person, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
-use generator::{Cast, Rows};
+use generator::{Generator, Rows};
 use machine::command::{EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation};
 use machine::signed_command::{self, SignedCommandError, SignedCommandVerifier};
 use machine::{Command, Reply};
@@ -53,7 +53,7 @@ impl World {
             now: 3_600 * SECOND,
             ..Self::default()
         };
-        for mut command in Cast::form(0) {
+        for mut command in Generator::initial_commands(0) {
             if let Command::Init(init) = &mut command {
                 init.authorities.clone_from(&authorities);
             }
@@ -71,7 +71,7 @@ impl World {
     }
 
     fn by(&self, person: &Person, command: Command) -> Command {
-        person.signs(command, "chain", self.now)
+        person.sign(command, "chain", self.now)
     }
 
     fn send(&mut self, command: Command) -> Reply {
@@ -91,16 +91,16 @@ impl World {
     }
 
     #[track_caller]
-    fn refuses(&mut self, command: Command, because: &str) {
+    fn assert_rejected(&mut self, command: Command, because: &str) {
         let why = self.refusal(command).unwrap_or_default();
         assert!(why.contains(because), "expected a rejection containing {because:?}, got {why:?}");
     }
 }
 
 fn checked(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
-    let mut orders = SignedCommandVerifier::default();
-    chain.iter().try_for_each(|entry| orders.push(entry))?;
-    Ok((orders.signed, orders.vouched))
+    let mut verifier = SignedCommandVerifier::default();
+    chain.iter().try_for_each(|entry| verifier.push(entry))?;
+    Ok((verifier.signed, verifier.vouched))
 }
 
 fn named(name: &str) -> Principal {
@@ -134,14 +134,14 @@ fn set(authorities: TrustStore, id: &str) -> Command {
 /// command, the first successful one with the state before it.
 fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (World, Command)>) {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
-    let (mut world, mut cast, mut firsts) = (
-        World::under(authority, Some(authority.alone())),
-        Cast::default(),
+    let (mut world, mut generator, mut firsts) = (
+        World::under(authority, Some(authority.trust_store())),
+        Generator::default(),
         BTreeMap::new(),
     );
     while world.place < 20_000 {
         let steps = steps.new_tree(&mut runner).unwrap().current();
-        for mut command in cast.commands(&world.rows, &world.chain, &mut world.now, &steps) {
+        for mut command in generator.commands(&world.rows, &world.chain, &mut world.now, &steps) {
             if let Command::Decide(decide) = &mut command {
                 decide.by.name = decide.by.name.replace("/admin/", "/approver/");
             }
@@ -157,7 +157,7 @@ fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (Wor
             {
                 firsts.insert(verb, (before, signed));
             }
-            cast.learn(&world.rows, &command, &reply);
+            generator.learn(&world.rows, &command, &reply);
         }
     }
     (world, firsts)
@@ -178,7 +178,7 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
             world.chain.retain(|entry| entry.kind != Kind::AccessDenied);
             world.chain
         };
-        let (meant, mut unsigned) = (entries(honest.clone()), honest.clone());
+        let (intended, mut unsigned) = (entries(honest.clone()), honest.clone());
         let signature = unsigned.by_mut().unwrap().signature.take();
         assert_eq!(entries(unsigned.clone()), [], "{verb}");
         let bytes = machine::row::bytes(&unsigned);
@@ -192,7 +192,7 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
             };
             changed.by_mut().unwrap().signature.clone_from(&signature);
             let made = entries(changed.clone());
-            assert!(made.is_empty() || made == meant, "{changed:?}\nfor {honest:?}");
+            assert!(made.is_empty() || made == intended, "{changed:?}\nfor {honest:?}");
         }
     }
 }
@@ -218,8 +218,8 @@ fn forged_commands_in_an_export_are_detected() {
         },
     ];
     for (verb, (before, _)) in firsts {
-        let mut orders = SignedCommandVerifier::default();
-        before.chain.iter().for_each(|entry| orders.push(entry).unwrap());
+        let mut verifier = SignedCommandVerifier::default();
+        before.chain.iter().for_each(|entry| verifier.push(entry).unwrap());
         let honest = world.chain[before.chain.len()..]
             .iter()
             .find(|it| it.signed_command.is_some())
@@ -228,20 +228,20 @@ fn forged_commands_in_an_export_are_detected() {
             let mut forged = honest.clone();
             forge(&mut forged);
             assert!(
-                orders.clone().push(&forged).is_err(),
+                verifier.clone().push(&forged).is_err(),
                 "{verb}, {number}: {forged:?}"
             );
         }
-        assert_eq!(orders.push(honest), Ok(()));
+        assert_eq!(verifier.push(honest), Ok(()));
         let again = (verb != CommandKind::ChangeMembers).then_some(SignedCommandError::Again);
-        assert_eq!(orders.push(honest).err(), again, "{verb}");
+        assert_eq!(verifier.push(honest).err(), again, "{verb}");
     }
 }
 
 #[test]
 fn signature_is_bound_to_user_role_cluster_and_time() {
     let (authority, another) = (Authority::new(), Authority::new());
-    let mut world = World::under(&authority, Some(authority.alone()));
+    let mut world = World::under(&authority, Some(authority.trust_store()));
     let (root, now, order) = (authority.issue(ROOT), world.now, |name| grant(named(name), "g"));
     let tenant = "org/globex/admin/cem";
     let rows = [
@@ -269,21 +269,21 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
             "not for its role",
         ),
         (world.signed(&authority, order(tenant)), "may not act on org/acme"),
-        (root.signs(order(ROOT), "staging", now), "not of this order"),
+        (root.sign(order(ROOT), "staging", now), "not of this order"),
         (
-            root.signs(order(ROOT), "chain", now - 301 * SECOND),
+            root.sign(order(ROOT), "chain", now - 301 * SECOND),
             "set the clock",
         ),
         (
-            root.signs(order(ROOT), "chain", now + 301 * SECOND),
+            root.sign(order(ROOT), "chain", now + 301 * SECOND),
             "set the clock",
         ),
     ];
     for (command, because) in rows {
-        world.refuses(command, because);
+        world.assert_rejected(command, because);
     }
     let (once, before) = (
-        root.signs(order(ROOT), "chain", now - 300 * SECOND),
+        root.sign(order(ROOT), "chain", now - 300 * SECOND),
         world.chain.len(),
     );
     assert_eq!(
@@ -308,15 +308,15 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         judged_at: None,
     });
     assert_eq!(world.refusal(revoke), None, "a revocation needs no signature");
-    world.refuses(world.by(&root, grant(named(ROOT), "h")), "revoked, by spki/");
+    world.assert_rejected(world.by(&root, grant(named(ROOT), "h")), "revoked, by spki/");
 
     // Move log time two years ahead. The signature is accepted once the clocks are correct again.
     let root = authority.issue(ROOT);
     world.now += 730 * 86_400 * SECOND;
-    world.refuses(world.by(&root, grant(named(ROOT), "i")), "not valid then");
+    world.assert_rejected(world.by(&root, grant(named(ROOT), "i")), "not valid then");
     world.clock = Some(now);
     assert_eq!(
-        world.refusal(root.signs(grant(named(ROOT), "i"), "chain", now)),
+        world.refusal(root.sign(grant(named(ROOT), "i"), "chain", now)),
         None
     );
     assert!(checked(&world.chain).is_ok());
@@ -326,26 +326,26 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
 fn ca_change_needs_a_signer_trusted_before_and_after() {
     let (old, new) = (Authority::new(), Authority::new());
     let mut world = World::under(&old, None);
-    world.refuses(set(old.alone(), "a"), "not signed");
-    assert_eq!(world.refusal(world.signed(&old, set(old.alone(), "a"))), None);
+    world.assert_rejected(set(old.trust_store(), "a"), "not signed");
+    assert_eq!(world.refusal(world.signed(&old, set(old.trust_store(), "a"))), None);
     for signer in [&old, &new] {
-        world.refuses(
-            world.signed(signer, set(new.alone(), "b")),
+        world.assert_rejected(
+            world.signed(signer, set(new.trust_store(), "b")),
             "none of the cluster's authorities",
         );
     }
-    let mut both = old.alone();
+    let mut both = old.trust_store();
     both.certificates.push(new.certificate.clone().into());
     both.signing_exempt = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
     assert_eq!(world.refusal(world.signed(&old, set(both, "b"))), None);
 
     assert_eq!(world.refusal(grant(named(ROOT), "c")), None, "an exempt user needs no signature");
-    world.refuses(grant(named("cluster/admin/eve"), "d"), "not signed");
-    world.refuses(grant(named("org/acme/approver/ada"), "d"), "not for its role");
-    world.refuses(set(new.alone(), "e"), "not signed");
+    world.assert_rejected(grant(named("cluster/admin/eve"), "d"), "not signed");
+    world.assert_rejected(grant(named("org/acme/approver/ada"), "d"), "not for its role");
+    world.assert_rejected(set(new.trust_store(), "e"), "not signed");
 
-    assert_eq!(world.refusal(world.signed(&new, set(new.alone(), "e"))), None);
-    world.refuses(
+    assert_eq!(world.refusal(world.signed(&new, set(new.trust_store(), "e"))), None);
+    world.assert_rejected(
         world.signed(&old, grant(named(ROOT), "f")),
         "none of the cluster's authorities",
     );
@@ -355,7 +355,7 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
 #[test]
 fn browser_key_signs_only_during_a_signed_console_session() {
     let authority = Authority::new();
-    let mut world = World::under(&authority, Some(authority.alone()));
+    let mut world = World::under(&authority, Some(authority.trust_store()));
     let id = |secret: &str| CredentialId::parse(&secret.repeat(32)).unwrap();
     let shows = |secret: &str| Principal {
         credential: Some(id(secret)),
@@ -389,10 +389,10 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         BTreeSet::from_iter(opened.map(|it| world.refusal(it))),
         [None].into()
     );
-    world.refuses(with("d", grant(shows("d"), "g")), "not signed");
-    world.refuses(with("d", grant(shows("b"), "g")), "not of this order");
-    world.refuses(with("a", grant(shows("b"), "g")), "not of this order");
-    world.refuses(with("b", grant(named(ROOT), "g")), "cannot be read");
+    world.assert_rejected(with("d", grant(shows("d"), "g")), "not signed");
+    world.assert_rejected(with("d", grant(shows("b"), "g")), "not of this order");
+    world.assert_rejected(with("a", grant(shows("b"), "g")), "not of this order");
+    world.assert_rejected(with("b", grant(named(ROOT), "g")), "cannot be read");
     assert_eq!(world.refusal(with("b", grant(shows("b"), "g"))), None);
     let end = EndConsole {
         by: named(ROOT),
@@ -401,7 +401,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         reason: "out".into(),
     };
     assert_eq!(world.refusal(Command::EndConsole(end)), None);
-    world.refuses(with("b", grant(shows("b"), "h")), "revoked, or has expired");
+    world.assert_rejected(with("b", grant(shows("b"), "h")), "revoked, or has expired");
     assert_eq!(checked(&world.chain), Ok((6, 1)));
 }
 
@@ -409,7 +409,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
 #[test]
 fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     let authority = Authority::new();
-    let mut world = World::under(&authority, Some(authority.alone()));
+    let mut world = World::under(&authority, Some(authority.trust_store()));
     let open = OpenConsole {
         by: Principal::of_cluster("org/acme/admin/ann"),
         id: CredentialId::parse("a").unwrap(),
@@ -418,7 +418,7 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
         until: None,
         key: None,
     };
-    world.refuses(Command::OpenConsole(open), "not for its role");
+    world.assert_rejected(Command::OpenConsole(open), "not for its role");
 
     let order = |by: Principal, mark: &str, revoke, two_person, id: &str| {
         Command::SetRevocation(SetRevocation {

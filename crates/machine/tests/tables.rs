@@ -346,10 +346,10 @@ fn each_trip_policy_trips_only_on_its_rules() {
             again,
         ),
     ];
-    for (rule, reason, behaviour, seed, guard, before, call) in cases {
+    for (rule, reason, behaviour, every_denial, guard, before, call) in cases {
         for (policy, trips) in [
             (TripPolicy::Behaviour, behaviour),
-            (TripPolicy::EveryDenial, seed),
+            (TripPolicy::EveryDenial, every_denial),
             (TripPolicy::Never, false),
         ] {
             let mut world = World::under(Guard {
@@ -433,11 +433,11 @@ fn approval_requests_and_random_denials_never_trip() {
             trip_policy: policy,
             ..Guard::default()
         });
-        let most = PreExec {
+        let max = PreExec {
             estimate: Some(NanoUsd::new(999)),
             ..world.plain(1)
         };
-        assert_eq!(world.call(most), Ok(Reason::WithinThresholds));
+        assert_eq!(world.call(max), Ok(Reason::WithinThresholds));
         let free = PreExec {
             estimate: Some(NanoUsd::ZERO),
             ..world.plain(2)
@@ -520,7 +520,7 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
         (None, vec![], "acme", "bot-1", false),
         (None, vec![prefix("")], "acme", "bot-1", false),
     ];
-    for (own, agents, organization, agent, speaks) in rows {
+    for (own, agents, organization, agent, may_act) in rows {
         let principal = Principal {
             name: "someone".into(),
             organization: own.map(|own| OrganizationId::parse(own).unwrap()),
@@ -534,7 +534,7 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
         );
         assert_eq!(
             principal.speaks_for(&organization, &agent),
-            speaks,
+            may_act,
             "{principal:?} {agent}"
         );
         let reaches = own.is_none_or(|own| own == organization.as_str());
@@ -637,12 +637,12 @@ fn guard_with_a_negative_cost_or_nonpositive_budget_is_rejected() {
 
 #[test]
 fn default_session_limits_apply_if_the_guard_sets_none() {
-    for (place, most) in [("org/acme/agent/bot-1", 1_000), ("org/acme", 100_000)] {
-        for (open, opens) in [(most - 1, true), (most, false)] {
+    for (key, max) in [("org/acme/agent/bot-1", 1_000), ("org/acme", 100_000)] {
+        for (open, opens) in [(max - 1, true), (max, false)] {
             let mut world = World::under(Guard::default());
-            let place = Key::Tally(place.parse().unwrap());
-            let Some(Row::ScopeState(tally)) = world.rows.get_mut(&place) else {
-                panic!("{place:?}")
+            let key = Key::Tally(key.parse().unwrap());
+            let Some(Row::ScopeState(tally)) = world.rows.get_mut(&key) else {
+                panic!("{key:?}")
             };
             // Set the counter directly instead of registering that many sessions.
             tally.open = open;
@@ -652,7 +652,7 @@ fn default_session_limits_apply_if_the_guard_sets_none() {
             assert_eq!(
                 matches!(reply, Reply::Registered(_)),
                 opens,
-                "{place:?} {open}: {reply:?}"
+                "{key:?} {open}: {reply:?}"
             );
         }
     }

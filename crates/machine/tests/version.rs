@@ -28,7 +28,7 @@ struct World {
 
 impl World {
     /// Returns a cluster that was initialized with the oldest supported version.
-    fn founded() -> Self {
+    fn initialized() -> Self {
         let mut world = Self::default();
         world.send(OLDEST, vec![init()]).unwrap();
         world
@@ -61,9 +61,9 @@ impl World {
             authenticated_by_node,
             clock: None,
         };
-        let mut working = Overlay::over(&self.rows);
-        let applied = apply(&mut working, context, &batch)?;
-        for change in working.into_changes() {
+        let mut overlay = Overlay::over(&self.rows);
+        let applied = apply(&mut overlay, context, &batch)?;
+        for change in overlay.into_changes() {
             match change {
                 Change::Put(key, row, _) => drop(self.rows.insert(key, row)),
                 Change::Delete(key) => drop(self.rows.remove(&key)),
@@ -115,7 +115,7 @@ fn members(change: &str) -> Command {
 
 #[test]
 fn cluster_starts_with_the_version_of_its_first_batch() {
-    assert_eq!(World::founded().version(), OLDEST);
+    assert_eq!(World::initialized().version(), OLDEST);
     let mut world = World::default();
     world.send(VERSION, vec![init()]).unwrap();
     assert_eq!(world.version(), VERSION);
@@ -123,7 +123,7 @@ fn cluster_starts_with_the_version_of_its_first_batch() {
 
 #[test]
 fn batch_with_another_version_is_not_applied() {
-    let mut world = World::founded();
+    let mut world = World::initialized();
     let (rows, entries) = (world.rows.clone(), world.entries.clone());
     for version in [OLDEST - 1, OLDEST + 1] {
         let replies = world.send(version, vec![members("a"), Command::Due]).unwrap();
@@ -140,7 +140,7 @@ fn batch_with_another_version_is_not_applied() {
 
 #[test]
 fn invalid_version_activations_are_rejected() {
-    let mut world = World::founded();
+    let mut world = World::initialized();
     let other = Principal {
         organization: Some(decision::OrganizationId::parse("acme").unwrap()),
         ..root()
@@ -172,7 +172,7 @@ fn invalid_version_activations_are_rejected() {
 #[cfg_attr(not(feature = "next-version"), ignore = "needs the `next-version` feature")]
 fn activation_needs_the_exact_members_and_applies_immediately() {
     const NEXT: u32 = OLDEST + 1;
-    let mut world = World::founded();
+    let mut world = World::initialized();
     for some in [&MEMBERS[..2], &[3, 5, 8, 9], &[8, 5, 3], &[]] {
         let replies = world.send(OLDEST, vec![activate(NEXT, some)]).unwrap();
         assert!(
@@ -190,11 +190,11 @@ fn activation_needs_the_exact_members_and_applies_immediately() {
     assert_eq!(replies[1], Reply::OtherVersion(NEXT));
     let entry = world.entries.last().unwrap();
     assert_eq!(entry.kind, audit::Kind::VersionActivated);
-    let said = audit::Detail::Activated {
+    let expected = audit::Detail::Activated {
         version: NEXT,
         members: MEMBERS.to_vec(),
     };
-    assert_eq!(audit::Detail::of(entry), Ok(said));
+    assert_eq!(audit::Detail::of(entry), Ok(expected));
     assert!(matches!(
         world.send(NEXT, vec![members("b")]).unwrap()[0],
         Reply::Done(_)
@@ -203,21 +203,21 @@ fn activation_needs_the_exact_members_and_applies_immediately() {
 
 #[test]
 fn unsupported_version_is_a_version_fault_not_corruption() {
-    let mut world = World::founded();
+    let mut world = World::initialized();
     let mut cluster = world.rows.cluster().unwrap().unwrap();
     cluster.version = VERSION + 1;
     world.rows.insert(Key::Cluster, Row::Cluster(cluster));
     let fault = world.send(VERSION, vec![Command::Due]).unwrap_err();
     let needs = VERSION + 1;
     assert!(
-        matches!(&fault, Fault::Version { needs: said, .. } if *said == needs),
+        matches!(&fault, Fault::Version { needs: actual, .. } if *actual == needs),
         "{fault:?}"
     );
-    let said = fault.to_string();
-    assert!(said.contains(&format!("version {needs}")), "{said}");
-    assert!(!said.contains("damaged"), "{said}");
+    let actual = fault.to_string();
+    assert!(actual.contains(&format!("version {needs}")), "{actual}");
+    assert!(!actual.contains("damaged"), "{actual}");
     // The binary must also stop instead of rejecting an activation that newer nodes may apply.
-    let fault = World::founded().send(OLDEST, vec![activate(OLDEST + 1, &MEMBERS)]);
+    let fault = World::initialized().send(OLDEST, vec![activate(OLDEST + 1, &MEMBERS)]);
     assert_eq!(fault.is_err(), OLDEST == VERSION, "{fault:?}");
     let mut empty = World::default();
     assert!(empty.send(VERSION + 1, vec![init()]).is_err());
@@ -225,10 +225,10 @@ fn unsupported_version_is_a_version_fault_not_corruption() {
 
 #[test]
 fn audit_entries_record_the_authenticating_node() {
-    let mut world = World::founded();
-    let vouched = vec![Some("n2".to_owned()), None];
+    let mut world = World::initialized();
+    let nodes = vec![Some("n2".to_owned()), None];
     let commands = vec![members("a"), members("b"), members("c")];
-    world.send_for(OLDEST, commands, vouched).unwrap();
+    world.send_for(OLDEST, commands, nodes).unwrap();
     let names: Vec<_> = world
         .entries
         .iter()
@@ -239,7 +239,7 @@ fn audit_entries_record_the_authenticating_node() {
 
 #[test]
 fn seal_with_an_invalid_signature_is_rejected() {
-    let mut world = World::founded();
+    let mut world = World::initialized();
     let signer = Signer::from_seed(&[7; 32]);
     let key = Command::RegisterKey(RegisterKey {
         node: "n1".into(),
@@ -266,12 +266,12 @@ fn seal_with_an_invalid_signature_is_rejected() {
 #[test]
 fn state_digest_is_independent_of_batch_grouping() {
     let states = |together: bool| {
-        let mut world = World::founded();
+        let mut world = World::initialized();
         let digest = |world: &World| world.rows.chain().unwrap().unwrap().state;
         let before = digest(&world);
         if together {
             // Apply two batches to one overlay, as the store does for a group of log entries.
-            let mut working = Overlay::over(&world.rows);
+            let mut overlay = Overlay::over(&world.rows);
             for (index, change) in [(2, "a"), (3, "b")] {
                 let batch = Batch {
                     proposed: Timestamp::from_nanos(index),
@@ -281,9 +281,9 @@ fn state_digest_is_independent_of_batch_grouping() {
                     authenticated_by_node: Vec::new(),
                     clock: None,
                 };
-                apply(&mut working, Position { term: 1, index }, &batch).unwrap();
+                apply(&mut overlay, Position { term: 1, index }, &batch).unwrap();
             }
-            return (before, working.chain().unwrap().unwrap().state);
+            return (before, overlay.chain().unwrap().unwrap().state);
         }
         for (index, change) in [(2, "a"), (3, "b")] {
             world
@@ -322,7 +322,7 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
             two_person: false,
         })
     };
-    let mut world = World::founded();
+    let mut world = World::initialized();
     // The last two requests are retries.
     for (id, before, changes) in [
         ("a", false, 1),

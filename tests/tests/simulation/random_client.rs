@@ -10,9 +10,9 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Client, SimResult};
 
-use crate::generator::{Cast, Rows};
+use crate::generator::{Generator, Rows};
 use crate::names::GUARDS;
-use crate::rare_commands::seldom;
+use crate::rare_commands::rare_command;
 use crate::step::{Step, step};
 use crate::scripted_clients::FAULT_PHASE;
 
@@ -24,15 +24,15 @@ pub async fn random_client(mut client: Client) -> SimResult {
     client.rng.fill_bytes(&mut seed);
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
-    let (steps, mut cast) = (step(), Cast::default());
-    for command in Cast::form(client.rng.random_range(0..GUARDS)) {
-        send(&mut client, &mut cast, &command, true).await;
+    let (steps, mut generator) = (step(), Generator::default());
+    for command in Generator::initial_commands(client.rng.random_range(0..GUARDS)) {
+        send(&mut client, &mut generator, &command, true).await;
     }
     while turmoil::sim_elapsed().unwrap_or_default() < FAULT_PHASE {
         let pause = client.rng.random_range(50..400);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if client.rng.random_bool(0.15) {
-            let command = seldom(client.rng.random());
+            let command = rare_command(client.rng.random());
             client.attempt(&command).await;
         }
         let next = steps
@@ -44,15 +44,15 @@ pub async fn random_client(mut client: Client) -> SimResult {
             continue;
         }
         let Some(rows) = rows(&client) else { continue };
-        for command in cast.commands(&rows, &[], &mut 0, &[next]) {
+        for command in generator.commands(&rows, &[], &mut 0, &[next]) {
             let retry = client.rng.random_bool(0.7);
-            send(&mut client, &mut cast, &command, retry).await;
+            send(&mut client, &mut generator, &command, retry).await;
         }
     }
     Ok(())
 }
 
-async fn send(client: &mut Client, cast: &mut Cast, command: &Command, retry: bool) {
+async fn send(client: &mut Client, generator: &mut Generator, command: &Command, retry: bool) {
     if !may_send(command) {
         return;
     }
@@ -65,7 +65,7 @@ async fn send(client: &mut Client, cast: &mut Cast, command: &Command, retry: bo
     let until = turmoil::sim_elapsed().unwrap_or_default() + VISIBILITY_TIMEOUT;
     while turmoil::sim_elapsed().unwrap_or_default() < until {
         if let Some(rows) = rows(client).filter(|rows| is_visible(rows, &reply)) {
-            return cast.learn(&rows, command, &reply);
+            return generator.learn(&rows, command, &reply);
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

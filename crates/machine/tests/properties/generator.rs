@@ -15,9 +15,9 @@ use machine::row::Approval;
 use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, GuardScope, Scope};
 
-use super::lookup::{approval_at, facts, hold_at, person_about, seal, stopped, used};
+use super::lookup::{approval_at, facts, hold_at, decide_approval, seal, halted_scope, used};
 use super::names::{
-    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_of, digest, guard_at, guards, operators, person, request,
+    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_principal, digest, guard_at, guards, admin_request, person, request,
     root, set_meter, allocation,
 };
 use super::step::{Call, Report, SESSIONS, Step};
@@ -27,7 +27,7 @@ pub type Rows = BTreeMap<Key, Row>;
 /// A command generator. It tracks the sessions that steps can refer to and the recent commands that
 /// they can resend.
 #[derive(Default)]
-pub struct Cast {
+pub struct Generator {
     sessions: Vec<(SessionId, usize)>,
     sent: Vec<Command>,
 }
@@ -35,10 +35,10 @@ pub struct Cast {
 /// The number of recent commands that are kept for resending.
 const SENT_MAX: usize = 64;
 
-impl Cast {
+impl Generator {
     /// Returns the commands that initialize a cluster with the given default guard, budgets for two
     /// organizations, a guard tree and three sessions.
-    pub fn form(guard: usize) -> Vec<Command> {
+    pub fn initial_commands(guard: usize) -> Vec<Command> {
         let fund = |account: &str, limit| {
             Command::SetBudget(SetBudget {
                 by: root(),
@@ -48,11 +48,11 @@ impl Cast {
                 justification: String::new(),
             })
         };
-        let put = |scope: &str, place| {
+        let put = |scope: &str, index| {
             let scope: GuardScope = scope.parse().unwrap();
             Command::PutGuard(PutGuard {
                 by: root(),
-                guard: guard_at(&scope, place),
+                guard: guard_at(&scope, index),
                 request: request(&format!("formed-{scope}"), ""),
                 scope,
                 justification: String::new(),
@@ -61,7 +61,7 @@ impl Cast {
         let open = |agent: usize, guard: Option<&str>| {
             let (organization, name) = AGENTS[agent];
             Command::Register(Register {
-                by: agent_of(agent),
+                by: agent_principal(agent),
                 organization: OrganizationId::parse(organization).unwrap(),
                 agent: AgentId::parse(name).unwrap(),
                 resume: None,
@@ -111,8 +111,8 @@ impl Cast {
         };
         let owner = (session.organization.as_str(), session.agent.as_str());
         let agent = AGENTS.iter().position(|agent| *agent == owner).unwrap();
-        match self.free_place(rows) {
-            Some(place) if place < self.sessions.len() => self.sessions[place] = (id, agent),
+        match self.free_slot(rows) {
+            Some(index) if index < self.sessions.len() => self.sessions[index] = (id, agent),
             Some(_) => self.sessions.push((id, agent)),
             None => {}
         }
@@ -120,14 +120,14 @@ impl Cast {
 
     /// Returns the slot for a new session. There are `SESSIONS` slots, and an ended session's slot
     /// is reused.
-    fn free_place(&self, rows: &Rows) -> Option<usize> {
+    fn free_slot(&self, rows: &Rows) -> Option<usize> {
         let ended = |(id, _): &(SessionId, usize)| {
             rows.session(id)
                 .unwrap()
                 .is_none_or(|session| session.ended_at.is_some())
         };
-        let room = (self.sessions.len() < SESSIONS).then_some(self.sessions.len());
-        self.sessions.iter().position(ended).or(room)
+        let unused = (self.sessions.len() < SESSIONS).then_some(self.sessions.len());
+        self.sessions.iter().position(ended).or(unused)
     }
 
     /// Converts steps into the commands of one batch. A `Wait` step advances `now` instead.
@@ -144,8 +144,8 @@ impl Cast {
     }
 
     /// Returns the session in a slot and the index of its agent. The slot index wraps around.
-    fn session_at(&self, place: usize) -> Option<&(SessionId, usize)> {
-        self.sessions.get(place.checked_rem(self.sessions.len())?)
+    fn session_at(&self, index: usize) -> Option<&(SessionId, usize)> {
+        self.sessions.get(index.checked_rem(self.sessions.len())?)
     }
 
     /// Converts a step into a command. Returns `None` if the step refers to something that does not
@@ -154,9 +154,9 @@ impl Cast {
         Some(match step {
             Step::Wait(_) => return None,
             Step::Due => Command::Due,
-            Step::Again(back) => {
-                let place = self.sent.len().checked_sub(back + 1)?;
-                self.sent.get(place)?.clone()
+            Step::Resend(back) => {
+                let index = self.sent.len().checked_sub(back + 1)?;
+                self.sent.get(index)?.clone()
             }
             Step::Register { .. } => Command::Register(self.register(rows, step)?),
             Step::Call(call) => Command::PreExec(self.pre_exec(rows, call)?),
@@ -170,13 +170,13 @@ impl Cast {
                 Command::PreExec(self.follow(rows, id, &approval, *successor, *changed, *request)?)
             }
             Step::Report(report) => Command::PostExec(self.post_exec(rows, report)?),
-            Step::Seen(place) => Command::RecordHeartbeats(RecordHeartbeats {
-                sessions: vec![self.session_at(*place)?.0.clone()],
+            Step::Heartbeat(index) => Command::RecordHeartbeats(RecordHeartbeats {
+                sessions: vec![self.session_at(*index)?.0.clone()],
             }),
-            Step::End(place) => {
-                let (session, agent) = self.session_at(*place)?.clone();
+            Step::End(index) => {
+                let (session, agent) = self.session_at(*index)?.clone();
                 Command::EndSession(EndSession {
-                    by: agent_of(agent),
+                    by: agent_principal(agent),
                     session,
                 })
             }
@@ -199,7 +199,7 @@ impl Cast {
                 request,
             } => {
                 let scope: GuardScope = GUARD_SCOPES[*scope].parse().unwrap();
-                let request = operators(*request, &format!("{scope} {guard}"));
+                let request = admin_request(*request, &format!("{scope} {guard}"));
                 let mut guard = guard_at(&scope, *guard);
                 guard.version = if *stale { 1 } else { 0 };
                 Command::PutGuard(PutGuard {
@@ -220,16 +220,16 @@ impl Cast {
                 session: self.session_at(*session)?.0.clone(),
                 act: *act,
                 justification: "so".into(),
-                request: operators(*request, &format!("{act:?} {session}")),
+                request: admin_request(*request, &format!("{act:?} {session}")),
             }),
             Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
                 by: root(),
                 session: self.session_at(*session)?.0.clone(),
                 labels: Default::default(),
                 justification: "so".into(),
-                request: operators(*request, &format!("clear {session}")),
+                request: admin_request(*request, &format!("clear {session}")),
             }),
-            Step::Decide { .. } => person_about(rows, step)?,
+            Step::Decide { .. } => decide_approval(rows, step)?,
             Step::Redeem {
                 session,
                 call,
@@ -246,11 +246,11 @@ impl Cast {
                 change: "add-learner 5".into(),
             }),
             Step::Refused => Command::Refused(RecordAuthFailure {
-                by: agent_of(0),
+                by: agent_principal(0),
                 rpc: "Engage".into(),
                 why: "an agent engages nothing".into(),
             }),
-            Step::Init => Self::form(0).remove(0),
+            Step::Init => Self::initial_commands(0).remove(0),
         })
     }
 
@@ -266,16 +266,16 @@ impl Cast {
             return None;
         };
         if resume.is_none() {
-            self.free_place(rows)?;
+            self.free_slot(rows)?;
         }
         let resume = match resume {
-            Some(place) => Some(self.session_at(*place)?.0.clone()),
+            Some(index) => Some(self.session_at(*index)?.0.clone()),
             None => None,
         };
         let (organization, name) = AGENTS[*agent];
         let guard = guard.map(|guard| decision::GuardId::parse(["team", "left", "none"][guard]).unwrap());
         Some(Register {
-            by: agent_of(*agent),
+            by: agent_principal(*agent),
             organization: OrganizationId::parse(organization).unwrap(),
             agent: AgentId::parse(name).unwrap(),
             request: id.map(|id| {
@@ -295,7 +295,7 @@ impl Cast {
 
     fn pre_exec(&self, rows: &Rows, call: &Call) -> Option<PreExec> {
         let (session, agent) = self.session_at(call.session)?.clone();
-        let agent = if call.stranger {
+        let agent = if call.wrong_agent {
             (agent + 1) % AGENTS.len()
         } else {
             agent
@@ -317,8 +317,8 @@ impl Cast {
             2 | 3 => Params::HashOnly,
             _ => Params::Clear,
         };
-        let mut asked = PreExec {
-            by: agent_of(agent),
+        let mut pre_exec = PreExec {
+            by: agent_principal(agent),
             session,
             call_number: number,
             tool: ToolName::parse(&format!("tool-{}", call.tool)).unwrap(),
@@ -329,7 +329,7 @@ impl Cast {
             request: None,
             parent_guard: call.parent.then(|| "left".to_owned()),
             approval: match call.approval {
-                Some(place) => Some(approval_at(rows, place)?.0),
+                Some(index) => Some(approval_at(rows, index)?.0),
                 None => None,
             },
             numbers: Vec::new(),
@@ -338,9 +338,9 @@ impl Cast {
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
         };
-        asked.rules = facts(rows, &asked, call.digest, call.stale);
-        asked.request = call.request.map(|id| called(&asked, id));
-        Some(asked)
+        pre_exec.rules = facts(rows, &pre_exec, call.digest, call.stale);
+        pre_exec.request = call.request.map(|id| call_request(&pre_exec, id));
+        Some(pre_exec)
     }
 
     /// Returns the original call of an approval, or its successor. If `changed` is set, the call
@@ -357,7 +357,7 @@ impl Cast {
         let owner = (approval.organization.as_str(), approval.agent.as_str());
         let agent = AGENTS.iter().position(|agent| *agent == owner)?;
         let mut call = PreExec {
-            by: agent_of(agent),
+            by: agent_principal(agent),
             session: approval.session.clone(),
             call_number: approval.call_number,
             tool: approval.tool.clone(),
@@ -384,14 +384,14 @@ impl Cast {
         }
         let arguments = (0..3).find(|number| call.digest == Some(digest(*number)));
         call.rules = facts(rows, &call, arguments.unwrap_or(7), false);
-        call.request = request.map(|id| called(&call, id));
+        call.request = request.map(|id| call_request(&call, id));
         Some(call)
     }
 
     fn post_exec(&self, rows: &Rows, report: &Report) -> Option<PostExec> {
         let (session, agent) = self.session_at(report.session)?.clone();
         let number = match report.hold {
-            Some(place) => hold_at(rows, &session, place)?,
+            Some(index) => hold_at(rows, &session, index)?,
             None => report.number,
         };
         let Report {
@@ -402,7 +402,7 @@ impl Cast {
             ..
         } = report;
         Some(PostExec {
-            by: agent_of(agent),
+            by: agent_principal(agent),
             session,
             call_number: number,
             actual: cost.map(NanoUsd::new),
@@ -410,8 +410,8 @@ impl Cast {
             error_signal: false,
             partial: *partial,
             request: report.request.map(|id| {
-                let said = format!("report {number} {cost:?} {success} {partial} {tokens}");
-                request(&format!("p{id}"), &said)
+                let payload = format!("report {number} {cost:?} {success} {partial} {tokens}");
+                request(&format!("p{id}"), &payload)
             }),
             tokens_in: *tokens,
             tokens_out: 0,
@@ -447,7 +447,7 @@ impl Cast {
                     }
                     _ => Limit::Amount(used.saturating_add(NanoUsd::new(more - 6))),
                 };
-                let request = operators(*request, &format!("{account} {limit:?}"));
+                let request = admin_request(*request, &format!("{account} {limit:?}"));
                 Command::SetBudget(SetBudget {
                     by,
                     account,
@@ -462,7 +462,7 @@ impl Cast {
                 request,
             } => {
                 let account = self.account(*account)?;
-                let request = operators(*request, &format!("grant {account} {amount}"));
+                let request = admin_request(*request, &format!("grant {account} {amount}"));
                 Command::GrantBudget(GrantBudget {
                     by,
                     account,
@@ -482,7 +482,7 @@ impl Cast {
                     .unwrap()
                     .map_or(NanoUsd::ZERO, |account| account.spent);
                 let amount = amount.map_or(NanoUsd::ZERO.saturating_sub(all), NanoUsd::new);
-                let request = operators(*request, &format!("adjust {account} {amount}"));
+                let request = admin_request(*request, &format!("adjust {account} {amount}"));
                 Command::AdjustSpend(AdjustSpend {
                     by,
                     account,
@@ -506,10 +506,10 @@ impl Cast {
                 request,
             } => {
                 let scope = self.scope(*scope)?;
-                let said = format!("engage {scope} {mode:?} {ttl:?} {two_person}");
+                let payload = format!("engage {scope} {mode:?} {ttl:?} {two_person}");
                 Command::Engage(Engage {
                     by: person(*by),
-                    request: operators(*request, &said),
+                    request: admin_request(*request, &payload),
                     scope,
                     reason: "stop".into(),
                     incident_id: String::new(),
@@ -519,10 +519,10 @@ impl Cast {
                 })
             }
             Step::Release { by, scope, request } => {
-                let scope = stopped(rows, *scope).or_else(|| self.scope(*scope))?;
+                let scope = halted_scope(rows, *scope).or_else(|| self.scope(*scope))?;
                 Command::Release(Release {
                     by: person(*by),
-                    request: operators(*request, &format!("release {scope}")),
+                    request: admin_request(*request, &format!("release {scope}")),
                     scope,
                     justification: "go".into(),
                     incident_id: String::new(),
@@ -538,33 +538,33 @@ impl Cast {
         let ticket = rows.call(&session, call_number).unwrap()?.ticket?.id;
         let ticket = if wrong { "tkt_other".to_owned() } else { ticket };
         Some(Redeem {
-            by: agent_of(agent),
-            request: operators(id, &format!("redeem {session} {call_number} {ticket}")),
+            by: agent_principal(agent),
+            request: admin_request(id, &format!("redeem {session} {call_number} {ticket}")),
             session,
             call_number,
             ticket,
         })
     }
 
-    fn account(&self, place: usize) -> Option<AccountId> {
-        match ACCOUNTS.get(place) {
+    fn account(&self, index: usize) -> Option<AccountId> {
+        match ACCOUNTS.get(index) {
             Some(account) => Some(account.parse().unwrap()),
             None => Some(AccountId::Session(
-                self.session_at(place - ACCOUNTS.len())?.0.clone(),
+                self.session_at(index - ACCOUNTS.len())?.0.clone(),
             )),
         }
     }
 
-    fn scope(&self, place: usize) -> Option<Scope> {
-        match SCOPES.get(place) {
+    fn scope(&self, index: usize) -> Option<Scope> {
+        match SCOPES.get(index) {
             Some(scope) => Some(scope.parse().unwrap()),
-            None => Some(Scope::Session(self.session_at(place - SCOPES.len())?.0.clone())),
+            None => Some(Scope::Session(self.session_at(index - SCOPES.len())?.0.clone())),
         }
     }
 }
 
 /// Returns a call's idempotency key, with a digest of the fields that a retry must match.
-fn called(call: &PreExec, id: u8) -> machine::command::Request {
+fn call_request(call: &PreExec, id: u8) -> machine::command::Request {
     let PreExec {
         call_number,
         nonce,
@@ -573,6 +573,6 @@ fn called(call: &PreExec, id: u8) -> machine::command::Request {
         estimate,
         ..
     } = call;
-    let said = format!("call {call_number} {nonce} {tool} {digest:?} {estimate:?}");
-    request(&format!("r{id}"), &said)
+    let payload = format!("call {call_number} {nonce} {tool} {digest:?} {estimate:?}");
+    request(&format!("r{id}"), &payload)
 }

@@ -8,10 +8,10 @@ use machine::row::{Key, Row};
 use machine::{Applied, ApplyInput, Batch, Change, Command, Overlay, Position, VERSION, apply};
 
 /// Builds the batch for a zero-based log position.
-pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
+pub fn batch(index: usize, now: u64, commands: Vec<Command>) -> Batch {
     Batch {
         proposed: Timestamp::from_nanos(now),
-        seed: u128::try_from(place).unwrap().to_be_bytes(),
+        seed: u128::try_from(index).unwrap().to_be_bytes(),
         version: VERSION,
         authenticated_by_node: Vec::new(),
         clock: None,
@@ -20,18 +20,18 @@ pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
 }
 
 /// Applies one batch to `rows`. `chain` contains the audit entries of all earlier batches.
-pub fn run(rows: &mut BTreeMap<Key, Row>, chain: &[Entry], place: usize, batch: &Batch) -> Applied {
+pub fn run(rows: &mut BTreeMap<Key, Row>, chain: &[Entry], index: usize, batch: &Batch) -> Applied {
     let context = ApplyInput {
         at: Position {
             term: 1,
-            index: u64::try_from(place).unwrap() + 1,
+            index: u64::try_from(index).unwrap() + 1,
         },
         members: &[],
         entries: &chain,
     };
-    let mut working = Overlay::over(rows);
-    let applied = apply(&mut working, context, batch).unwrap();
-    for change in working.into_changes() {
+    let mut overlay = Overlay::over(rows);
+    let applied = apply(&mut overlay, context, batch).unwrap();
+    for change in overlay.into_changes() {
         match change {
             Change::Put(key, row, _) => rows.insert(key, row),
             Change::Delete(key) => rows.remove(&key),

@@ -9,31 +9,31 @@ use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, Entries as _, GuardPath, Scope};
 
 use super::generator::Rows;
-use super::names::{arguments, digest, operators, person};
-use super::step::{Said, Step};
+use super::names::{arguments, digest, admin_request, person};
+use super::step::{DecisionKind, Step};
 
 /// Evaluates the policy rules on the session's guard path. Returns `None` if there are no rules.
 pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<RuleFacts> {
     let session = rows.session(&call.session).unwrap()?;
-    let leash = GuardPath::of(rows, &session).unwrap();
+    let guard_path = GuardPath::of(rows, &session).unwrap();
     let text = arguments(digest);
     let value = Value::parse(&text, 8).unwrap();
     let params = (call.params != Params::HashOnly).then_some(&value);
     let facts = machine::guard::evaluate::evaluate_arguments(
-        &leash,
+        &guard_path,
         &session,
         call,
         (&session.metadata, params),
         &mut Default::default(),
     )?;
     Some(RuleFacts {
-        policy_digest: if stale { Digest::of(b"old") } else { leash.digest() },
+        policy_digest: if stale { Digest::of(b"old") } else { guard_path.digest() },
         ..facts
     })
 }
 
 /// Returns the Nth approval. Unfinished approvals come first, from newest to oldest.
-pub fn approval_at(rows: &Rows, place: usize) -> Option<(ApprovalId, Approval)> {
+pub fn approval_at(rows: &Rows, index: usize) -> Option<(ApprovalId, Approval)> {
     let range = Key::Approval(ApprovalId::below_all())..Key::Approval(ApprovalId::above_all());
     let mut all: Vec<_> = rows
         .range(range)
@@ -43,27 +43,27 @@ pub fn approval_at(rows: &Rows, place: usize) -> Option<(ApprovalId, Approval)> 
         })
         .collect();
     all.sort_by_key(|(_, approval)| (approval.status.is_over(), std::cmp::Reverse(approval.opened_at)));
-    all.into_iter().nth(place)
+    all.into_iter().nth(index)
 }
 
 /// Returns the call number of the session's Nth hold, counting from the newest.
-pub fn hold_at(rows: &Rows, session: &SessionId, place: usize) -> Option<u64> {
+pub fn hold_at(rows: &Rows, session: &SessionId, index: usize) -> Option<u64> {
     let range = Key::Hold(session.clone(), 0)..Key::Hold(session.clone(), u64::MAX);
     let mut numbers = rows.range(range).rev().filter_map(|(key, _)| match key {
         Key::Hold(_, number) => Some(*number),
         _ => None,
     });
-    numbers.nth(place)
+    numbers.nth(index)
 }
 
 /// Returns the Nth scope that has an engaged halt. The index wraps around.
-pub fn stopped(rows: &Rows, place: usize) -> Option<Scope> {
-    let stands = |(key, row): (&Key, &Row)| match (key, row) {
+pub fn halted_scope(rows: &Rows, index: usize) -> Option<Scope> {
+    let engaged = |(key, row): (&Key, &Row)| match (key, row) {
         (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
         _ => None,
     };
-    let all: Vec<_> = rows.iter().filter_map(stands).collect();
-    all.get(place.checked_rem(all.len())?).cloned()
+    let all: Vec<_> = rows.iter().filter_map(engaged).collect();
+    all.get(index.checked_rem(all.len())?).cloned()
 }
 
 pub fn used(rows: &Rows, account: &AccountId) -> NanoUsd {
@@ -74,7 +74,7 @@ pub fn used(rows: &Rows, account: &AccountId) -> NanoUsd {
 }
 
 /// Converts a `Decide` step into an approver's command.
-pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
+pub fn decide_approval(rows: &Rows, step: &Step) -> Option<Command> {
     Some(match step {
         Step::Decide {
             by,
@@ -85,18 +85,18 @@ pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
         } => {
             let (id, approval) = approval_at(rows, *approval)?;
             let decision = match *decision {
-                Said::Approve => ApprovalDecision::Approve,
-                Said::Reject => ApprovalDecision::Reject,
-                Said::Defer => ApprovalDecision::Defer,
-                Said::Escalate => ApprovalDecision::Escalate,
-                Said::Modify(number, nonce) => ApprovalDecision::Modify(Successor {
+                DecisionKind::Approve => ApprovalDecision::Approve,
+                DecisionKind::Reject => ApprovalDecision::Reject,
+                DecisionKind::Defer => ApprovalDecision::Defer,
+                DecisionKind::Escalate => ApprovalDecision::Escalate,
+                DecisionKind::Modify(number, nonce) => ApprovalDecision::Modify(Successor {
                     call_number: 0,
                     nonce,
                     digest: digest(number),
                     request: None,
                 }),
             };
-            let said = format!("{id} {decision:?} {stale}");
+            let payload = format!("{id} {decision:?} {stale}");
             Command::Decide(Decide {
                 by: person(*by),
                 approval: id,
@@ -107,7 +107,7 @@ pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
                     approval.info_digest
                 },
                 note: String::new(),
-                request: operators(*request, &said),
+                request: admin_request(*request, &payload),
             })
         }
         _ => return None,

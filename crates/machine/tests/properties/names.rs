@@ -68,8 +68,8 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
 /// The number of users: two admins of acme, one of globex, and two cluster admins.
 pub const PEOPLE: usize = 5;
 
-pub fn person(place: usize) -> Principal {
-    match place {
+pub fn person(index: usize) -> Principal {
+    match index {
         0 => principal("org/acme/admin/ann", Some("acme")),
         1 => principal("org/acme/admin/bob", Some("acme")),
         2 => principal("org/globex/admin/cem", Some("globex")),
@@ -78,8 +78,8 @@ pub fn person(place: usize) -> Principal {
     }
 }
 
-pub fn agent_of(place: usize) -> Principal {
-    let (organization, agent) = AGENTS[place];
+pub fn agent_principal(index: usize) -> Principal {
+    let (organization, agent) = AGENTS[index];
     Principal {
         agents: vec![AgentPattern::Exact(AgentId::parse(agent).unwrap())],
         ..principal(&format!("org/{organization}/agent/{agent}"), Some(organization))
@@ -93,7 +93,7 @@ pub fn request(id: &str, payload: &str) -> Request {
     }
 }
 
-pub fn operators(id: u16, payload: &str) -> Request {
+pub fn admin_request(id: u16, payload: &str) -> Request {
     request(&format!("o{id}"), payload)
 }
 
@@ -106,17 +106,17 @@ pub fn digest(number: u8) -> Digest {
 }
 
 /// Returns the Nth test guard, with a parent and an agent list that suit `scope`.
-pub fn guard_at(scope: &GuardScope, place: usize) -> Guard {
-    let mut guard = guards(place);
+pub fn guard_at(scope: &GuardScope, index: usize) -> Guard {
+    let mut guard = guards(index);
     match scope {
         GuardScope::Named(_, id) => {
             guard.parent = (id.as_str() == "left").then(|| GuardId::parse("team").unwrap());
             // Guard 9 lists no agents, which denies the sessions that already use the scope.
-            if place != 9 {
+            if index != 9 {
                 guard.agents = vec![AgentPattern::Prefix("bot".into())];
             }
         }
-        GuardScope::Organization(_) if place.is_multiple_of(2) => guard.parent = GuardId::parse("team").ok(),
+        GuardScope::Organization(_) if index.is_multiple_of(2) => guard.parent = GuardId::parse("team").ok(),
         GuardScope::Organization(_) | GuardScope::Agent(..) => {}
         GuardScope::Default | GuardScope::Ceiling => {}
     }
@@ -126,7 +126,7 @@ pub fn guard_at(scope: &GuardScope, place: usize) -> Guard {
 pub const GUARDS: usize = 22;
 
 /// Returns the Nth test guard. Each one enables different limits.
-pub fn guards(place: usize) -> Guard {
+pub fn guards(index: usize) -> Guard {
     let tool_1 = || ToolPattern::parse("tool-1").unwrap();
     let guard = Guard {
         default_cost: NanoUsd::new(2),
@@ -134,7 +134,7 @@ pub fn guards(place: usize) -> Guard {
         ..Guard::default()
     };
     let budget = |nanos| Some(NanoUsd::new(nanos));
-    match place {
+    match index {
         0 => guard,
         1 => Guard {
             budget: budget(12),
@@ -291,13 +291,13 @@ fn rules() -> Vec<policy::Rule> {
     ]
 }
 
-pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Command {
-    let name = decision::MeterName::parse(&format!("m{place}")).unwrap();
-    let only = |at, text| Vec::from_iter((place == at).then(|| decision::Pattern::parse(text).unwrap()));
+pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Command {
+    let name = decision::MeterName::parse(&format!("m{index}")).unwrap();
+    let only = |at, text| Vec::from_iter((index == at).then(|| decision::Pattern::parse(text).unwrap()));
     let meter = Meter {
         name: name.clone(),
-        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][place],
-        period: [Period::Hour, Period::Hour, Period::Day, Period::Week][place],
+        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][index],
+        period: [Period::Hour, Period::Hour, Period::Day, Period::Week][index],
         // With this offset, the first hourly period ends one minute after log time starts.
         offset_minutes: -1,
         tools: only(2, "*-1"),
@@ -307,7 +307,7 @@ pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Comm
     };
     Command::SetMeter(SetMeter {
         by: root(),
-        request: operators(id, &format!("meter {account} {place} {amount}")),
+        request: admin_request(id, &format!("meter {account} {index} {amount}")),
         account,
         change: if amount > 0 {
             MeterChange::Put(meter)
@@ -321,7 +321,7 @@ pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Comm
 pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
     let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
     let (by, justification) = (root(), String::new());
-    let request = operators(id, &format!("allocation {kind} {amount:?}"));
+    let request = admin_request(id, &format!("allocation {kind} {amount:?}"));
     match amount {
         Some(amount) => Command::AllocateBudget(AllocateBudget {
             by,

@@ -18,72 +18,72 @@ use super::world::session;
 
 pub type Checked = Result<(), String>;
 
-pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> Checked {
-    if holds { Ok(()) } else { Err(what()) }
+pub fn ensure(condition: bool, message: impl FnOnce() -> String) -> Checked {
+    if condition { Ok(()) } else { Err(message()) }
 }
 
 /// A session ID and a call number.
-type Called = (String, u64);
+type CallKey = (String, u64);
 
 #[derive(Default)]
-pub struct Promises {
+pub struct Oracle {
     head: Option<ChainHead>,
     /// The scopes that have an engaged halt, with its mode.
-    stopped: BTreeMap<String, HaltMode>,
+    halts: BTreeMap<String, HaltMode>,
     /// The session IDs and nonces of allowed calls.
     allowed: BTreeSet<(String, u64)>,
     /// The session IDs and nonces of calls that must never be allowed.
-    dead: BTreeSet<(String, u64)>,
-    asked: BTreeMap<String, Asked>,
-    redeemed: BTreeSet<Called>,
+    forbidden: BTreeSet<(String, u64)>,
+    approvals: BTreeMap<String, ApprovalModel>,
+    redeemed: BTreeSet<CallKey>,
     /// The amount charged for each call, and its hold, which lists the accounts to charge.
-    charged: BTreeMap<Called, NanoUsd>,
-    paths: BTreeMap<Called, Hold>,
+    charged: BTreeMap<CallKey, NanoUsd>,
+    paths: BTreeMap<CallKey, Hold>,
     /// The accounts that have been allocations at any time.
     allocated: BTreeSet<AccountId>,
     /// The meter periods that have been closed.
     closed: BTreeSet<(String, String)>,
     /// The sum of the adjustments to each account.
-    booked: BTreeMap<AccountId, i128>,
+    adjusted: BTreeMap<AccountId, i128>,
 }
 
 /// The oracle's model of an approval request.
-struct Asked {
+struct ApprovalModel {
     session: String,
     nonce: u64,
     arguments: Vec<u8>,
     tool: String,
-    said: Said,
+    state: ApprovalState,
     by_pause: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Said {
-    Nothing,
+enum ApprovalState {
+    Undecided,
     Approve,
     Modify,
     /// The approval is finished and can no longer authorize a call.
-    Over,
+    Finished,
 }
 
-impl Promises {
+impl Oracle {
     /// Updates the model with the audit entries of one batch, and checks the entries and replies.
     pub fn check(&mut self, before: &Rows, rows: &Rows, batch: &Batch, applied: &Applied) -> Checked {
-        let stopped = self.stopped.clone();
-        self.book(batch, applied);
+        let halts = self.halts.clone();
+        self.record_adjustments(batch, applied);
         labels_only_grow(before, rows, applied)?;
-        let guards_stay = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
+        let guards_unchanged = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
         for entry in &applied.entries {
             self.follow(entry)?;
-            let scopes = scopes(rows, entry, guards_stay);
+            let scopes = scopes(rows, entry, guards_unchanged);
             self.check_entry(rows, entry, &scopes)
-                .map_err(|what| format!("entry {} ({}): {what}", entry.sequence, entry.kind))?;
+                .map_err(|message| format!("entry {} ({}): {message}", entry.sequence, entry.kind))?;
         }
         for reply in &applied.replies {
-            if let Reply::Verdict(answer) = reply
-                && answer.verdict == Verdict::Allow
+            if let Reply::Verdict(verdict) = reply
+                && verdict.verdict == Verdict::Allow
             {
-                self.check_told(before, &stopped, applied, answer)?;
+                self.check_allow_reply(before, &halts, applied, verdict)?;
             }
         }
         self.check_money(rows)
@@ -97,51 +97,51 @@ impl Promises {
     }
 
     fn check_entry(&mut self, rows: &Rows, entry: &Entry, scopes: &[String]) -> Checked {
-        let said = Detail::of(entry).unwrap();
-        let called = (entry.session_id.clone(), entry.call_number);
+        let detail = Detail::of(entry).unwrap();
+        let call_key = (entry.session_id.clone(), entry.call_number);
         match entry.kind {
-            Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => match said {
+            Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => match detail {
                 Detail::Engaged { scope, mode, .. } => {
-                    let stands = self.stopped.entry(scope).or_insert(mode);
-                    *stands = mode.max(*stands);
+                    let strongest = self.halts.entry(scope).or_insert(mode);
+                    *strongest = mode.max(*strongest);
                 }
-                Detail::Lifted { scope, .. } => drop(self.stopped.remove(&scope)),
+                Detail::Lifted { scope, .. } => drop(self.halts.remove(&scope)),
                 other => return Err(format!("{other:?}")),
             },
-            Kind::Settlement | Kind::HoldExpired => match said {
+            Kind::Settlement | Kind::HoldExpired => match detail {
                 Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => {
-                    self.charged.insert(called, charged);
+                    self.charged.insert(call_key, charged);
                 }
                 other => return Err(format!("{other:?}")),
             },
             Kind::SessionRegistered => {
-                let drained = self.stops(scopes, HaltMode::Drain);
+                let drained = self.active_halt(scopes, HaltMode::Drain);
                 ensure(drained != Some(HaltMode::Drain), || {
                     "a session was opened during a drain".into()
                 })?;
             }
             Kind::SessionUnpaused | Kind::SessionEnded => {
-                let is_paused = self.stops(scopes, HaltMode::Pause).is_some();
+                let is_paused = self.active_halt(scopes, HaltMode::Pause).is_some();
                 self.cancel(&entry.session_id, is_paused);
             }
             // If an undecided approval that only a pause required expires, its call is decided
             // again.
             Kind::ApprovalExpired
                 if self
-                    .asked
+                    .approvals
                     .get(&entry.approval_id)
-                    .is_some_and(|asked| asked.by_pause && asked.said == Said::Nothing) => {}
+                    .is_some_and(|model| model.by_pause && model.state == ApprovalState::Undecided) => {}
             Kind::ApprovalExpired => self.finish(&entry.approval_id),
             Kind::ApprovalDecided => match entry.reason.as_str() {
-                "approve" => self.decide(&entry.approval_id, Said::Approve),
-                "modify" => self.decide(&entry.approval_id, Said::Modify),
+                "approve" => self.decide(&entry.approval_id, ApprovalState::Approve),
+                "modify" => self.decide(&entry.approval_id, ApprovalState::Modify),
                 "reject" => self.finish(&entry.approval_id),
                 _ => {}
             },
             Kind::TicketRedeemed if entry.reason == "redeemed" => {
-                let stopped = self.stops(scopes, HaltMode::Pause);
-                ensure(stopped.is_none(), || "a ticket was redeemed during a halt or pause".into())?;
-                ensure(self.redeemed.insert(called), || "a ticket was redeemed twice".into())?;
+                let halts = self.active_halt(scopes, HaltMode::Pause);
+                ensure(halts.is_none(), || "a ticket was redeemed during a halt or pause".into())?;
+                ensure(self.redeemed.insert(call_key), || "a ticket was redeemed twice".into())?;
             }
             Kind::Allocation => drop(
                 self.allocated
@@ -166,36 +166,36 @@ impl Promises {
         match entry.verdict {
             Some(Verdict::Allow) => {}
             Some(Verdict::Hitl) => {
-                self.asked.entry(entry.approval_id.clone()).or_insert(Asked {
+                self.approvals.entry(entry.approval_id.clone()).or_insert(ApprovalModel {
                     session: entry.session_id.clone(),
                     nonce: nonce.1,
                     arguments: entry.tool_params_hash.clone(),
                     tool: entry.tool_name.clone(),
-                    said: Said::Nothing,
+                    state: ApprovalState::Undecided,
                     by_pause: entry.reason.starts_with("run_halted:"),
                 });
                 return Ok(());
             }
             Some(Verdict::Deny) | None => return Ok(()),
         }
-        ensure(self.stops(scopes, HaltMode::Pause).is_none(), || {
+        ensure(self.active_halt(scopes, HaltMode::Pause).is_none(), || {
             "a call was allowed during a halt or pause".into()
         })?;
-        ensure(!self.dead.contains(&nonce), || "a call was allowed after its approval had finished".into())?;
+        ensure(!self.forbidden.contains(&nonce), || "a call was allowed after its approval had finished".into())?;
         ensure(self.allowed.insert(nonce), || {
             "a nonce was allowed twice".into()
         })?;
         if entry.approval_id.is_empty() {
             return Ok(());
         }
-        self.check_release(rows, entry)
+        self.check_approved_call(rows, entry)
     }
 
     /// Checks that an approval authorizes only the approved call, only once, and only before it
     /// expires.
-    fn check_release(&mut self, rows: &Rows, entry: &Entry) -> Checked {
+    fn check_approved_call(&mut self, rows: &Rows, entry: &Entry) -> Checked {
         let id = &entry.approval_id;
-        let asked = self.asked.get(id).ok_or("the call was allowed by an approval that was never requested")?;
+        let model = self.approvals.get(id).ok_or("the call was allowed by an approval that was never requested")?;
         let key = Key::Approval(decision::ApprovalId::parse(id).unwrap());
         let Some(Row::Approval(approval)) = rows.get(&key) else {
             return Err("the call was allowed by an approval that has no row".into());
@@ -205,49 +205,49 @@ impl Promises {
             "the call was allowed by an expired approval".into()
         })?;
         ensure(
-            entry.tool_name == asked.tool && entry.session_id == asked.session,
+            entry.tool_name == model.tool && entry.session_id == model.session,
             || "the approval was for another tool or session".into(),
         )?;
-        let same = entry.nonce == Some(asked.nonce) && entry.tool_params_hash == asked.arguments;
-        match (asked.said, &approval.successor) {
-            (Said::Approve, None) => ensure(same, || "the allowed call differs from the approved call".into())?,
-            (Said::Modify, Some(next)) => {
-                ensure(entry.nonce != Some(asked.nonce), || {
+        let same = entry.nonce == Some(model.nonce) && entry.tool_params_hash == model.arguments;
+        match (model.state, &approval.successor) {
+            (ApprovalState::Approve, None) => ensure(same, || "the allowed call differs from the approved call".into())?,
+            (ApprovalState::Modify, Some(next)) => {
+                ensure(entry.nonce != Some(model.nonce), || {
                     "the original call was allowed after it had been modified".into()
                 })?;
                 let is_next = entry.nonce == Some(next.nonce)
                     && entry.tool_params_hash == next.digest.as_bytes().as_slice();
                 ensure(is_next, || "the allowed call is not the approved successor".into())?;
             }
-            (said, _) => return Err(format!("the call was allowed although the approval's state is {said:?}")),
+            (state, _) => return Err(format!("the call was allowed although the approval's state is {state:?}")),
         }
         // The approval is consumed. If the successor was allowed, the original must never be.
         self.finish(id);
         Ok(())
     }
 
-    fn decide(&mut self, id: &str, said: Said) {
-        if let Some(asked) = self.asked.get_mut(id).filter(|asked| asked.said == Said::Nothing) {
-            asked.said = said;
+    fn decide(&mut self, id: &str, state: ApprovalState) {
+        if let Some(model) = self.approvals.get_mut(id).filter(|model| model.state == ApprovalState::Undecided) {
+            model.state = state;
         }
     }
 
     /// Marks an approval as finished. Its call must not be allowed from now on.
     fn finish(&mut self, id: &str) {
-        if let Some(asked) = self.asked.get_mut(id) {
-            asked.said = Said::Over;
-            self.dead.insert((asked.session.clone(), asked.nonce));
+        if let Some(model) = self.approvals.get_mut(id) {
+            model.state = ApprovalState::Finished;
+            self.forbidden.insert((model.session.clone(), model.nonce));
         }
     }
 
     /// Cancels a session's open approvals, except those that were withdrawn when their pause was
     /// released.
     fn cancel(&mut self, session: &str, is_paused: bool) {
-        let passed = |asked: &Asked| asked.by_pause && asked.said == Said::Nothing && !is_paused;
-        let open = |(_, asked): &(&String, &Asked)| {
-            asked.session == session && asked.said != Said::Over && !passed(asked)
+        let withdrawn = |model: &ApprovalModel| model.by_pause && model.state == ApprovalState::Undecided && !is_paused;
+        let open = |(_, model): &(&String, &ApprovalModel)| {
+            model.session == session && model.state != ApprovalState::Finished && !withdrawn(model)
         };
-        let ids: Vec<_> = self.asked.iter().filter(open).map(|(id, _)| id.clone()).collect();
+        let ids: Vec<_> = self.approvals.iter().filter(open).map(|(id, _)| id.clone()).collect();
         for id in ids {
             self.finish(&id);
         }
@@ -255,8 +255,8 @@ impl Promises {
 
     /// Returns the mode of a halt in `scopes` that is at least as strong as `least`. If `least` is
     /// `Drain`, only a drain matches.
-    fn stops(&self, scopes: &[String], least: HaltMode) -> Option<HaltMode> {
-        let mut modes = scopes.iter().filter_map(|scope| self.stopped.get(scope));
+    fn active_halt(&self, scopes: &[String], least: HaltMode) -> Option<HaltMode> {
+        let mut modes = scopes.iter().filter_map(|scope| self.halts.get(scope));
         if least == HaltMode::Drain {
             return modes.find(|mode| **mode == HaltMode::Drain).copied();
         }
@@ -265,58 +265,58 @@ impl Promises {
 
     /// Checks an ALLOW reply, whether new or replayed. The session must not have been tripped,
     /// halted or paused for the entire batch.
-    fn check_told(
+    fn check_allow_reply(
         &self,
         before: &Rows,
-        stopped: &BTreeMap<String, HaltMode>,
+        halts: &BTreeMap<String, HaltMode>,
         applied: &Applied,
-        answer: &VerdictReply,
+        verdict: &VerdictReply,
     ) -> Checked {
-        let Some(old) = session(before, &answer.session) else {
+        let Some(old) = session(before, &verdict.session) else {
             return Ok(());
         };
         let reset = applied
             .entries
             .iter()
-            .any(|entry| entry.kind == Kind::CircuitReset && entry.session_id == answer.session.as_str());
+            .any(|entry| entry.kind == Kind::CircuitReset && entry.session_id == verdict.session.as_str());
         ensure(old.trip.is_none() || reset, || {
             "a tripped session received an ALLOW".into()
         })?;
         let entry = Entry {
-            session_id: answer.session.to_string(),
+            session_id: verdict.session.to_string(),
             organization_id: old.organization.to_string(),
             agent_id: old.agent.to_string(),
-            ..Entry::blank(Kind::Verdict, answer.place.time)
+            ..Entry::blank(Kind::Verdict, verdict.place.time)
         };
-        let guards_stay = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
-        let still = |scope: &String| {
-            let stood = stopped.get(scope).is_some_and(|mode| *mode > HaltMode::Drain);
+        let guards_unchanged = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
+        let engaged_throughout = |scope: &String| {
+            let was_engaged = halts.get(scope).is_some_and(|mode| *mode > HaltMode::Drain);
             let lifted = |entry: &&Entry| matches!(entry.kind, Kind::HaltReleased | Kind::HaltExpired);
             let lifts = applied.entries.iter().filter(lifted);
             let mut lifted = lifts.map(|entry| Detail::of(entry).unwrap());
-            stood && !lifted.any(|said| matches!(said, Detail::Lifted { scope: of, .. } if of == *scope))
+            was_engaged && !lifted.any(|detail| matches!(detail, Detail::Lifted { scope: of, .. } if of == *scope))
         };
-        let scope = scopes(before, &entry, guards_stay).into_iter().find(still);
+        let scope = scopes(before, &entry, guards_unchanged).into_iter().find(engaged_throughout);
         ensure(scope.is_none(), || {
             format!("a session received an ALLOW while {scope:?} was halted or paused")
         })
     }
 
     /// Records the adjustments in a batch.
-    fn book(&mut self, batch: &Batch, applied: &Applied) {
+    fn record_adjustments(&mut self, batch: &Batch, applied: &Applied) {
         let head = self.head.as_ref().map_or(0, |head| head.sequence);
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
             match (command, reply) {
                 // Count each adjustment once, even if it is retried in this batch or a later one.
-                (Command::AdjustSpend(adjust), Reply::Account(_, place)) if place.sequence > head => {
+                (Command::AdjustSpend(adjust), Reply::Account(_, position)) if position.sequence > head => {
                     let entry = applied
                         .entries
                         .iter()
-                        .find(|entry| entry.sequence == place.sequence);
+                        .find(|entry| entry.sequence == position.sequence);
                     if entry.is_some_and(|entry| entry.request_id == adjust.request.id.as_str())
-                        && self.corrected(place.sequence)
+                        && self.mark_adjustment_counted(position.sequence)
                     {
-                        *self.booked.entry(adjust.account.clone()).or_default() +=
+                        *self.adjusted.entry(adjust.account.clone()).or_default() +=
                             i128::from(adjust.amount.nanos());
                     }
                 }
@@ -326,7 +326,7 @@ impl Promises {
     }
 
     /// Marks the adjustment in an audit entry as counted. Returns `false` if it already was.
-    fn corrected(&mut self, sequence: u64) -> bool {
+    fn mark_adjustment_counted(&mut self, sequence: u64) -> bool {
         self.redeemed.insert((String::from("adjustment"), sequence))
     }
 
@@ -348,13 +348,13 @@ impl Promises {
             for account in &path.accounts {
                 // The model does not track what a guard's account spent before it became an
                 // allocation.
-                let as_slice = path.allocations.iter().flatten().any(|(id, _)| id == account);
+                let as_allocation = path.allocations.iter().flatten().any(|(id, _)| id == account);
                 let source = rows
                     .account(account)
                     .unwrap()
                     .and_then(|row| path.returned_to(account, &row));
-                if self.allocated.contains(account) && !as_slice
-                    || source.is_some_and(|it| self.allocated.contains(it))
+                if self.allocated.contains(account) && !as_allocation
+                    || source.is_some_and(|source| self.allocated.contains(source))
                 {
                     return Ok(());
                 }
@@ -368,7 +368,7 @@ impl Promises {
             };
             // The sum includes partial charges against holds that are still open.
             let sum =
-                spent.get(id).copied().unwrap_or_default() + self.booked.get(id).copied().unwrap_or_default();
+                spent.get(id).copied().unwrap_or_default() + self.adjusted.get(id).copied().unwrap_or_default();
             ensure(sum == i128::from(account.spent.nanos()), || {
                 format!(
                     "{id} has spent {}, but its charges add up to {sum} nanodollars",
@@ -381,40 +381,40 @@ impl Promises {
 
     /// Checks that every account and meter could cover the hold of an allowed call. The exceptions
     /// are the session's own account if the call was approved, and accounts in observe mode.
-    pub fn check_borne(&self, before: &Rows, rows: &Rows, call: &PreExec, answer: &VerdictReply) -> Checked {
-        if answer.verdict != Verdict::Allow {
+    pub fn check_hold_covered(&self, before: &Rows, rows: &Rows, call: &PreExec, verdict: &VerdictReply) -> Checked {
+        if verdict.verdict != Verdict::Allow {
             return Ok(());
         }
-        let Some(Row::Hold(hold)) = rows.get(&Key::Hold(call.session.clone(), answer.call_number)) else {
+        let Some(Row::Hold(hold)) = rows.get(&Key::Hold(call.session.clone(), verdict.call_number)) else {
             return Err("the allowed call has no hold".into());
         };
-        let leash = GuardPath::of(
+        let guard_path = GuardPath::of(
             before,
             session(before, &call.session).ok_or("the allowed call has no session")?,
         )
         .unwrap();
-        let own = own_account(&leash, before, &call.session);
-        let released = matches!(answer.reason, Reason::Approved | Reason::ModifiedSuccessor);
-        let observed = leash.enforced().is_some();
+        let own = own_account(&guard_path, before, &call.session);
+        let approved = matches!(verdict.reason, Reason::Approved | Reason::ModifiedSuccessor);
+        let observed = guard_path.enforced().is_some();
         for id in &hold.accounts {
             let Some(Row::Account(account)) = before.get(&Key::Account(id.clone())) else {
                 return Err(format!("the hold refers to account {id}, which does not exist"));
             };
             let is_own = Some(id) == own.as_ref();
-            let excepted = is_own && (released || observed) || observed && matches!(id, AccountId::Guard(..));
-            let room =
+            let excepted = is_own && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
+            let covered =
                 Account::available(account).is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
-            ensure(room || excepted, || {
+            ensure(covered || excepted, || {
                 format!("account {id} could not cover the hold of {}", hold.amount)
             })?;
         }
         for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.draws) {
-            let is_lifted = released && matches!(id, AccountId::Session(_))
+            let is_lifted = approved && matches!(id, AccountId::Session(_))
                 || observed && !matches!(id, AccountId::Organization(_));
             for state in rows.account(id).unwrap().unwrap().meters() {
                 let counts = draws.iter().any(|draw| draw.meter == state.id && draw.counts);
-                let room = state.figures.available(&state.meter) >= 0;
-                ensure(room || !counts || is_lifted, || {
+                let covered = state.figures.available(&state.meter) >= 0;
+                ensure(covered || !counts || is_lifted, || {
                     format!("a meter of account {id} could not cover the hold: {state:?}")
                 })?;
             }
@@ -423,10 +423,10 @@ impl Promises {
     }
 }
 
-fn own_account(leash: &GuardPath, rows: &Rows, id: &SessionId) -> Option<AccountId> {
+fn own_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option<AccountId> {
     let session = session(rows, id)?;
     let organization = session.organization.clone();
-    Some(match leash.effective().budget_scope {
+    Some(match guard_path.effective().budget_scope {
         BudgetScope::Session => AccountId::Session(id.clone()),
         BudgetScope::Agent => AccountId::Agent(organization, session.agent.clone()),
         BudgetScope::Organization => AccountId::Organization(organization),
@@ -435,7 +435,7 @@ fn own_account(leash: &GuardPath, rows: &Rows, id: &SessionId) -> Option<Account
 
 /// Returns the scopes that contain the entry's session. Guard scopes are included only if no guard
 /// changed in the batch.
-fn scopes(rows: &Rows, entry: &Entry, guards_stay: bool) -> Vec<String> {
+fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
     let (organization, agent) = (&entry.organization_id, &entry.agent_id);
     let mut scopes = vec![
         "global".to_owned(),
@@ -443,13 +443,13 @@ fn scopes(rows: &Rows, entry: &Entry, guards_stay: bool) -> Vec<String> {
         format!("org/{organization}/agent/{agent}"),
         format!("session/{}", entry.session_id),
     ];
-    let there = SessionId::parse(&entry.session_id)
+    let existing = SessionId::parse(&entry.session_id)
         .ok()
         .and_then(|id| session(rows, &id));
-    if let (Some(session), true) = (there, guards_stay) {
-        let leash = GuardPath::of(rows, session).unwrap();
+    if let (Some(session), true) = (existing, guards_unchanged) {
+        let guard_path = GuardPath::of(rows, session).unwrap();
         scopes.extend(
-            leash
+            guard_path
                 .named()
                 .map(|(id, _)| format!("org/{organization}/guard/{id}")),
         );

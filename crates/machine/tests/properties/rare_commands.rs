@@ -11,13 +11,13 @@ use machine::command::{
 use super::names::{GUARDS, guards, person, request, root};
 
 /// Derives a command from `number`. The commands share a few IDs so that they interact.
-pub fn seldom(number: u32) -> Command {
-    let drawn = Digest::of(&number.to_be_bytes());
-    let dice = |which: usize, sides: usize| usize::from(drawn.as_bytes()[which]) % sides;
-    let named = |which| CredentialId::parse(&dice(which, 3).to_string().repeat(32)).unwrap();
-    let (id, other, secret, why) = (named(0), named(1), Digest::of(&[]), "so".to_owned());
+pub fn rare_command(number: u32) -> Command {
+    let hash = Digest::of(&number.to_be_bytes());
+    let random = |byte: usize, bound: usize| usize::from(hash.as_bytes()[byte]) % bound;
+    let named = |byte| CredentialId::parse(&random(byte, 3).to_string().repeat(32)).unwrap();
+    let (id, other, secret, text) = (named(0), named(1), Digest::of(&[]), "so".to_owned());
     let (by, request) = (root(), request(&format!("seldom-{number}"), ""));
-    match dice(2, 9) {
+    match random(2, 9) {
         0 => Command::IssueCredential(IssueCredential {
             by,
             id,
@@ -32,14 +32,14 @@ pub fn seldom(number: u32) -> Command {
         1 => Command::RevokeCredential(RevokeCredential {
             by,
             id,
-            reason: why,
+            reason: text,
             request,
         }),
         2 => Command::SetRevocation(SetRevocation {
             by,
             mark: person(1).name,
-            revoke: dice(3, 2) == 0,
-            reason: why,
+            revoke: random(3, 2) == 0,
+            reason: text,
             request,
             own: Vec::new(),
             two_person: None,
@@ -47,7 +47,7 @@ pub fn seldom(number: u32) -> Command {
         }),
         3 => Command::OpenConsole(OpenConsole {
             by: Principal {
-                credential: (dice(3, 2) == 0).then_some(other),
+                credential: (random(3, 2) == 0).then_some(other),
                 ..person(1)
             },
             id,
@@ -61,23 +61,23 @@ pub fn seldom(number: u32) -> Command {
             by,
             person: person(1),
             only: None,
-            reason: why,
+            reason: text,
         }),
         6 => Command::AdvanceChannelCursor(AdvanceChannelCursor {
-            channel: why,
+            channel: text,
             to: u64::from(number % 100),
         }),
         7 => Command::RetireKey(RetireKey {
             by,
             key_id: "0".repeat(16),
-            justification: why,
+            justification: text,
             request,
         }),
         _ => Command::PutBundle(PutBundle {
             by,
-            guards: vec![("org/globex".parse().unwrap(), guards(dice(3, GUARDS)))],
+            guards: vec![("org/globex".parse().unwrap(), guards(random(3, GUARDS)))],
             request,
-            justification: why,
+            justification: text,
             signature: Vec::new(),
         }),
     }

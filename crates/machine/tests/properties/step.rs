@@ -14,7 +14,7 @@ pub enum Step {
     /// Advances log time by this many seconds.
     Wait(u64),
     /// Resends an earlier command. Zero is the most recent one.
-    Again(usize),
+    Resend(usize),
     Register {
         agent: usize,
         resume: Option<usize>,
@@ -33,7 +33,7 @@ pub enum Step {
         request: Option<u8>,
     },
     Report(Report),
-    Seen(usize),
+    Heartbeat(usize),
     End(usize),
     Due,
     Budget {
@@ -94,7 +94,7 @@ pub enum Step {
     Decide {
         by: usize,
         approval: usize,
-        decision: Said,
+        decision: DecisionKind,
         /// Whether the approver saw outdated information.
         stale: bool,
         request: u16,
@@ -117,7 +117,7 @@ pub enum Step {
 
 /// An approver's decision.
 #[derive(Debug, Clone, Copy)]
-pub enum Said {
+pub enum DecisionKind {
     Approve,
     Reject,
     /// Replaces the arguments and the nonce. If the nonce is zero, the cluster generates one.
@@ -130,7 +130,7 @@ pub enum Said {
 pub struct Call {
     pub session: usize,
     /// Whether an agent other than the session's owner sends the call.
-    pub stranger: bool,
+    pub wrong_agent: bool,
     /// The call number. Zero selects the next unused number.
     pub number: u64,
     /// The nonce. Zero derives it from the call number.
@@ -165,11 +165,11 @@ pub fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => waits().prop_map(Step::Wait),
         8 => registers(),
-        12 => prop_oneof![2 => 0..5_usize, 1 => 0..30_usize].prop_map(Step::Again),
+        12 => prop_oneof![2 => 0..5_usize, 1 => 0..30_usize].prop_map(Step::Resend),
         24 => calls().prop_map(Step::Call),
         6 => follows(),
         9 => reports().prop_map(Step::Report),
-        1 => session().prop_map(Step::Seen),
+        1 => session().prop_map(Step::Heartbeat),
         1 => session().prop_map(Step::End),
         4 => Just(Step::Due),
         9 => money(),
@@ -292,11 +292,11 @@ fn engages() -> impl Strategy<Value = Step> {
 
 fn decides() -> impl Strategy<Value = Step> {
     let decision = prop_oneof![
-        4 => Just(Said::Approve),
-        1 => Just(Said::Reject),
-        3 => (0..3_u8, prop_oneof![Just(0_u64), 1..12_u64]).prop_map(|(digest, nonce)| Said::Modify(digest, nonce)),
-        1 => Just(Said::Defer),
-        1 => Just(Said::Escalate),
+        4 => Just(DecisionKind::Approve),
+        1 => Just(DecisionKind::Reject),
+        3 => (0..3_u8, prop_oneof![Just(0_u64), 1..12_u64]).prop_map(|(digest, nonce)| DecisionKind::Modify(digest, nonce)),
+        1 => Just(DecisionKind::Defer),
+        1 => Just(DecisionKind::Escalate),
     ];
     (0..PEOPLE, 0..4_usize, decision, flag(0.1), request()).prop_map(
         |(by, approval, decision, stale, request)| Step::Decide {
@@ -355,13 +355,13 @@ fn calls() -> impl Strategy<Value = Call> {
     );
     (call, arguments, claims).prop_map(
         |(
-            (session, stranger, number, nonce, unnumbered),
+            (session, wrong_agent, number, nonce, unnumbered),
             (tool, digest, params, cost, request),
             (approval, stale, parent),
         )| {
             Call {
                 session,
-                stranger,
+                wrong_agent,
                 number,
                 nonce,
                 unnumbered,

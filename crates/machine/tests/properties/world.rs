@@ -8,10 +8,10 @@ use machine::reply::{Refusal, Reply};
 use machine::row::{Key, Row, Session};
 use machine::{AccountId, Applied, Batch, Command, Scope, invariants};
 
-use super::generator::{Cast, Rows};
+use super::generator::{Generator, Rows};
 use super::log::{batch, run};
 use super::names::{person, request, root};
-use super::oracle::{Checked, Promises, ensure};
+use super::oracle::{Checked, Oracle, ensure};
 use super::step::Step;
 
 #[derive(Default)]
@@ -20,38 +20,38 @@ pub struct World {
     pub entries: Vec<Entry>,
     log: Vec<Batch>,
     now: u64,
-    cast: Cast,
-    promises: Promises,
+    generator: Generator,
+    oracle: Oracle,
 }
 
 impl World {
     /// Returns an initialized cluster whose default guard is the Nth test guard.
-    pub fn formed(guard: usize) -> Self {
+    pub fn initialized(guard: usize) -> Self {
         let mut world = Self {
             now: 1_000_000_000,
             ..Self::default()
         };
-        world.commit(Cast::form(guard)).unwrap();
+        world.commit(Generator::initial_commands(guard)).unwrap();
         world
     }
 
     /// Applies the steps as one batch and runs all checks.
-    pub fn take(&mut self, steps: &[Step]) -> Checked {
+    pub fn apply_steps(&mut self, steps: &[Step]) -> Checked {
         let commands = self
-            .cast
+            .generator
             .commands(&self.rows, &self.entries, &mut self.now, steps);
         self.commit(commands)
     }
 
     /// Ends all activity, fires all timers, and checks that no holds, sessions or other temporary
     /// rows remain.
-    pub fn wind_up(&mut self) -> Checked {
+    pub fn finish_all(&mut self) -> Checked {
         // Terminate the sessions, because some of them never end by themselves.
-        let going_on = |(key, row): (&Key, &Row)| match (key, row) {
+        let is_open = |(key, row): (&Key, &Row)| match (key, row) {
             (Key::Session(id), Row::Session(session)) if session.ended_at.is_none() => Some(id.clone()),
             _ => None,
         };
-        let sessions: Vec<_> = self.rows.iter().filter_map(going_on).collect();
+        let sessions: Vec<_> = self.rows.iter().filter_map(is_open).collect();
         for session in sessions {
             let request = request(&format!("end-{session}"), "");
             self.commit(vec![Command::Session(SessionAct {
@@ -121,8 +121,8 @@ impl World {
     /// Replays the log on an empty state and returns the resulting rows and audit entries.
     pub fn replayed(&self) -> (Rows, Vec<Entry>) {
         let (mut rows, mut entries) = (Rows::new(), Vec::new());
-        for (place, batch) in self.log.iter().enumerate() {
-            let made = run(&mut rows, &entries, place, batch).entries;
+        for (index, batch) in self.log.iter().enumerate() {
+            let made = run(&mut rows, &entries, index, batch).entries;
             entries.extend(made);
         }
         (rows, entries)
@@ -134,7 +134,7 @@ impl World {
         let applied = run(&mut self.rows, &self.entries, self.log.len(), &batch);
         let checked = self.check(&before, &batch, &applied);
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
-            self.cast.learn(&self.rows, command, reply);
+            self.generator.learn(&self.rows, command, reply);
         }
         self.entries.extend(applied.entries);
         self.log.push(batch);
@@ -147,23 +147,23 @@ impl World {
         ensure(applied.replies.len() == batch.commands.len(), || {
             "the number of replies differs from the number of commands".into()
         })?;
-        self.promises.check(before, &self.rows, batch, applied)?;
+        self.oracle.check(before, &self.rows, batch, applied)?;
         // The state immediately before a command is known only if it is alone in its batch.
         if let ([command], [reply]) = (batch.commands.as_slice(), applied.replies.as_slice()) {
-            self.check_alone(before, command, reply)?;
+            self.check_single_command(before, command, reply)?;
         }
         Ok(())
     }
 
-    fn check_alone(&self, before: &Rows, command: &Command, reply: &Reply) -> Checked {
+    fn check_single_command(&self, before: &Rows, command: &Command, reply: &Reply) -> Checked {
         match (command, reply) {
             (_, Reply::Refused(Refusal::NotInitialized)) => Ok(()),
             (_, Reply::Refused(_) | Reply::Reevaluate(_)) => self.check_untouched(before, command),
-            (Command::PreExec(_), Reply::Verdict(answer)) if answer.replayed => {
+            (Command::PreExec(_), Reply::Verdict(verdict)) if verdict.replayed => {
                 self.check_untouched(before, command)
             }
-            (Command::PreExec(call), Reply::Verdict(answer)) => {
-                self.promises.check_borne(before, &self.rows, call, answer)
+            (Command::PreExec(call), Reply::Verdict(verdict)) => {
+                self.oracle.check_hold_covered(before, &self.rows, call, verdict)
             }
             _ => Ok(()),
         }
@@ -172,14 +172,14 @@ impl World {
     /// Checks that a replayed reply or a rejection changed nothing except log time and the audit
     /// chain.
     fn check_untouched(&self, before: &Rows, command: &Command) -> Checked {
-        let still = |rows: &Rows| -> Rows {
+        let without_clock_and_chain = |rows: &Rows| -> Rows {
             let own = |key: &Key| !matches!(key, Key::Cluster | Key::Chain);
             rows.iter()
                 .filter(|(key, _)| own(key))
                 .map(|(key, row)| (key.clone(), row.clone()))
                 .collect()
         };
-        ensure(still(before) == still(&self.rows), || {
+        ensure(without_clock_and_chain(before) == without_clock_and_chain(&self.rows), || {
             format!("{command:?} changed the state, although it was replayed or rejected")
         })
     }

@@ -23,7 +23,7 @@ pub struct World {
 }
 
 /// The number and nonce of the call under test. The earlier calls use 1, 2 and 3.
-pub const ASKED: u64 = 10;
+pub const CALL_NUMBER: u64 = 10;
 
 impl World {
     /// Creates the fixture, with enough money in every account.
@@ -42,7 +42,7 @@ impl World {
         }));
         world.fund("org/acme", Limit::Amount(NanoUsd::new(1_000)));
         world.fund("org/acme/agent/bot-1", Limit::Amount(NanoUsd::new(1_000)));
-        world.put(wide());
+        world.put(lenient_guard());
         let registered = world.apply(Command::Register(Register {
             by: bot(),
             organization: acme(),
@@ -66,7 +66,7 @@ impl World {
                 nonce: number,
                 digest: Some(Digest::of(arguments.as_bytes())),
                 estimate: Some(NanoUsd::new(1)),
-                ..world.asked()
+                ..world.base_call()
             };
             assert_eq!(world.call(call).reason.word(), "within_thresholds");
         }
@@ -91,16 +91,16 @@ impl World {
     }
 
     /// Returns the call under test, before any cause changes it. It repeats the arguments A.
-    pub fn asked(&self) -> PreExec {
+    pub fn base_call(&self) -> PreExec {
         PreExec {
             by: bot(),
             session: self.session.clone(),
-            call_number: ASKED,
+            call_number: CALL_NUMBER,
             tool: ToolName::parse("search").unwrap(),
             digest: Some(Digest::of(b"a")),
             params: Params::Clear,
             estimate: Some(NanoUsd::new(5)),
-            nonce: ASKED,
+            nonce: CALL_NUMBER,
             request: None,
             parent_guard: None,
             approval: None,
@@ -119,9 +119,9 @@ impl World {
             panic!("the session does not exist")
         };
         let session: &Session = session;
-        let leash = GuardPath::of(&self.rows, session).unwrap();
+        let guard_path = GuardPath::of(&self.rows, session).unwrap();
         RuleFacts {
-            policy_digest: leash.digest(),
+            policy_digest: guard_path.digest(),
             matched: vec![decision::policy::Matched::default(), matched],
             inspected: None,
         }
@@ -194,7 +194,7 @@ impl World {
     pub fn trip(&mut self) {
         self.put(Guard {
             max_cost: Some(NanoUsd::new(1)),
-            ..wide()
+            ..lenient_guard()
         });
         self.apply(Command::PostExec(PostExec {
             by: bot(),
@@ -213,7 +213,7 @@ impl World {
             usage: None,
             labels: None,
         }));
-        self.put(wide());
+        self.put(lenient_guard());
     }
 
     /// Approves a pending call.
@@ -250,7 +250,7 @@ impl World {
 
 /// Returns the guard `g` before any cause tightens it. Its counters are enabled, but its limits are
 /// too high to deny a call.
-pub fn wide() -> Guard {
+pub fn lenient_guard() -> Guard {
     Guard {
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
         trip_policy: TripPolicy::Never,

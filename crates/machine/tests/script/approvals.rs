@@ -10,7 +10,7 @@ use machine::command::{
 use machine::row::{Key, Row};
 
 use super::Script;
-use super::parse::{Failed, flag, number, request, required};
+use super::parse::{ScriptError, flag, number, request, required};
 
 impl Script {
     /// Builds the policy rule results that a node would attach to a call, from arguments such as
@@ -21,20 +21,20 @@ impl Script {
         &self,
         args: &mut ArgumentConsumer<'_>,
         session: &SessionId,
-    ) -> Result<Option<RuleFacts>, Failed> {
+    ) -> Result<Option<RuleFacts>, ScriptError> {
         let Some(known) = args.take_key("rules") else {
             return Ok(None);
         };
         let Some(Row::Session(row)) = self.rows.get(&Key::Session(session.clone())) else {
             return Err("`rules` requires an existing session".into());
         };
-        let leash = machine::GuardPath::of(&self.rows, row)?;
+        let guard_path = machine::GuardPath::of(&self.rows, row)?;
         let policy_digest = match known {
-            "current" => leash.digest(),
+            "current" => guard_path.digest(),
             _ => Digest::of(known.as_bytes()),
         };
-        let mut matched = vec![Matched::default(); leash.guards().len()];
-        let denied = |rule: &str| -> Result<Denied, Failed> {
+        let mut matched = vec![Matched::default(); guard_path.guards().len()];
+        let denied = |rule: &str| -> Result<Denied, ScriptError> {
             let (rule, trips) = rule
                 .strip_suffix("/trips")
                 .map_or((rule, false), |rule| (rule, true));
@@ -59,7 +59,7 @@ impl Script {
 
     /// Parses an approver's decision, such as `approve 1`. The command carries the approval's
     /// current info digest, unless the line specifies `info=`.
-    pub fn decide(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
+    pub fn decide(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let approval = self.approval(args.next_pos().unwrap_or("1"))?;
         let shown = match self.rows.get(&Key::Approval(approval.clone())) {
             Some(Row::Approval(row)) => row.info_digest,
@@ -104,13 +104,13 @@ impl Script {
         }))
     }
 
-    pub fn approval(&self, number: &str) -> Result<ApprovalId, Failed> {
+    pub fn approval(&self, number: &str) -> Result<ApprovalId, ScriptError> {
         let number: usize = match number.parse() {
             Ok(number) => number,
             Err(_) => return Ok(ApprovalId::parse(number)?),
         };
-        let minted = number.checked_sub(1).and_then(|place| self.approvals.get(place));
-        minted
+        let id = number.checked_sub(1).and_then(|index| self.approvals.get(index));
+        id
             .cloned()
             .ok_or_else(|| format!("approval {number} does not exist").into())
     }
@@ -118,8 +118,8 @@ impl Script {
 
 /// Parses a console command: `link l1`, `open b1 with=l1`, `used b1`, `leave with=b1` or
 /// `leave of=acme by=globex`.
-pub fn person_at_console(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
-    let operator = |organization: &str| -> Result<Principal, Failed> {
+pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
+    let operator = |organization: &str| -> Result<Principal, ScriptError> {
         Ok(Principal {
             name: format!("org/{organization}/operator/olga"),
             organization: Some(OrganizationId::parse(organization)?),
@@ -133,7 +133,7 @@ pub fn person_at_console(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<
         credential: args.take_key("with").map(CredentialId::parse).transpose()?,
         ..operator(args.take_key("by").unwrap_or(of))?
     };
-    let mut id = || -> Result<CredentialId, Failed> {
+    let mut id = || -> Result<CredentialId, ScriptError> {
         Ok(CredentialId::parse(args.next_pos().ok_or("missing console session ID")?)?)
     };
     Ok(match name {

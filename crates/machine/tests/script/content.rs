@@ -13,10 +13,10 @@ use machine::row::Read as _;
 use machine::{Command, Guard, GuardPath};
 
 use super::Script;
-use super::parse::{Failed, guard, operator, request, required, signer, span, unknown};
+use super::parse::{ScriptError, guard, operator, request, required, signer, parse_duration, unknown};
 
 impl Script {
-    pub fn of_content(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
+    pub fn content_command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let labels: BTreeSet<Keyword> = words(args.take_key("labels").unwrap_or_default())?;
         let own_request = format!("{name}{}", self.index);
         Ok(match name {
@@ -84,7 +84,7 @@ impl Script {
 
 /// Applies a catalog or policy setting, such as `fact="send; sinks egress; mail *@acme"` or
 /// `denies="id; signals shell.*; given blocked/3; labels a,b"`.
-pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), Failed> {
+pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), ScriptError> {
     let (name, rest) = value.split_once("; ").unwrap_or((value, ""));
     let parts = rest
         .split_terminator("; ")
@@ -105,14 +105,14 @@ pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), Failed> 
             operations: words(rest)?,
         }),
         "types" => guard.allowed_types = Some(words(value)?),
-        "label_hold" => guard.label_hold = Some(span(value)?),
+        "label_hold" => guard.label_hold = Some(parse_duration(value)?),
         "policy_key" => guard.policy_keys = Some(vec![signer(value)?.public()]),
         other => return Err(unknown(other)),
     }
     Ok(())
 }
 
-fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Result<ToolFact, Failed> {
+fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Result<ToolFact, ScriptError> {
     let mut row = ToolFact::of(ToolPattern::parse(tool)?);
     for (key, value) in parts {
         match key {
@@ -137,7 +137,7 @@ fn rule<'p>(
     id: &str,
     effect: Effect,
     parts: impl Iterator<Item = (&'p str, &'p str)>,
-) -> Result<Rule, Failed> {
+) -> Result<Rule, ScriptError> {
     let mut rule = Rule::new(RuleId::parse(id)?, effect);
     for (key, value) in parts {
         match key {
@@ -166,7 +166,7 @@ fn rule<'p>(
     Ok(rule)
 }
 
-fn words<T: FromIterator<Keyword>>(list: &str) -> Result<T, Failed> {
+fn words<T: FromIterator<Keyword>>(list: &str) -> Result<T, ScriptError> {
     Ok(list
         .split_terminator(',')
         .map(Keyword::parse)

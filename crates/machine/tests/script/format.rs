@@ -8,7 +8,7 @@ use machine::command::Limit;
 use machine::reply::{Refusal, Reply, VerdictReply};
 use machine::row::{Account, Cluster, Key, Requester, Row};
 
-pub fn told(reply: &Reply) -> String {
+pub fn format_reply(reply: &Reply) -> String {
     match reply {
         Reply::Done(_) => "done".to_owned(),
         Reply::NeedsSecondApprover(_) => "another person has to ask, too".to_owned(),
@@ -54,9 +54,9 @@ pub fn told(reply: &Reply) -> String {
                 "{} {:?}{}",
                 approval.id,
                 approval.status,
-                successor.map_or(String::new(), |it| format!(
+                successor.map_or(String::new(), |value| format!(
                     " n={} nonce={}",
-                    it.call_number, it.nonce
+                    value.call_number, value.nonce
                 ))
             )
         }
@@ -66,37 +66,37 @@ pub fn told(reply: &Reply) -> String {
 }
 
 pub fn verdict(answer: &VerdictReply) -> String {
-    let mut told = format!("{} {}", answer.verdict, answer.reason);
+    let mut text = format!("{} {}", answer.verdict, answer.reason);
     for also in &answer.also {
-        told.push_str(&format!(" +{also}"));
+        text.push_str(&format!(" +{also}"));
     }
-    told.push_str(&format!(
+    text.push_str(&format!(
         " | left {} repeats {}",
         amount(answer.remaining),
         answer.repeats
     ));
     if let Some(id) = &answer.approval_id {
-        told.push_str(&format!(" {id}"));
+        text.push_str(&format!(" {id}"));
     }
     if let Some(scope) = &answer.blocked_by {
-        told.push_str(&format!(" blocked by {scope}"));
+        text.push_str(&format!(" blocked by {scope}"));
     }
     if let Some(wait) = answer.retry_after {
-        told.push_str(&format!(" again in {}", seconds(Timestamp::ZERO.plus(wait))));
+        text.push_str(&format!(" again in {}", seconds(Timestamp::ZERO.plus(wait))));
     }
     if answer.authorization.is_some() {
-        told.push_str(" ticket");
+        text.push_str(" ticket");
     }
     for warning in &answer.warnings {
-        told.push_str(&format!(" near {}", warning.as_str()));
+        text.push_str(&format!(" near {}", warning.as_str()));
     }
     if let Some(because) = &answer.because {
-        told.push_str(&format!(" | {because}"));
+        text.push_str(&format!(" | {because}"));
     }
     if answer.replayed {
-        told.push_str(&format!(" replayed from #{}", answer.place.sequence));
+        text.push_str(&format!(" replayed from #{}", answer.place.sequence));
     }
-    told
+    text
 }
 
 pub fn refusal_name(refusal: &Refusal) -> String {
@@ -104,19 +104,19 @@ pub fn refusal_name(refusal: &Refusal) -> String {
     name.split('(').next().unwrap_or_default().to_owned()
 }
 
-pub fn recorded(entry: &Entry) -> String {
+pub fn format_entry(entry: &Entry) -> String {
     let mut words = vec![format!("#{} {}", entry.sequence, entry.kind)];
     let call = (entry.call_number != 0).then(|| format!("call {}", entry.call_number));
     let money = (entry.budget_before != entry.budget_after)
         .then(|| format!("{} → {}", entry.budget_before, entry.budget_after));
     let by = (!entry.operator_id.is_empty()).then(|| format!("by {}", entry.operator_id));
-    let said = [&entry.reason, &entry.detail].map(|text| (!text.is_empty()).then(|| text.clone()));
+    let details = [&entry.reason, &entry.detail].map(|text| (!text.is_empty()).then(|| text.clone()));
     words.extend(entry.verdict.map(|verdict| verdict.to_string()));
     words.extend(
         call.into_iter()
             .chain(money)
             .chain(by)
-            .chain(said.into_iter().flatten()),
+            .chain(details.into_iter().flatten()),
     );
     words.join(" · ")
 }
@@ -177,7 +177,7 @@ impl super::Script {
                     let lines = account.meters().iter().map(|state| {
                         let figures = state.at(self.now);
                         let [spent, held] =
-                            [figures.spent, figures.held].map(|it| state.meter.unit.written(it));
+                            [figures.spent, figures.held].map(|value| state.meter.unit.written(value));
                         format!("{id}#{}: spent {spent} held {held}", state.meter.name)
                     });
                     Vec::from_iter(lines).join("\n")

@@ -9,10 +9,10 @@ use machine::row::meter::{Meter, Unit};
 use machine::{AccountId, Command};
 
 use super::Script;
-use super::parse::{Failed, operator, request, required};
+use super::parse::{ScriptError, operator, request, required};
 
 impl Script {
-    pub fn money(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
+    pub fn money(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let by = operator(args)?;
         let account = args.next_pos().ok_or("missing account")?;
         let account = match account.strip_prefix("session/") {
@@ -21,29 +21,29 @@ impl Script {
         };
         let request = required(request(args)?, &format!("{name}{}", self.index));
         let justification = if name == "adjust" { "looked at" } else { "" }.to_owned();
-        let mut word = || args.next_pos().ok_or("missing positional argument");
-        macro_rules! order {
-            ($order:ident $(, $field:ident = $value:expr)*) => {
-                Command::$order($order { by, account, request, justification $(, $field: $value)* })
+        let mut argument = || args.next_pos().ok_or("missing positional argument");
+        macro_rules! command {
+            ($command:ident $(, $field:ident = $value:expr)*) => {
+                Command::$command($command { by, account, request, justification $(, $field: $value)* })
             };
         }
         Ok(match name {
-            "budget" => order!(SetBudget, limit = limit(word()?)?),
-            "grant" => order!(GrantBudget, amount = word()?.parse()?),
-            "adjust" => order!(AdjustSpend, amount = word()?.parse()?),
-            "allocate" => order!(
+            "budget" => command!(SetBudget, limit = limit(argument()?)?),
+            "grant" => command!(GrantBudget, amount = argument()?.parse()?),
+            "adjust" => command!(AdjustSpend, amount = argument()?.parse()?),
+            "allocate" => command!(
                 AllocateBudget,
-                guard = GuardId::parse(word()?)?,
-                amount = word()?.parse()?
+                guard = GuardId::parse(argument()?)?,
+                amount = argument()?.parse()?
             ),
-            "meter" => order!(SetMeter, change = meter(args)?),
-            _ => order!(ReturnAllocation),
+            "meter" => command!(SetMeter, change = meter(args)?),
+            _ => command!(ReturnAllocation),
         })
     }
 }
 
-fn limit(word: &str) -> Result<Limit, Failed> {
-    Ok(match word {
+fn limit(argument: &str) -> Result<Limit, ScriptError> {
+    Ok(match argument {
         "unlimited" => Limit::Unlimited,
         "suspended" => Limit::Suspended,
         amount => Limit::Amount(amount.parse()?),
@@ -51,7 +51,7 @@ fn limit(word: &str) -> Result<Limit, Failed> {
 }
 
 /// Parses `daily 1.00 unit=usd period=day tool=… model=… alert=80`, or `daily off`.
-fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, Failed> {
+fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, ScriptError> {
     let name = MeterName::parse(args.next_pos().ok_or("missing meter name")?)?;
     let unit = Unit::from_name(args.take_key("unit").unwrap_or("usd")).ok_or("unknown unit")?;
     Ok(MeterChange::Put(Meter {

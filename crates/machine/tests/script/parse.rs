@@ -17,9 +17,9 @@ use machine::command::{AgentPattern, Principal, Request};
 use machine::row::price::{ModelPrice, TokenPrice, ToolPrice};
 use machine::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
 
-pub type Failed = Box<dyn Error>;
+pub type ScriptError = Box<dyn Error>;
 
-pub fn span(text: &str) -> Result<DurationNs, Failed> {
+pub fn parse_duration(text: &str) -> Result<DurationNs, ScriptError> {
     let (count, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let count: u64 = count.parse()?;
     Ok(match unit {
@@ -30,7 +30,7 @@ pub fn span(text: &str) -> Result<DurationNs, Failed> {
     })
 }
 
-pub fn flag(args: &mut ArgumentConsumer<'_>, key: &str) -> Result<bool, Failed> {
+pub fn flag(args: &mut ArgumentConsumer<'_>, key: &str) -> Result<bool, ScriptError> {
     Ok(args
         .take_key(key)
         .map(bool::from_str)
@@ -38,7 +38,7 @@ pub fn flag(args: &mut ArgumentConsumer<'_>, key: &str) -> Result<bool, Failed> 
         .unwrap_or(false))
 }
 
-pub fn number(args: &mut ArgumentConsumer<'_>, key: &str, default: u64) -> Result<u64, Failed> {
+pub fn number(args: &mut ArgumentConsumer<'_>, key: &str, default: u64) -> Result<u64, ScriptError> {
     Ok(args
         .take_key(key)
         .map(u64::from_str)
@@ -51,12 +51,12 @@ pub fn id<T, E: Error + 'static>(
     key: &str,
     default: &str,
     parse: fn(&str) -> Result<T, E>,
-) -> Result<T, Failed> {
+) -> Result<T, ScriptError> {
     Ok(parse(args.take_key(key).unwrap_or(default))?)
 }
 
 /// Parses the request ID (`req=r1`). Add `payload=other` to reuse an ID with a different payload.
-pub fn request(args: &mut ArgumentConsumer<'_>) -> Result<Option<Request>, Failed> {
+pub fn request(args: &mut ArgumentConsumer<'_>) -> Result<Option<Request>, ScriptError> {
     let payload = Digest::of(args.take_key("payload").unwrap_or("the same").as_bytes());
     let id = args.take_key("req").map(RequestId::parse).transpose()?;
     Ok(id.map(|id| Request { id, payload }))
@@ -80,7 +80,7 @@ pub fn root() -> Principal {
 }
 
 /// Returns the operator of the organization in `by=`, or the cluster admin if `by` is absent.
-pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, Failed> {
+pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptError> {
     Ok(match args.take_key("by") {
         None => root(),
         Some(organization) => Principal {
@@ -93,13 +93,13 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, Failed> {
     })
 }
 
-pub fn signer(seed: &str) -> Result<Signer, Failed> {
+pub fn signer(seed: &str) -> Result<Signer, ScriptError> {
     Ok(Signer::from_seed(&[seed.parse()?; 32]))
 }
 
 /// Returns the default guard with the settings on the line applied. The value `off` disables a
 /// setting.
-pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
+pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
     let mut guard = Guard::default();
     while let Some((key, value)) = args.next_key() {
         match key {
@@ -119,10 +119,10 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             }
             "repeats" => guard.max_repeat_calls = Some(value.parse()?),
             "amplify" => guard.error_amplification = value.parse()?,
-            "timeout" => guard.timeout = Some(span(value)?),
+            "timeout" => guard.timeout = Some(parse_duration(value)?),
             "window" => {
                 let (calls, duration) = value.split_once('/').ok_or("expected CALLS/DURATION")?;
-                let (max_calls, duration) = (calls.parse()?, span(duration)?);
+                let (max_calls, duration) = (calls.parse()?, parse_duration(duration)?);
                 guard.window = Some(Window { duration, max_calls });
             }
             "total" => guard.max_total_calls = Some(value.parse()?),
@@ -137,7 +137,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     }
                 }
             }
-            "ttl" => guard.hold_ttl = span(value)?,
+            "ttl" => guard.hold_ttl = parse_duration(value)?,
             "unsettled" => {
                 guard.unsettled = match value {
                     "charge" => Unsettled::Charge,
@@ -191,7 +191,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                 let (calls, span_text) = value.split_once('/').ok_or("expected CALLS/DURATION")?;
                 guard.rate = Some(Rate {
                     calls: calls.parse()?,
-                    span: span(span_text)?,
+                    span: parse_duration(span_text)?,
                 });
             }
             "default_tokens" => guard.default_tokens = Some(value.parse()?),
@@ -231,7 +231,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     tool: ToolPattern::parse(tool)?,
                     max_repeat_calls: None,
                     window: Some(Window {
-                        duration: span(duration)?,
+                        duration: parse_duration(duration)?,
                         max_calls: calls.parse()?,
                     }),
                     ask: false,
@@ -242,10 +242,10 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "follow" => guard.follow_approvals = Some(value.parse()?),
             "many" => guard.shared_session = Some(value.parse()?),
             "tool_repeats" => {
-                let (tool, most) = value.split_once('/').ok_or("expected TOOL/REPEATS")?;
+                let (tool, max) = value.split_once('/').ok_or("expected TOOL/REPEATS")?;
                 guard.tool_limits.push(ToolLimit {
                     tool: ToolPattern::parse(tool)?,
-                    max_repeat_calls: Some(most.parse()?),
+                    max_repeat_calls: Some(max.parse()?),
                     window: None,
                     ask: false,
                 });
@@ -268,7 +268,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             }
             "agent_sessions" => guard.max_agent_sessions = Some(value.parse()?),
             "org_sessions" => guard.max_organization_sessions = Some(value.parse()?),
-            "ticket_ttl" => guard.ticket_ttl = Some(span(value)?),
+            "ticket_ttl" => guard.ticket_ttl = Some(parse_duration(value)?),
             "warn" => guard.warn_at = PerBillion::from_percent(value.parse()?),
             "max_overdraft" => guard.max_overdraft = Some(value.parse()?),
             "version" => guard.version = value.parse()?,
@@ -277,7 +277,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "rule" => guard
                 .rules
                 .push(policy::Rule::new(RuleId::parse(value)?, policy::Effect::Ask)),
-            "approval_ttl" => guard.approval_ttl = span(value)?,
+            "approval_ttl" => guard.approval_ttl = parse_duration(value)?,
             "pause" => {
                 guard.pause_scope = match value {
                     "session" => PauseScope::Session,
@@ -291,11 +291,11 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
     Ok(guard)
 }
 
-fn patterns(list: &str) -> Result<Vec<ToolPattern>, Failed> {
+fn patterns(list: &str) -> Result<Vec<ToolPattern>, ScriptError> {
     let words = list.split(',').filter(|word| !word.is_empty());
     Ok(words.map(ToolPattern::parse).collect::<Result<_, _>>()?)
 }
 
-pub fn unknown(word: impl Display) -> Failed {
+pub fn unknown(word: impl Display) -> ScriptError {
     format!("unknown setting or value: {word}").into()
 }

@@ -12,7 +12,7 @@ use machine::{Change, Overlay, Position, Refusal};
 /// Restores a cluster from `rows` and returns the new audit chain. The signing key of the first
 /// node is derived from `seed`.
 pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Result<Vec<Entry>, Refusal> {
-    let order = Restore {
+    let restore = Restore {
         chain_id: format!("chain-{seed}"),
         by: Principal::of_cluster("cluster/restore/node-1"),
         justification: "fire".to_owned(),
@@ -27,10 +27,10 @@ pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Resul
     };
     let (mut chain, mut next) = (Vec::new(), Some(Restore::FIRST));
     while let Some(from) = next {
-        let mut working = Overlay::over(rows);
-        let step = order.step(&mut working, Position { term: 1, index: 1 }, &from);
+        let mut overlay = Overlay::over(rows);
+        let step = restore.step(&mut overlay, Position { term: 1, index: 1 }, &from);
         let step = step.map_err(|fault| Refusal::Invalid(fault.to_string()))??;
-        for change in working.into_changes() {
+        for change in overlay.into_changes() {
             match change {
                 Change::Put(key, row, _) => rows.insert(key, row),
                 Change::Delete(key) => rows.remove(&key),

@@ -36,7 +36,7 @@ impl Authority {
     }
 
     /// Returns a trust store that contains only this CA and requires signatures.
-    pub fn alone(&self) -> TrustStore {
+    pub fn trust_store(&self) -> TrustStore {
         TrustStore {
             trust_domain: "test".into(),
             certificates: vec![self.certificate.clone().into()],
@@ -57,7 +57,7 @@ pub fn statement(command: &Command, cluster: &str, at: u64) -> Statement {
 
 impl Person {
     /// Signs the command with this user's key, regardless of the principal that the command names.
-    pub fn signs(&self, mut command: Command, cluster: &str, at: u64) -> Command {
+    pub fn sign(&self, mut command: Command, cluster: &str, at: u64) -> Command {
         let statement = statement(&command, cluster, at);
         command.by_mut().unwrap().signature = Some(Box::new(Signature {
             at: statement.at,

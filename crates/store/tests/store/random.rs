@@ -16,7 +16,7 @@ use store::{CrashSurvival, Entry, MemoryNode, Options, Payload, StateHash, Store
 use tempfile::TempDir;
 
 use crate::fixture::{Rng, Backend, apply, entry, log_id, recover};
-use crate::generator::{Cast, Rows};
+use crate::generator::{Generator, Rows};
 use crate::log::{batch, run};
 use crate::seed::seed;
 use crate::step::step;
@@ -60,18 +60,18 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let steps = vec(step(), 1..9);
-    let (mut rows, mut cast, mut now) = (Rows::new(), Cast::default(), 1_000_000_000);
+    let (mut rows, mut generator, mut now) = (Rows::new(), Generator::default(), 1_000_000_000);
     let (mut log, mut chain) = (vec![entry(0)], Vec::new());
     let mut accepted = BTreeMap::new();
     let mut generated = 0;
-    let mut commands = Cast::form(0);
+    let mut commands = Generator::initial_commands(0);
     while generated < count {
         let position = log.len() - 1;
         let batch = batch(position, now, commands);
         let applied = run(&mut rows, &chain, position, &batch);
         chain.extend(applied.entries);
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
-            cast.learn(&rows, command, reply);
+            generator.learn(&rows, command, reply);
             if is_accepted(command, reply) {
                 *accepted.entry(kind(command)).or_default() += 1;
             }
@@ -90,7 +90,7 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
             payload: EntryPayload::Normal(Payload::encode(&batch)),
         });
         let next = steps.new_tree(&mut runner).unwrap().current();
-        commands = cast.commands(&rows, &chain, &mut now, &next);
+        commands = generator.commands(&rows, &chain, &mut now, &next);
     }
     (log, accepted)
 }

@@ -32,8 +32,8 @@ fn signer() -> Signer {
 /// Returns the audit entries produced by `count` random commands.
 fn chain(count: usize) -> Vec<Entry> {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
-    let (mut rows, mut cast, mut now) = (generator::Rows::new(), generator::Cast::default(), 1);
-    let (mut commands, mut chain, mut generated) = (generator::Cast::form(0), Vec::new(), 0);
+    let (mut rows, mut generator, mut now) = (generator::Rows::new(), generator::Generator::default(), 1);
+    let (mut commands, mut chain, mut generated) = (generator::Generator::initial_commands(0), Vec::new(), 0);
     let (node, public) = ("exporter".to_owned(), signer().public());
     commands.push(Command::RegisterKey(RegisterKey { node, public }));
     while generated < count {
@@ -42,8 +42,8 @@ fn chain(count: usize) -> Vec<Entry> {
         generated += batch.commands.len();
         chain.extend(applied.entries);
         let answered = batch.commands.iter().zip(&applied.replies);
-        answered.for_each(|(command, reply)| cast.learn(&rows, command, reply));
-        commands = cast.commands(
+        answered.for_each(|(command, reply)| generator.learn(&rows, command, reply));
+        commands = generator.commands(
             &rows,
             &chain,
             &mut now,
