@@ -161,7 +161,7 @@ impl Pool {
     /// The status of the last attempt.
     pub async fn call<M: Unary>(&self, message: &M, within: Duration) -> Result<M::Reply, Status> {
         let began = Instant::now();
-        let signed = match wire::admin::signed_command::of(message) {
+        let signed = match wire::admin::signed_command::for_request(message) {
             Some(order) => Box::pin(self.sign(order, within)).await?,
             None => None,
         };
@@ -205,7 +205,7 @@ impl Pool {
             grpc.unary(request, path(M::RPC), codec).await
         };
         // Nobody waits for a node that is silent.
-        if !M::RPC.stops() {
+        if !M::RPC.is_stop() {
             return self.repeat(None, message, within, ask).await;
         }
         let (began, first) = (Instant::now(), self.current.load(Ordering::Relaxed));

@@ -93,7 +93,7 @@ impl Notice {
 
     /// The RPC's own words. `lost` says first what did not happen.
     pub fn failed(lost: &'static str, failure: &RpcError) -> Self {
-        let code = format!(" ({})", failure.code.word());
+        let code = format!(" ({})", failure.code.as_str());
         let field =
             Some(&failure.field).filter(|field| !field.is_empty() && !failure.message.starts_with(*field));
         let words = all![

@@ -151,7 +151,7 @@ impl ServerState {
     /// command through Raft and returns its result.
     pub async fn propose<P: Proposal>(&self, ctx: &RequestContext, proposal: P) -> Result<P::Output, RpcError> {
         self.admission.check_role(ctx, proposal.target())?;
-        if ctx.rpc.is_agents() {
+        if ctx.rpc.is_agent_rpc() {
             self.limits.check_identity(ctx)?;
         } else if ctx.identity.organization().is_some() {
             self.limits.check_admin_command(ctx).await?;

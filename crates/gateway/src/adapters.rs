@@ -189,7 +189,7 @@ fn refusal(answer: &Decision) -> Option<String> {
     match (answer.verdict, &answer.model_message) {
         ("ALLOW", _) => None,
         (_, Some(message)) => Some(message.clone()),
-        (_, None) => Some(undecided(Code::Internal.word(), "the answer says nothing")),
+        (_, None) => Some(undecided(Code::Internal.as_str(), "the answer says nothing")),
     }
 }
 

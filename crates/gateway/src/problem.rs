@@ -124,11 +124,11 @@ impl IntoResponse for Problem {
         } = self.0;
         let (status, title, _) = row(code);
         let written = Written {
-            kind: format!("/problems/{}", code.word()),
+            kind: format!("/problems/{}", code.as_str()),
             title,
             status: status.as_u16(),
             detail: message,
-            code: code.word(),
+            code: code.as_str(),
             field,
             retry_after_ms,
         };
@@ -148,7 +148,7 @@ impl IntoResponse for Problem {
 
 /// `GET /problems/{code}`: what a code means, for people.
 pub async fn explain(Path(word): Path<String>) -> Result<String, Problem> {
-    let named = Code::ALL.into_iter().filter(|code| code.word() == word);
+    let named = Code::ALL.into_iter().filter(|code| code.as_str() == word);
     let pages: Vec<String> = named
         .map(|code| {
             let (status, title, help) = row(code);

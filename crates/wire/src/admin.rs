@@ -34,7 +34,7 @@ use crate::pagination::{self, Page, page};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::shackle::v1::GuardConfig;
 use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::{ValidationError, bounded, id, known, label};
+use crate::validate::{ValidationError, bounded, id, parse_enum, visible_name};
 
 /// The maximum length of a reason, justification or note, in bytes.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -47,7 +47,7 @@ pub const INCIDENT_ID_BYTES_MAX: usize = 256;
 /// to stop agents never fails because the mode was omitted.
 pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Engage, ValidationError> {
     let scope = scope("scope", &message.scope)?;
-    let mode = match known("mode", message.mode)? {
+    let mode = match parse_enum("mode", message.mode)? {
         proto::HaltMode::Unspecified | proto::HaltMode::Halt => HaltMode::Halt,
         proto::HaltMode::Pause => HaltMode::Pause,
         proto::HaltMode::Drain => HaltMode::Drain,
@@ -59,9 +59,9 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
         ));
     }
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
-    label("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
+    visible_name("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("engage")
+        Fingerprint::new("engage")
             .text(&scope.to_string())
             .text(&message.reason)
             .text(&message.incident_id)
@@ -85,9 +85,9 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
 pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Release, ValidationError> {
     let scope = scope("scope", &message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
-    label("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
+    visible_name("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("release")
+        Fingerprint::new("release")
             .text(&scope.to_string())
             .text(&message.justification)
             .text(&message.incident_id)
@@ -156,7 +156,7 @@ pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<S
     let limit = limit(message.limit.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        let fingerprint = Fingerprint::of("set_budget")
+        let fingerprint = Fingerprint::new("set_budget")
             .text(&account.to_string())
             .text(&message.justification);
         match limit {
@@ -196,7 +196,7 @@ pub fn grant_budget(
     let amount = above_zero("amount_nanos", message.amount_nanos)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("grant_budget")
+        Fingerprint::new("grant_budget")
             .text(&account.to_string())
             .amount(Some(amount))
             .text(&message.justification)
@@ -223,7 +223,7 @@ pub fn adjust_budget(
     }
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("adjust_budget")
+        Fingerprint::new("adjust_budget")
             .text(&account.to_string())
             .text(&message.amount_nanos.to_string())
             .text(&message.justification)
@@ -245,7 +245,7 @@ pub fn set_meter(
 ) -> Result<Option<SetMeter>, ValidationError> {
     use proto::budgets_set_request::Limit as ProtoLimit;
     let change = match &message.limit {
-        Some(ProtoLimit::Meter(input)) => MeterChange::Put(meter::read(input).map_err(|error| error.within("meter"))?),
+        Some(ProtoLimit::Meter(input)) => MeterChange::Put(meter::read(input).map_err(|error| error.nested_in("meter"))?),
         Some(ProtoLimit::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
         Some(ProtoLimit::AmountNanos(_) | ProtoLimit::Unlimited(()) | ProtoLimit::Suspended(())) | None => return Ok(None),
     };
@@ -307,7 +307,7 @@ fn account_request(
     Ok((
         account_id("scope", scope)?,
         justification.to_owned(),
-        Fingerprint::of(rpc).text(scope).text(justification),
+        Fingerprint::new(rpc).text(scope).text(justification),
     ))
 }
 
@@ -317,7 +317,7 @@ pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, Validati
 }
 
 /// Parses a `Budgets.List` request.
-pub fn accounts_wanted(message: &proto::BudgetsListRequest) -> Result<AccountsWanted, ValidationError> {
+pub fn account_filter(message: &proto::BudgetsListRequest) -> Result<AccountsWanted, ValidationError> {
     let below = match message.scope.as_str() {
         "" => None,
         text => Some(account_id("scope", text)?),
@@ -376,7 +376,7 @@ pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<Put
     let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("put_guard")
+        Fingerprint::new("put_guard")
             .text(&scope.to_string())
             .bytes(guard.digest().as_bytes())
             .text(&message.justification)
@@ -396,7 +396,7 @@ pub(crate) fn scoped_guard(
 ) -> Result<(GuardScope, Guard), ValidationError> {
     let scope = guard_scope("scope", scope)?;
     let config = config.ok_or_else(|| ValidationError::new("config", "is required"))?;
-    Ok((scope, guard(config).map_err(|invalid| invalid.within("config"))?))
+    Ok((scope, guard(config).map_err(|invalid| invalid.nested_in("config"))?))
 }
 
 /// Parses the scope of a guard.
@@ -417,7 +417,7 @@ pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
 // --- Sessions ---
 
 /// Parses a `Sessions.List` request.
-pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionFilter, ValidationError> {
+pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFilter, ValidationError> {
     let of = match message.scope.as_str() {
         "" => None,
         text => match scope("scope", text)? {
@@ -447,9 +447,9 @@ pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionFi
 /// The fields that the `Sessions` requests ResetCircuit, Pause, Resume and Terminate have in
 /// common.
 #[derive(Debug, Clone, Copy)]
-pub struct SessionOrder<'a> {
+pub struct SessionCommand<'a> {
     /// The action to perform.
-    pub act: SessionAction,
+    pub action: SessionAction,
     /// The idempotency key.
     pub request_id: &'a str,
     /// The session to act on.
@@ -459,9 +459,9 @@ pub struct SessionOrder<'a> {
 }
 
 /// Parses a command for one session. Only resetting the circuit breaker requires a justification.
-pub fn session_act(command: SessionOrder<'_>, by: Principal) -> Result<SessionAct, ValidationError> {
+pub fn session_command(command: SessionCommand<'_>, by: Principal) -> Result<SessionAct, ValidationError> {
     let session = id("session_id", SessionId::parse(command.session_id))?;
-    let (name, min_length) = match command.act {
+    let (name, min_length) = match command.action {
         SessionAction::ResetCircuit => ("reset_circuit", 1),
         SessionAction::Pause => ("pause", 0),
         SessionAction::Resume => ("resume", 0),
@@ -469,14 +469,14 @@ pub fn session_act(command: SessionOrder<'_>, by: Principal) -> Result<SessionAc
     };
     bounded("justification", command.justification, min_length, REASON_BYTES_MAX)?;
     let request = required_request(command.request_id, || {
-        Fingerprint::of(name)
+        Fingerprint::new(name)
             .text(session.as_str())
             .text(command.justification)
     })?;
     Ok(SessionAct {
         by,
         session,
-        act: command.act,
+        act: command.action,
         justification: command.justification.to_owned(),
         request,
     })
@@ -488,10 +488,10 @@ pub fn clear_labels(
     by: Principal,
 ) -> Result<ClearLabels, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
-    let labels = labels::named(&message.labels)?;
+    let labels = labels::parse_labels(&message.labels)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("clear_labels")
+        Fingerprint::new("clear_labels")
             .text(session.as_str())
             .text(&message.labels.join(" "))
             .text(&message.justification)
@@ -519,7 +519,7 @@ pub fn reset_latch(
     let scope = account_id("scope", &message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("reset_latch")
+        Fingerprint::new("reset_latch")
             .text(&scope.to_string())
             .text(&message.justification)
     })?;
@@ -574,9 +574,9 @@ fn set_revocation(
     two_person: Option<bool>,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
-    label("identity", mark, 1, MARK_BYTES_MAX)?;
+    visible_name("identity", mark, 1, MARK_BYTES_MAX)?;
     let request = required_request(id, || {
-        let fingerprint = Fingerprint::of("identities").text(mark).flag(revoke).text(reason);
+        let fingerprint = Fingerprint::new("identities").text(mark).flag(revoke).text(reason);
         match two_person {
             Some(two_person) => fingerprint.flag(two_person),
             None => fingerprint,
@@ -635,7 +635,7 @@ pub fn issue_credential(
             .agents
             .iter()
             .fold(
-                Fingerprint::of("issue_credential").text(&message.identity),
+                Fingerprint::new("issue_credential").text(&message.identity),
                 |fingerprint, agent| fingerprint.text(agent),
             )
             .number(u64::from(message.ttl_seconds))
@@ -658,7 +658,7 @@ pub fn revoke_credential(
     let key_id = id("key_id", CredentialId::parse(&message.key_id))?;
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("revoke_credential")
+        Fingerprint::new("revoke_credential")
             .text(&message.key_id)
             .text(&message.reason)
     })?;
@@ -725,10 +725,10 @@ pub fn retire_key(
     message: &proto::ClusterRetireKeyRequest,
     by: Principal,
 ) -> Result<RetireKey, ValidationError> {
-    label("key_id", &message.key_id, 1, INCIDENT_ID_BYTES_MAX)?;
+    visible_name("key_id", &message.key_id, 1, INCIDENT_ID_BYTES_MAX)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("retire_key")
+        Fingerprint::new("retire_key")
             .text(&message.key_id)
             .text(&message.justification)
     })?;

@@ -29,7 +29,7 @@ use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, request, request_id};
-use crate::validate::{ValidationError, bounded, bounded_pairs, id, is_visible, label, optional};
+use crate::validate::{ValidationError, bounded, bounded_pairs, id, is_visible, visible_name, optional};
 use crate::version::{Version, negotiate};
 
 /// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
@@ -71,7 +71,7 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
     bounded_pairs("metadata", message.metadata.iter())?;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
     let request = request(&message.request_id, || {
-        let fingerprint = Fingerprint::of("register")
+        let fingerprint = Fingerprint::new("register")
             .text(organization.as_str())
             .text(agent.as_str())
             .text(&message.session_id)
@@ -130,7 +130,7 @@ pub struct ParsedPreExec<'m> {
     /// Whether to evaluate the call without changing any state. A dry run never returns ALLOW.
     pub dry_run: bool,
     /// The input for policy rules. It stays on this node and is not part of the command.
-    pub looked_at: RuleInput<'m>,
+    pub rule_input: RuleInput<'m>,
 }
 
 /// The parts of a call that policy rules can test, in addition to the tool name.
@@ -175,7 +175,7 @@ pub fn pre_exec(
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
     let request = request(&message.request_id, || {
-        let fingerprint = Fingerprint::of("pre_exec")
+        let fingerprint = Fingerprint::new("pre_exec")
             .number(message.call_number)
             .text(tool.as_str())
             .amount(estimate)
@@ -185,7 +185,7 @@ pub fn pre_exec(
             .flag(message.dry_run)
             .number(message.estimated_tokens)
             .flag(params == Params::HashOnly)
-            .later("model", &message.model);
+            .optional_text("model", &message.model);
         match &digest {
             Some(digest) => fingerprint.bytes(digest.as_bytes()),
             // Malformed parameters have no canonical digest, so their raw bytes distinguish one
@@ -216,7 +216,7 @@ pub fn pre_exec(
     Ok(ParsedPreExec {
         call,
         dry_run: message.dry_run,
-        looked_at: RuleInput {
+        rule_input: RuleInput {
             tags: &message.tags,
             params: value,
         },
@@ -225,7 +225,7 @@ pub fn pre_exec(
 
 /// Parses an optional descriptive name. Returns `None` for an empty string.
 fn optional_name(field: &'static str, text: &str) -> Result<Option<String>, ValidationError> {
-    label(field, text, 0, LABEL_BYTES_MAX)?;
+    visible_name(field, text, 0, LABEL_BYTES_MAX)?;
     Ok((!text.is_empty()).then(|| text.to_owned()))
 }
 
@@ -345,7 +345,7 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         model,
         result,
         call,
-        labels: Some(labels::named(&message.labels)?).filter(|labels| !labels.is_empty()),
+        labels: Some(labels::parse_labels(&message.labels)?).filter(|labels| !labels.is_empty()),
         usage,
     })
 }
@@ -373,7 +373,7 @@ fn report_fingerprint(
     error_signal: bool,
     call: Option<&RequestId>,
 ) -> Fingerprint {
-    let fingerprint = Fingerprint::of("post_exec")
+    let fingerprint = Fingerprint::new("post_exec")
         .number(message.call_number)
         .amount(actual)
         .flag(message.success)
@@ -383,7 +383,7 @@ fn report_fingerprint(
         .number(message.tokens_out)
         .text(&message.model_used)
         .bytes(&message.result_hash)
-        .later("labels", &message.labels.join(" "));
+        .optional_text("labels", &message.labels.join(" "));
     let fingerprint = match message.tokens_cached {
         0 => fingerprint,
         cached => fingerprint.text("tokens_cached").number(cached),
@@ -408,7 +408,7 @@ pub struct ParsedHeartbeat {
     /// The session to keep alive.
     pub session: SessionId,
     /// The remaining budget according to the agent. It is used only to detect drift.
-    pub reckoned: NanoUsd,
+    pub reported_remaining: NanoUsd,
 }
 
 /// Parses a tool name, and rejects names that could be confused with another name.
@@ -463,7 +463,7 @@ fn mixes_look_alikes(word: &str) -> bool {
 pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, ValidationError> {
     Ok(ParsedHeartbeat {
         session: id("session_id", SessionId::parse(&message.session_id))?,
-        reckoned: money::signed("local_budget_remaining", message.local_budget_remaining)?,
+        reported_remaining: money::signed("local_budget_remaining", message.local_budget_remaining)?,
     })
 }
 
@@ -581,7 +581,7 @@ pub fn heartbeat_ack(
     halt_reason: Option<String>,
     now: Timestamp,
 ) -> proto::HeartbeatAck {
-    let drift = available.is_some_and(|available| available.nanos().abs_diff(heartbeat.reckoned.nanos()) > 1);
+    let drift = available.is_some_and(|available| available.nanos().abs_diff(heartbeat.reported_remaining.nanos()) > 1);
     proto::HeartbeatAck {
         session_id: heartbeat.session.as_str().to_owned(),
         daemon_budget_remaining: available.map_or(0.0, money::to_dollars),

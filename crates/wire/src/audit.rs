@@ -11,7 +11,7 @@ use crate::enum_map;
 use crate::money;
 use crate::proto::haltgate::audit::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
-use crate::validate::{ValidationError, known};
+use crate::validate::{ValidationError, parse_enum};
 
 /// The range of audit entries that a client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -228,7 +228,7 @@ pub fn checkpoint_message(checkpoint: &Checkpoint, key_ids: Vec<String>) -> prot
 }
 
 fn parse_verdict(value: i32) -> Result<Option<Verdict>, ValidationError> {
-    Ok(match known("verdict", value)? {
+    Ok(match parse_enum("verdict", value)? {
         shackle::Verdict::Unspecified => None,
         shackle::Verdict::Allow => Some(Verdict::Allow),
         shackle::Verdict::Deny => Some(Verdict::Deny),

@@ -17,7 +17,7 @@ pub const INTERMEDIATES_BYTES_MAX: usize = 16 << 10;
      {INTERMEDIATES_MAX} ({INTERMEDIATES_BYTES_MAX} bytes); remove unneeded intermediates, and put CA certificates in the file \
      given by `tls.ca` or `--ca`"
 )]
-pub struct TooLong {
+pub struct ChainTooLongError {
     count: usize,
     bytes: usize,
 }
@@ -27,12 +27,12 @@ pub struct TooLong {
 ///
 /// # Errors
 /// Fails if they exceed [`INTERMEDIATES_MAX`] or [`INTERMEDIATES_BYTES_MAX`].
-pub fn check(intermediates: &[impl AsRef<[u8]>]) -> Result<(), TooLong> {
+pub fn check(intermediates: &[impl AsRef<[u8]>]) -> Result<(), ChainTooLongError> {
     let count = intermediates.len();
     let bytes: usize = intermediates.iter().map(|der| der.as_ref().len()).sum();
     match count <= INTERMEDIATES_MAX && bytes <= INTERMEDIATES_BYTES_MAX {
         true => Ok(()),
-        false => Err(TooLong { count, bytes }),
+        false => Err(ChainTooLongError { count, bytes }),
     }
 }
 

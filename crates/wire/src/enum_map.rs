@@ -10,7 +10,7 @@ use machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
 
 use crate::guard_config::setting::Setting;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, known};
+use crate::validate::{ValidationError, parse_enum};
 
 /// Defines both conversions for each enum. An entry consists of the names of the two functions, the
 /// domain enum, the protobuf enum, and the pairs of corresponding variants.
@@ -23,7 +23,7 @@ macro_rules! map_enums {
 
         #[doc = concat!("Parses a [`", stringify!($ours), "`]. Fails if the protobuf value is unknown.")]
         pub fn $read(field: &'static str, value: i32) -> Result<$domain, ValidationError> {
-            Ok(match known(field, value)? { $(proto::$message::$message_variant => $domain::$domain_variant,)* })
+            Ok(match parse_enum(field, value)? { $(proto::$message::$message_variant => $domain::$domain_variant,)* })
         }
 
         impl Setting<i32> for $domain {

@@ -84,7 +84,7 @@ impl Code {
     }
 
     /// Returns the stable name that is sent to clients, such as `RATE_LIMITED`.
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         self.name_and_status().0
     }
 
@@ -95,7 +95,7 @@ impl Code {
 
     /// Finds a code by its name. The gRPC status distinguishes the two codes that share a name.
     fn from_parts(name: &str, grpc: Grpc) -> Option<Self> {
-        let has_name = |code: &Self| code.word() == name;
+        let has_name = |code: &Self| code.as_str() == name;
         Self::ALL
             .into_iter()
             .find(|code| has_name(code) && code.grpc() == grpc)
@@ -116,7 +116,7 @@ pub struct Leader {
 
 /// A failed RPC, as a server returns it or a client receives it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}: {message}", code.word())]
+#[error("{}: {message}", code.as_str())]
 pub struct RpcError {
     /// The machine-readable cause.
     pub code: Code,
@@ -145,7 +145,7 @@ impl RpcError {
 
     /// Sets the leader hint.
     #[must_use]
-    pub fn led_by(self, leader: Option<Leader>) -> Self {
+    pub fn with_leader(self, leader: Option<Leader>) -> Self {
         Self { leader, ..self }
     }
 
@@ -170,7 +170,7 @@ impl RpcError {
     /// Encodes the error as a `haltgate.error.v1.Error`.
     pub fn to_detail(&self) -> Vec<u8> {
         proto::Error {
-            code: self.code.word().to_owned(),
+            code: self.code.as_str().to_owned(),
             message: self.message.clone(),
             leader: self.leader.as_ref().map(|leader| proto::LeaderHint {
                 node_id: leader.node_id,
@@ -192,10 +192,10 @@ impl RpcError {
             .and_then(|value| value.to_bytes().ok())
             .and_then(|bytes| proto::Error::decode(bytes).ok());
         let Some(detail) = detail else {
-            return Self::new(without_detail(status.code()), status.message());
+            return Self::new(code_from_grpc(status.code()), status.message());
         };
         Self {
-            code: Code::from_parts(&detail.code, status.code()).unwrap_or(without_detail(status.code())),
+            code: Code::from_parts(&detail.code, status.code()).unwrap_or(code_from_grpc(status.code())),
             message: detail.message,
             field: detail.field,
             leader: detail.leader.map(|leader| Leader {
@@ -210,7 +210,7 @@ impl RpcError {
 
 /// Returns the error code for a status that has no Haltgate details. Such a status comes from the
 /// gRPC library, a proxy or a broken connection.
-pub fn without_detail(grpc: Grpc) -> Code {
+pub fn code_from_grpc(grpc: Grpc) -> Code {
     match grpc {
         // These codes do not show that a node rejected the request. The client may have given up,
         // or the connection or a proxy may have failed.
@@ -318,7 +318,7 @@ mod tests {
         ];
         assert_eq!(rows.map(|row| row.0), Code::ALL);
         for (code, name, grpc) in rows {
-            assert_eq!((code.word(), code.grpc()), (name, grpc));
+            assert_eq!((code.as_str(), code.grpc()), (name, grpc));
         }
     }
 
@@ -389,7 +389,7 @@ mod tests {
             let failure = RpcError::from(refusal);
             assert_eq!((failure.code, failure.field.as_str()), (code, field));
         }
-        let failure = RpcError::from(ValidationError::new("budget_usd", "must be money").within("config"));
+        let failure = RpcError::from(ValidationError::new("budget_usd", "must be money").nested_in("config"));
         assert_eq!(failure.field, "config.budget_usd");
         assert_eq!(failure.message, "config.budget_usd: must be money");
     }

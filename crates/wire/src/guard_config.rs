@@ -169,7 +169,7 @@ fn parse_list<T, U>(
     rows: &[T],
     read: impl Fn(&T) -> Result<U, ValidationError>,
 ) -> Result<Vec<U>, ValidationError> {
-    let row = |(index, row)| read(row).map_err(|invalid| invalid.within(&format!("{field}[{index}]")));
+    let row = |(index, row)| read(row).map_err(|invalid| invalid.nested_in(&format!("{field}[{index}]")));
     rows.iter().enumerate().map(row).collect()
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct Fingerprint(Vec<u8>);
 
 impl Fingerprint {
     /// Starts a fingerprint for the given kind of request.
-    pub fn of(rpc: &str) -> Self {
+    pub fn new(rpc: &str) -> Self {
         Self(LABEL.to_vec()).text(rpc)
     }
 
@@ -39,7 +39,7 @@ impl Fingerprint {
 
     /// Appends a named field only if it is not empty. A field that is added to a message in this
     /// way does not change the fingerprints of requests that omit it.
-    pub fn later(self, field: &str, text: &str) -> Self {
+    pub fn optional_text(self, field: &str, text: &str) -> Self {
         match text {
             "" => self,
             text => self.text(field).text(text),

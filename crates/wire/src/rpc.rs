@@ -182,13 +182,13 @@ impl Rpc {
     }
 
     /// Returns whether the RPC belongs to the API for agents.
-    pub fn is_agents(self) -> bool {
+    pub fn is_agent_rpc(self) -> bool {
         self.path().starts_with("shackle.v1.")
     }
 
     /// Returns whether the RPC only stops or revokes something. Such RPCs are idempotent and must
     /// not be delayed by other requests.
-    pub const fn stops(self) -> bool {
+    pub const fn is_stop(self) -> bool {
         matches!(
             self,
             Self::HaltsEngage
@@ -202,7 +202,7 @@ impl Rpc {
     }
 
     /// Returns the RPC that has the given route, if there is one.
-    pub fn at(route: &str) -> Option<Self> {
+    pub fn from_route(route: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|rpc| rpc.route() == route)
     }
 }

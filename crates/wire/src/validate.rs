@@ -4,30 +4,30 @@ use std::borrow::Cow;
 
 /// An invalid field in a message. The request fails with INVALID_REQUEST and changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {why}")]
+#[error("{field}: {reason}")]
 pub struct ValidationError {
     /// The path of the field, such as `config.budget_usd`.
     pub field: Cow<'static, str>,
     /// The requirement that the field violates. It must not quote the value, which may be
     /// confidential.
-    pub why: String,
+    pub reason: String,
 }
 
 impl ValidationError {
     /// Creates an error for a top-level field.
-    pub fn new(field: &'static str, why: impl Into<String>) -> Self {
+    pub fn new(field: &'static str, reason: impl Into<String>) -> Self {
         Self {
             field: Cow::Borrowed(field),
-            why: why.into(),
+            reason: reason.into(),
         }
     }
 
     /// Prefixes the field's path with `parent`, the field that contains the nested message.
     #[must_use]
-    pub fn within(self, parent: &str) -> Self {
+    pub fn nested_in(self, parent: &str) -> Self {
         Self {
             field: Cow::Owned(format!("{parent}.{}", self.field)),
-            why: self.why,
+            reason: self.reason,
         }
     }
 }
@@ -53,7 +53,7 @@ pub(crate) fn bounded(
 ///
 /// Invisible characters could make one name look like another. Free text, such as a justification,
 /// may contain them and is escaped when it is displayed.
-pub(crate) fn label(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), ValidationError> {
+pub(crate) fn visible_name(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), ValidationError> {
     bounded(field, text, min, max)?;
     if text.chars().all(is_visible) {
         Ok(())
@@ -102,7 +102,7 @@ pub(crate) fn bounded_pairs<'a>(
         return Err(ValidationError::new(field, format!("must have at most {PAIRS_MAX} entries")));
     }
     for (key, value) in pairs {
-        label(field, key, 1, PAIR_KEY_BYTES_MAX)?;
+        visible_name(field, key, 1, PAIR_KEY_BYTES_MAX)?;
         if value.len() > PAIR_VALUE_BYTES_MAX {
             return Err(ValidationError::new(
                 field,
@@ -114,7 +114,7 @@ pub(crate) fn bounded_pairs<'a>(
 }
 
 /// Parses an enum value. An unknown number is an error, instead of protobuf's usual fallback to 0.
-pub(crate) fn known<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, ValidationError> {
+pub(crate) fn parse_enum<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, ValidationError> {
     E::try_from(value).map_err(|_| ValidationError::new(field, "has an unknown enum value"))
 }
 

@@ -14,7 +14,7 @@ pub struct Version {
 }
 
 /// The highest protocol version that this server supports.
-pub const OURS: Version = Version {
+pub const SERVER_VERSION: Version = Version {
     major: 1,
     minor: 0,
     patch: 1,
@@ -41,12 +41,12 @@ pub fn negotiate(offered: &str) -> Result<Version, RpcError> {
             "must be empty or a version such as 1.0.0",
         )
     })?;
-    if offered.major == OURS.major {
-        Ok(offered.min(OURS))
+    if offered.major == SERVER_VERSION.major {
+        Ok(offered.min(SERVER_VERSION))
     } else {
         Err(RpcError::new(
             Code::ProtocolVersionMismatch,
-            format!("protocol version {offered} is not supported; this server implements SP/{OURS} and requires major version 1"),
+            format!("protocol version {offered} is not supported; this server implements SP/{SERVER_VERSION} and requires major version 1"),
         ))
     }
 }

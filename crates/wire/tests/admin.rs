@@ -132,13 +132,13 @@ fn different_commands_have_different_fingerprints() {
         payload(|engage| engage.scope = "global".to_owned())
     );
     let act = |act| {
-        let command = admin::SessionOrder {
-            act,
+        let command = admin::SessionCommand {
+            action: act,
             request_id: "r",
             session_id: "s",
             justification: "j",
         };
-        admin::session_act(command, root()).unwrap().request.payload
+        admin::session_command(command, root()).unwrap().request.payload
     };
     assert_ne!(act(SessionAction::Pause), act(SessionAction::Resume));
 }
@@ -152,13 +152,13 @@ fn only_circuit_reset_requires_justification() {
         (SessionAction::Terminate, true),
     ];
     for (act, is_valid) in rows {
-        let command = admin::SessionOrder {
-            act,
+        let command = admin::SessionCommand {
+            action: act,
             request_id: "r",
             session_id: "s",
             justification: "",
         };
-        assert_eq!(admin::session_act(command, root()).is_ok(), is_valid, "{act:?}");
+        assert_eq!(admin::session_command(command, root()).is_ok(), is_valid, "{act:?}");
     }
 }
 
@@ -223,7 +223,7 @@ fn page_size_and_token_are_validated() {
             statuses: vec![shackle::SessionStatus::Stale.into()],
             ..Default::default()
         };
-        let read = admin::sessions_wanted(&message);
+        let read = admin::session_filter(&message);
         assert_eq!(
             read.as_ref().err().map(|invalid| &*invalid.field),
             field,

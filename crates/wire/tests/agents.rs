@@ -595,7 +595,7 @@ fn drift_requires_difference_above_one_nano_usd() {
     for (available, reckoned, drift) in rows {
         let heartbeat = agent::ParsedHeartbeat {
             session: SessionId::below_all(),
-            reckoned: NanoUsd::new(reckoned),
+            reported_remaining: NanoUsd::new(reckoned),
         };
         let ack = agent::heartbeat_ack(&heartbeat, available.map(NanoUsd::new), None, Timestamp::ZERO);
         assert_eq!(ack.drift_detected, drift, "{available:?} {reckoned}");

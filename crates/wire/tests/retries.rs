@@ -271,14 +271,14 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         scope: String::new(),
     };
     let request = |message: &admin::SessionsResetCircuitRequest| {
-        let command = wire::admin::SessionOrder {
-            act: SessionAction::ResetCircuit,
+        let command = wire::admin::SessionCommand {
+            action: SessionAction::ResetCircuit,
             request_id: &message.request_id,
             session_id: &message.session_id,
             justification: &message.justification,
         };
         match message.scope.is_empty() {
-            true => wire::admin::session_act(command, by()).unwrap().request,
+            true => wire::admin::session_command(command, by()).unwrap().request,
             false => wire::admin::reset_latch(message, by()).unwrap().request,
         }
     };
@@ -303,13 +303,13 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     ] {
         let base = [text("ses_1"), text("so")];
         let request = |[session_id, justification]: &[String; 2]| {
-            let command = wire::admin::SessionOrder {
-                act,
+            let command = wire::admin::SessionCommand {
+                action: act,
                 request_id: "r",
                 session_id,
                 justification,
             };
-            wire::admin::session_act(command, by()).unwrap().request
+            wire::admin::session_command(command, by()).unwrap().request
         };
         check_fields(
             unchecked,
@@ -632,7 +632,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     check_fields(
         unchecked,
         "GuardsPutBundleRequest",
-        &wire::admin::bundle::of_one(base),
+        &wire::admin::bundle::from_single_put(base),
         request,
         &[
             ("guards", Changed, |message| {

@@ -30,10 +30,10 @@ fn rpc_table_matches_proto_files() {
     assert_eq!(listed, described);
     assert_eq!(listed.len(), Rpc::ALL.len(), "each RPC must have a unique route");
     for rpc in Rpc::ALL {
-        assert_eq!(Rpc::at(rpc.route()), Some(*rpc));
+        assert_eq!(Rpc::from_route(rpc.route()), Some(*rpc));
         assert_eq!(format!("/{}", rpc.path()), rpc.route());
     }
-    assert_eq!(Rpc::at("/haltgate.admin.v1.Halts/Forget"), None);
+    assert_eq!(Rpc::from_route("/haltgate.admin.v1.Halts/Forget"), None);
 }
 
 #[test]

@@ -148,7 +148,7 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
 pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     let mut rows = Vec::new();
     for account in accounts {
-        rows.extend(wire::admin::meter::of_account(account).map(|(meter, state)| {
+        rows.extend(wire::admin::meter::account_meters(account).map(|(meter, state)| {
             let [amount, spent, held, available] =
                 [meter.amount, state.spent, state.held, state.available].map(|value| meter.unit.written(value));
             let [tools, models] = [&meter.tools, &meter.models]

@@ -9,7 +9,7 @@ use client::{error_detail, request_id};
 use serde_json::{Value, json};
 use tonic::Status;
 use wire::admin::halt_text::{
-    engaged_words, has, mode_word, not_confirmed, released_words, says, words_of,
+    engaged_messages, has_confirmed, mode_name, not_confirmed, released_messages, confirmation_status, describe_mode,
 };
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
@@ -82,12 +82,12 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
         &Change {
             scope: &scope,
             engaged: true,
-            messages: engaged_words(active_mode, requested, &until(until_ns)),
+            messages: engaged_messages(active_mode, requested, &until(until_ns)),
             log_index: response.log_index,
             epoch: response.halt_epoch,
             pending: false,
             extra_fields: json!({
-                "mode": mode_word(active_mode), "requested_mode": mode_word(requested), "until_ns": until_ns,
+                "mode": mode_name(active_mode), "requested_mode": mode_name(requested), "until_ns": until_ns,
                 "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
             }),
         },
@@ -131,7 +131,7 @@ async fn release(
     let scope = request.scope.clone();
     let response = remote.call(request).await?;
     let needs_second_approver = response.needs_second_approver;
-    let messages = released_words(needs_second_approver).map(str::to_owned);
+    let messages = released_messages(needs_second_approver).map(str::to_owned);
     report(
         output,
         &Change {
@@ -160,7 +160,7 @@ pub async fn active_halts(remote: &Remote) -> Result<Vec<admin::Halt>, CliError>
 
 /// Returns a halt's scope and mode, such as `org/acme (halt)`.
 pub fn describe_halt(halt: &admin::Halt) -> String {
-    format!("{} ({})", halt.scope, mode_word(halt.mode()))
+    format!("{} ({})", halt.scope, mode_name(halt.mode()))
 }
 
 async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
@@ -300,7 +300,7 @@ fn report(output: Output, change: &Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
         pending,
         extra_fields,
     } = change;
-    let confirmed = |node: &admin::NodeHaltEpoch| !pending && has(node, *epoch);
+    let confirmed = |node: &admin::NodeHaltEpoch| !pending && has_confirmed(node, *epoch);
     let all = nodes.iter().all(confirmed) && !pending;
     let message = if all { everywhere } else { partial };
     match output {
@@ -323,7 +323,7 @@ fn report(output: Output, change: &Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
             let line = format!("{scope}: {message} (log index {log_index}, halt epoch {epoch})");
             output::headline(style, &line);
             for node in nodes.iter().filter(|_| !pending) {
-                output::outln!("  node {}: {}", node.node_id, says(node, *epoch));
+                output::outln!("  node {}: {}", node.node_id, confirmation_status(node, *epoch));
             }
         }
     }
@@ -333,18 +333,18 @@ fn report(output: Output, change: &Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
 fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
     let node_epochs: Vec<String> = nodes
         .iter()
-        .map(|node| match (node.reachable, has(node, halt.epoch)) {
+        .map(|node| match (node.reachable, has_confirmed(node, halt.epoch)) {
             (true, true) => format!("{}: {}", node.node_id, node.applied_epoch),
             (true, false) => format!("{}: {} (behind)", node.node_id, node.applied_epoch),
             (false, _) => format!("{}: unreachable", node.node_id),
         })
         .collect();
     let missing = not_confirmed(nodes, halt.epoch);
-    let behind = nodes.iter().any(|node| node.reachable && !has(node, halt.epoch));
+    let behind = nodes.iter().any(|node| node.reachable && !has_confirmed(node, halt.epoch));
     let state = match (halt.mode(), behind, missing.as_slice()) {
         (_, true, _) => "engaged, not confirmed by every node",
         (HaltMode::Halt | HaltMode::Unspecified, false, [_, ..]) => "stopped on every reachable node",
-        (mode, false, _) => words_of(mode)[1],
+        (mode, false, _) => describe_mode(mode)[1],
     };
     json!({
         "state": state, "not_confirmed_by": missing, "nodes": node_epochs.join(", "),
@@ -352,7 +352,7 @@ fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
             "node": node.node_id, "applied_epoch": node.applied_epoch, "reachable": node.reachable,
         })).collect::<Vec<_>>(),
         "until_ns": halt.until_ns, "two_person": halt.two_person, "release_requested_by": halt.release_requested_by,
-        "scope": halt.scope, "mode": mode_word(halt.mode()),
+        "scope": halt.scope, "mode": mode_name(halt.mode()),
         "reason": halt.reason, "incident_id": halt.incident_id, "engaged_by": halt.engaged_by,
         "engaged_at_ns": halt.engaged_at_ns, "epoch": halt.epoch,
         "history": halt.history.iter().map(|event| json!({

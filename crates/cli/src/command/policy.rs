@@ -51,7 +51,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         "all_reasons": response.all_reasons,
         "signals": response.signals,
         "labels": response.labels,
-        "findings": wire::agent::labels::in_words(&response.signals, &response.labels),
+        "findings": wire::agent::labels::describe_findings(&response.signals, &response.labels),
         "points": response.points,
         "level": response.level,
         "blocked_by": response.blocked_by_scope,

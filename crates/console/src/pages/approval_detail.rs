@@ -4,7 +4,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use decision::{hex, unhex};
 use gateway::{RequestMeta, RpcClient};
-use wire::agent::labels::in_words;
+use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::Successor;
@@ -176,7 +176,7 @@ async fn body(
             ("Meter with too little left", (&approval.exceeded_meter).into()),
             (
                 "What was noticed",
-                in_words(&approval.signals, &approval.labels).into()
+                describe_findings(&approval.signals, &approval.labels).into()
             ),
             ("Budget left", budget(cluster, asked, approval, open).await),
             ("Asked by", (&approval.requested_by).into()),

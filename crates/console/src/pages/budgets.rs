@@ -170,7 +170,7 @@ fn row(guest: &PageContext, account: &admin::Account, may: bool) -> Html {
 }
 
 fn meters(account: &admin::Account) -> Html {
-    let lines = wire::admin::meter::of_account(account).map(|(meter, state)| {
+    let lines = wire::admin::meter::account_meters(account).map(|(meter, state)| {
         let figure = |amount| Html::from(meter.unit.written(amount));
         facts([
             ("Meter", format!("{}: {meter}", meter.name).into()),

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::response::Response;
 use gateway::{RequestMeta, RpcClient};
 use serde_json::Value;
-use wire::agent::labels::in_words;
+use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1::{GuardConfig, Verdict};
@@ -162,7 +162,7 @@ async fn checked(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) ->
             ("Every rule that matched", answer.all_reasons.join(", ").into()),
             (
                 "What was noticed",
-                in_words(&answer.signals, &answer.labels).into()
+                describe_findings(&answer.signals, &answer.labels).into()
             ),
             ("Stopped by", (&answer.blocked_by_scope).into()),
             ("It would hold", dollars(answer.hold_nanos)),

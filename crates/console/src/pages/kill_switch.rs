@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::response::Response;
 use gateway::{RequestMeta, RpcClient};
-use wire::admin::halt_text::{engaged_words, has, no_answer, not_confirmed, released_words, says, words_of};
+use wire::admin::halt_text::{engaged_messages, has_confirmed, unreachable_message, not_confirmed, released_messages, confirmation_status, describe_mode};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
 use wire::proto::shackle::v1::SessionStatus;
@@ -114,7 +114,7 @@ async fn stopped(
     };
     let answer = cluster.ask(asked, request).await?;
     let in_force = answer.halt.as_ref().map_or(mode, admin::Halt::mode);
-    let [everywhere, _] = engaged_words(in_force, mode, "");
+    let [everywhere, _] = engaged_messages(in_force, mode, "");
     let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
     if answer.scope_not_found {
         let words = format!(
@@ -140,7 +140,7 @@ async fn released(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -
     };
     match cluster.ask(asked, request).await {
         Ok(answer) => {
-            let [everywhere, _] = released_words(answer.needs_second_approver);
+            let [everywhere, _] = released_messages(answer.needs_second_approver);
             let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
             match (answer.needs_second_approver, missing.is_empty()) {
                 (true, _) => Notice::warns(format!("{scope}: {everywhere}.")),
@@ -314,7 +314,7 @@ async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option
 
 /// A halt, and each node by name. It is "stopped" where every node has said so.
 fn in_force(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
-    let [_, state, _] = words_of(halt.mode());
+    let [_, state, _] = describe_mode(halt.mode());
     let missing = not_confirmed(nodes, halt.epoch);
     let words = match missing.is_empty() && !nodes.is_empty() {
         true => format!("{} is {state}", halt.scope),
@@ -328,13 +328,13 @@ fn in_force(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpo
     let silent = (!silent.is_empty()).then(|| {
         let words = format!(
             "{}. One that does not answer cannot allow a call by itself.",
-            no_answer(&silent)
+            unreachable_message(&silent)
         );
         tag("p").class("quiet").children(words)
     });
     let node = |node: &admin::NodeHaltEpoch| {
-        let class = if has(node, halt.epoch) { "yes" } else { "no" };
-        let words = format!("node {}: {}", node.node_id, says(node, halt.epoch));
+        let class = if has_confirmed(node, halt.epoch) { "yes" } else { "no" };
+        let words = format!("node {}: {}", node.node_id, confirmation_status(node, halt.epoch));
         tag("li")
             .class(class)
             .attr("title", format!("epoch {}", node.applied_epoch))

@@ -3,7 +3,7 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use gateway::{RequestMeta, RpcClient};
-use wire::agent::labels::in_words;
+use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::{SessionState, SessionStatus};
 use wire::rpc::Rpc;
@@ -234,7 +234,7 @@ fn body(guest: &PageContext, session: &SessionState) -> Html {
             ("Agent", (&scope).into()),
             ("Status", status(session)),
             ("Calls", session.total_calls.into()),
-            ("Labels", in_words(&[], &session.labels).into()),
+            ("Labels", describe_findings(&[], &session.labels).into()),
             ("Last tool", (&session.last_tool_name).into()),
             ("Held now", dollars(session.budget_held_nanos)),
             ("Guards", session.guard_path.join(", ").into()),

@@ -70,7 +70,7 @@ impl RequestContext {
         else {
             return Ok(self);
         };
-        let Some((at, bytes)) = wire::admin::signed_command::attached(metadata)? else {
+        let Some((at, bytes)) = wire::admin::signed_command::signature_from_metadata(metadata)? else {
             return Ok(self);
         };
         // Certificates beyond the size limit cannot be used for verification and would only enlarge
@@ -135,7 +135,7 @@ impl Admission {
         let mut ctx = self.authorize(caller, rpc, timeout)?;
         // The permit is acquired only after the whole message has arrived, so slow senders cannot
         // exhaust the pool.
-        if rpc.is_agents() {
+        if rpc.is_agent_rpc() {
             ctx.permit = Some(Arc::new(self.acquire(&self.in_flight, caller, 1)?));
         }
         Ok(ctx)

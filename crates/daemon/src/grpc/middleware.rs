@@ -17,7 +17,7 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
 use tower::{Layer, Service};
-use wire::error::{METADATA_KEY, without_detail};
+use wire::error::{METADATA_KEY, code_from_grpc};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
@@ -184,7 +184,7 @@ fn limit_body(
     admin_rate: Arc<AdminRateLimiter>,
     metrics: &Metrics,
 ) -> Body {
-    let rpc = Rpc::at(path);
+    let rpc = Rpc::from_route(path);
     // A stream may be idle between its messages for any length of time.
     let is_unary = rpc != Some(Rpc::PreExecStream);
     let mut body = LimitedRequestBody::new(body, pool, caller.quota_key.clone(), is_unary);
@@ -230,7 +230,7 @@ pub fn with_detail(status: &Status) -> Status {
         Grpc::OutOfRange => RpcError::new(Code::MessageTooLarge, status.message()),
         // Keep the status code, because probes and tools rely on it.
         other => {
-            let failure = RpcError::new(without_detail(other), status.message());
+            let failure = RpcError::new(code_from_grpc(other), status.message());
             let mut status = status.clone();
             let detail = MetadataValue::from_bytes(&failure.to_detail());
             status.metadata_mut().insert_bin(METADATA_KEY, detail);
@@ -243,7 +243,7 @@ pub fn with_detail(status: &Status) -> Status {
 /// Returns the metric label of a path. Unknown paths share the label `other` to bound the
 /// cardinality.
 fn rpc_label(route: &str) -> &'static str {
-    Rpc::at(route).map_or("other", Rpc::path)
+    Rpc::from_route(route).map_or("other", Rpc::path)
 }
 
 const fn status_label(grpc: Grpc) -> &'static str {

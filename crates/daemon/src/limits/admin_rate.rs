@@ -94,7 +94,7 @@ impl AdminRateLimiter {
         now: Instant,
     ) -> Result<Duration, RpcError> {
         let extra = certificate_bytes / EXEMPT_MESSAGE_BYTES;
-        if !rpc.stops() {
+        if !rpc.is_stop() {
             let taken = self.commands.take(Arc::clone(&user), now);
             taken.map_err(|wait| rate_limited("admin commands from this user", wait))?;
             self.commands.spend(user, extra, now);

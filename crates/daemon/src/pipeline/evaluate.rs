@@ -76,7 +76,7 @@ pub fn evaluate_rules<R: Rows>(
     request: &ParsedPreExec<'_>,
 ) -> Result<Option<RuleFacts>, Fault> {
     let mut inspectors = Inspectors::default();
-    let facts = evaluate_call(rows, &request.call, &request.looked_at, &mut inspectors);
+    let facts = evaluate_call(rows, &request.call, &request.rule_input, &mut inspectors);
     metrics.inspector_faults_total.inc_by(inspectors.faults.into());
     facts
 }

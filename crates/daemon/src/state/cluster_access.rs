@@ -100,7 +100,7 @@ impl ClusterAccess {
 
     /// Converts an error to a gRPC status that includes the address of the current leader.
     pub fn status(&self, failure: RpcError) -> Status {
-        failure.led_by(self.leader()).to_status()
+        failure.with_leader(self.leader()).to_status()
     }
 
     fn leader(&self) -> Option<Leader> {

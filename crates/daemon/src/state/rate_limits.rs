@@ -74,7 +74,7 @@ impl RateLimits {
         let certificates = ctx.signature.iter().flat_map(|signature| &signature.certificates);
         let bytes = certificates.map(|der| der.len()).sum();
         let wait = self.admin.check_command(user, ctx.rpc, bytes, ctx.time_left(), now);
-        let label = if ctx.rpc.stops() { "admin_stop" } else { "admin" };
+        let label = if ctx.rpc.is_stop() { "admin_stop" } else { "admin" };
         let rejected = &self.metrics.rate_limited_total;
         let wait = wait.inspect_err(|_| rejected.with_label_values(&[label]).inc())?;
         if !wait.is_zero() {

@@ -387,7 +387,7 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             match lookup {
                 "Guards.Put" => guards.put(put).await.map(drop),
                 _ => guards
-                    .put_bundle(wire::admin::bundle::of_one(put))
+                    .put_bundle(wire::admin::bundle::from_single_put(put))
                     .await
                     .map(drop),
             }
@@ -504,7 +504,7 @@ async fn what_others_have_is_answered_like_what_is_not_there() {
                 "{lookup}: {status:?}"
             );
             // Its leader's address is the same in each, and may have an entry's number in it.
-            let failure = RpcError::from_status(&status).led_by(None);
+            let failure = RpcError::from_status(&status).with_leader(None);
             let mut said = format!("{:?} {failure:?}", status.code());
             for id in [
                 &ids.session,

@@ -267,7 +267,7 @@ async fn decide(cluster: &RpcClient, asked: &RequestMeta, question: ToolCall) ->
         Ok(answer) => answer,
         // A client that gets no decision may have one of its own; this one it can read.
         Err(failure) if failure.code == Code::DaemonUnavailable => {
-            let why = undecided(failure.code.word(), &failure.message);
+            let why = undecided(failure.code.as_str(), &failure.message);
             return Ok(Decided {
                 answer: denied("daemon_unavailable", &why, None),
                 permits: None,

@@ -129,7 +129,7 @@ pub async fn refused(problem: Response) -> Json<Value> {
     let problem: Value = serde_json::from_slice(&body).unwrap_or_default();
     let word = |member: &str| problem.get(member).and_then(Value::as_str);
     let detail = word("detail").unwrap_or("a fault of this node");
-    let why = undecided(word("code").unwrap_or(Code::Internal.word()), detail);
+    let why = undecided(word("code").unwrap_or(Code::Internal.as_str()), detail);
     Json(decided("deny", &why))
 }
 

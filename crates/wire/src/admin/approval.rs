@@ -14,7 +14,7 @@ use crate::pagination::{self, Page};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::{ValidationError, bounded, id, known, optional};
+use crate::validate::{ValidationError, bounded, id, parse_enum, optional};
 
 /// Parses an `approval_id` field.
 pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {
@@ -37,7 +37,7 @@ pub fn approvals_page(
 /// The parameters that belong to an approval. They are stored outside the Raft log, so they are
 /// passed separately from the approval's row.
 #[derive(Debug, Clone, Default)]
-pub struct Arguments {
+pub struct ApprovalParams {
     /// The JSON parameters of the pending call, or empty if they are unavailable.
     pub call: Vec<u8>,
     /// The JSON parameters of the successor, or empty if they are unavailable.
@@ -47,7 +47,7 @@ pub struct Arguments {
 /// Parses an `Approvals.Decide` request.
 pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<Decide, ValidationError> {
     let approval = approval_id(&message.approval_id)?;
-    let decision = match (known("decision", message.decision)?, &message.successor) {
+    let decision = match (parse_enum("decision", message.decision)?, &message.successor) {
         (admin::ApprovalDecision::Unspecified, _) => {
             return Err(ValidationError::new(
                 "decision",
@@ -59,7 +59,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
         (admin::ApprovalDecision::Defer, None) => ApprovalDecision::Defer,
         (admin::ApprovalDecision::Escalate, None) => ApprovalDecision::Escalate,
         (admin::ApprovalDecision::Modify, Some(input)) => {
-            ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.within("successor"))?)
+            ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.nested_in("successor"))?)
         }
         (admin::ApprovalDecision::Modify, None) => return Err(ValidationError::new("successor", "is required for the decision modify")),
         (_, Some(_)) => return Err(ValidationError::new("successor", "is valid only for the decision modify")),
@@ -72,7 +72,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
     })?;
     bounded("note", &message.note, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        let fingerprint = Fingerprint::of("decide")
+        let fingerprint = Fingerprint::new("decide")
             .text(approval.as_str())
             .text(decision.word())
             .bytes(info_digest.as_bytes())
@@ -122,7 +122,7 @@ fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
 }
 
 /// Converts an approval to the message that approvers see. Lists pass empty `arguments`.
-pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Arguments) -> admin::Approval {
+pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: ApprovalParams) -> admin::Approval {
     let decided = approval.decided.as_ref();
     let noticed = approval.noticed.clone().unwrap_or_default();
     let metering = approval.metering.clone();
@@ -200,7 +200,7 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-        noticed: labels::noticed(&message.signals, &message.labels)?.if_any(),
+        noticed: labels::parse_findings(&message.signals, &message.labels)?.if_any(),
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,
@@ -211,7 +211,7 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
 }
 
 /// Builds the response to an `Approvals.Decide` request.
-pub fn decided(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse {
+pub fn decide_response(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse {
     admin::ApprovalsDecideResponse {
         approval_id: reply.id.as_str().to_owned(),
         status: status(reply.status).into(),
@@ -224,10 +224,10 @@ pub fn decided(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse {
 }
 
 /// Builds a `WaitApproval` response, which is the agent's view of an approval.
-pub fn waited(
+pub fn wait_response(
     approval_id: &ApprovalId,
     approval: &Approval,
-    arguments: Arguments,
+    arguments: ApprovalParams,
     log_index: u64,
 ) -> proto::WaitApprovalResponse {
     proto::WaitApprovalResponse {

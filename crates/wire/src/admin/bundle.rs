@@ -19,7 +19,7 @@ pub fn put_bundle(
         return Err(ValidationError::new("signature", "must be 64 bytes, or empty"));
     }
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("put_bundle")
+        Fingerprint::new("put_bundle")
             .text(PutBundle::signed(&guards).text())
             .text(&message.justification)
             .bytes(&message.signature)
@@ -46,7 +46,7 @@ pub fn guards(messages: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Val
     }
     let mut guards: Vec<(GuardScope, Guard)> = Vec::new();
     for (index, message) in messages.iter().enumerate() {
-        let at_index = |error: ValidationError| error.within(&format!("guards[{index}]"));
+        let at_index = |error: ValidationError| error.nested_in(&format!("guards[{index}]"));
         let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref()).map_err(at_index)?;
         if guards.iter().any(|(earlier, _)| *earlier == scope) {
             return Err(at_index(ValidationError::new("scope", "appears more than once in the bundle")));
@@ -58,7 +58,7 @@ pub fn guards(messages: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Val
 
 /// Converts a `Guards.Put` request to a bundle of one guard, which is how a signed request is
 /// handled.
-pub fn of_one(put: proto::GuardsPutRequest) -> proto::GuardsPutBundleRequest {
+pub fn from_single_put(put: proto::GuardsPutRequest) -> proto::GuardsPutBundleRequest {
     proto::GuardsPutBundleRequest {
         request_id: put.request_id,
         guards: vec![proto::Guard {

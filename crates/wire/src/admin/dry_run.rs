@@ -84,26 +84,26 @@ pub fn check(
 
 /// The result of evaluating a hypothetical call.
 #[derive(Debug, Clone)]
-pub struct Checked {
+pub struct CheckResult {
     /// The verdict that the call would receive.
-    pub answer: VerdictReply,
+    pub reply: VerdictReply,
     /// The amount that the call would reserve, or zero if it would be denied.
     pub hold: NanoUsd,
     /// The guards that apply to the call.
-    pub leash: GuardPath,
+    pub guard_path: GuardPath,
     /// The results of the policy rules and the inspectors.
-    pub weighed: RuleEvaluation,
+    pub evaluation: RuleEvaluation,
     /// The Raft log index at which the state was read.
     pub log_index: u64,
 }
 
 /// Builds the response to a `Guards.Check` request.
-pub fn checked(checked: &Checked) -> proto::GuardsCheckResponse {
-    let Checked {
-        answer,
+pub fn check_response(checked: &CheckResult) -> proto::GuardsCheckResponse {
+    let CheckResult {
+        reply: answer,
         hold,
-        leash,
-        weighed,
+        guard_path: leash,
+        evaluation: weighed,
         log_index,
     } = checked;
     let reasons = std::iter::once(&answer.reason).chain(&answer.also);

@@ -6,7 +6,7 @@
 use crate::proto::haltgate::admin::v1::{HaltMode, NodeHaltEpoch};
 
 /// Returns the name of a mode, the state of a scope in that mode, and a description of its effect.
-pub fn words_of(mode: HaltMode) -> [&'static str; 3] {
+pub fn describe_mode(mode: HaltMode) -> [&'static str; 3] {
     match mode {
         HaltMode::Halt | HaltMode::Unspecified => ["halt", "stopped", "no node allows calls in this scope"],
         HaltMode::Pause => ["pause", "paused", "every call requires approval"],
@@ -15,8 +15,8 @@ pub fn words_of(mode: HaltMode) -> [&'static str; 3] {
 }
 
 /// Returns the name of a mode, as users type it.
-pub fn mode_word(mode: HaltMode) -> &'static str {
-    let [name, ..] = words_of(mode);
+pub fn mode_name(mode: HaltMode) -> &'static str {
+    let [name, ..] = describe_mode(mode);
     name
 }
 
@@ -25,13 +25,13 @@ pub fn mode_word(mode: HaltMode) -> &'static str {
 ///
 /// The messages describe the mode that is in effect, which may be stronger than the requested mode.
 /// `until` is the formatted expiry time of a drain, or empty.
-pub fn engaged_words(in_effect: HaltMode, requested: HaltMode, until: &str) -> [String; 2] {
-    let [name, state, effect] = words_of(in_effect);
+pub fn engaged_messages(in_effect: HaltMode, requested: HaltMode, until: &str) -> [String; 2] {
+    let [name, state, effect] = describe_mode(in_effect);
     let until = match until {
         "" => String::new(),
         until => format!(", until {until}"),
     };
-    if name == mode_word(requested) {
+    if name == mode_name(requested) {
         return [
             format!("{state} on every node{until}"),
             format!("engaged: {effect}{until}, but not every node has confirmed"),
@@ -46,7 +46,7 @@ pub fn engaged_words(in_effect: HaltMode, requested: HaltMode, until: &str) -> [
 
 /// Returns two messages that describe a release: one for when every node has confirmed it, and one
 /// for when some have not.
-pub const fn released_words(needs_second_approver: bool) -> [&'static str; 2] {
+pub const fn released_messages(needs_second_approver: bool) -> [&'static str; 2] {
     if needs_second_approver {
         return ["still engaged: a second admin must also release it within one hour";
             2];
@@ -58,13 +58,13 @@ pub const fn released_words(needs_second_approver: bool) -> [&'static str; 2] {
 }
 
 /// Returns whether a node has confirmed that it has applied a halt epoch.
-pub fn has(node: &NodeHaltEpoch, epoch: u64) -> bool {
+pub fn has_confirmed(node: &NodeHaltEpoch, epoch: u64) -> bool {
     node.reachable && node.applied_epoch >= epoch
 }
 
 /// Describes whether a node has confirmed a halt epoch.
-pub fn says(node: &NodeHaltEpoch, epoch: u64) -> &'static str {
-    match (node.reachable, has(node, epoch)) {
+pub fn confirmation_status(node: &NodeHaltEpoch, epoch: u64) -> &'static str {
+    match (node.reachable, has_confirmed(node, epoch)) {
         (true, true) => "confirmed",
         (true, false) => "not applied yet",
         (false, _) => "unreachable",
@@ -73,12 +73,12 @@ pub fn says(node: &NodeHaltEpoch, epoch: u64) -> &'static str {
 
 /// Returns the IDs of the nodes that have not confirmed a halt epoch.
 pub fn not_confirmed(nodes: &[NodeHaltEpoch], epoch: u64) -> Vec<u64> {
-    let missing = nodes.iter().filter(|node| !has(node, epoch));
+    let missing = nodes.iter().filter(|node| !has_confirmed(node, epoch));
     missing.map(|node| node.node_id).collect()
 }
 
 /// Returns a message that lists unreachable nodes.
-pub fn no_answer(nodes: &[String]) -> String {
+pub fn unreachable_message(nodes: &[String]) -> String {
     match nodes {
         [one] => format!("node {one} is unreachable"),
         several => format!("nodes {} are unreachable", several.join(", ")),
@@ -87,11 +87,11 @@ pub fn no_answer(nodes: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{HaltMode, engaged_words};
+    use super::{HaltMode, engaged_messages};
 
     #[test]
     fn engaged_message_describes_mode_in_effect() {
-        let [confirmed, unconfirmed] = engaged_words(HaltMode::Pause, HaltMode::Drain, "");
+        let [confirmed, unconfirmed] = engaged_messages(HaltMode::Pause, HaltMode::Drain, "");
         for message in [&confirmed, &unconfirmed] {
             assert!(
                 message.starts_with("remains paused (the stronger mode takes precedence); "),
@@ -99,7 +99,7 @@ mod tests {
             );
             assert!(!message.contains("drained"), "{message}");
         }
-        let [confirmed, _] = engaged_words(HaltMode::Drain, HaltMode::Drain, "2024-02-29T12:34:56Z");
+        let [confirmed, _] = engaged_messages(HaltMode::Drain, HaltMode::Drain, "2024-02-29T12:34:56Z");
         assert_eq!(confirmed, "drained on every node, until 2024-02-29T12:34:56Z");
     }
 }

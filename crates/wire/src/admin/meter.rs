@@ -6,7 +6,7 @@ use machine::row::meter::{Meter, MeterState, Unit};
 use crate::agent::nanoseconds;
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::haltgate::admin::v1::{MeterPeriod, MeterUnit};
-use crate::validate::{ValidationError, id, known};
+use crate::validate::{ValidationError, id, parse_enum};
 
 /// Parses the definition of a meter.
 ///
@@ -18,7 +18,7 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
         read.collect::<Result<_, _>>()
             .map_err(|reason| ValidationError::new(field, reason.to_string()))
     };
-    let (proto_unit, proto_period) = (known("unit", message.unit)?, known("period", message.period)?);
+    let (proto_unit, proto_period) = (parse_enum("unit", message.unit)?, parse_enum("period", message.period)?);
     let unit = Unit::ALL.iter().find(|candidate| unit(**candidate) == proto_unit);
     let period = Period::ALL.iter().find(|candidate| period(**candidate) == proto_period);
     // A value that overflows its narrower type becomes that type's maximum, which `check` rejects.
@@ -87,7 +87,7 @@ pub(crate) fn state(state: &MeterState, now: Timestamp) -> proto::MeterState {
 
 /// Returns the parsed definition of each meter in an account message, together with its usage.
 /// Meters that cannot be parsed are skipped.
-pub fn of_account(account: &proto::Account) -> impl Iterator<Item = (Meter, &proto::MeterState)> {
+pub fn account_meters(account: &proto::Account) -> impl Iterator<Item = (Meter, &proto::MeterState)> {
     account
         .meters
         .iter()

@@ -12,7 +12,7 @@ use machine::command::{Command, Members, Principal, SessionAction, SetAuthoritie
 use machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::admin::{self, SessionOrder};
+use crate::admin::{self, SessionCommand};
 use crate::admin::{approval, bundle};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, required_request};
@@ -26,7 +26,7 @@ const SIGNATURE_BYTES_MAX: usize = 1_024;
 
 /// Returns the command that a user must sign for a request message. Returns `None` if the request
 /// needs no signature, or if it is invalid and the server will reject it anyway.
-pub fn of(message: &dyn Any) -> Option<AdminCommand> {
+pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
     /// Returns the command for the first entry whose message type matches.
     macro_rules! match_request {
         ($($message:ident: |$request:ident| $command:expr;)*) => {
@@ -39,13 +39,13 @@ pub fn of(message: &dyn Any) -> Option<AdminCommand> {
     let by = || Principal::of_cluster(String::new());
     let read = |command: Result<Command, ValidationError>| signed_command::of(&command.ok()?);
     let act = |act, request_id, session_id, justification| {
-        let command = SessionOrder {
-            act,
+        let command = SessionCommand {
+            action: act,
             request_id,
             session_id,
             justification,
         };
-        read(admin::session_act(command, by()).map(Command::Session))
+        read(admin::session_command(command, by()).map(Command::Session))
     };
     match_request! {
         HaltsReleaseRequest: |request| read(admin::release(request, by()).map(Command::Release));
@@ -57,7 +57,7 @@ pub fn of(message: &dyn Any) -> Option<AdminCommand> {
         BudgetsAdjustRequest: |request| read(admin::adjust_budget(request, by()).map(Command::AdjustSpend));
         BudgetsAllocateRequest: |request| read(admin::allocate(request, by()).map(Command::AllocateBudget));
         BudgetsReturnRequest: |request| read(admin::return_allocation(request, by()).map(Command::ReturnAllocation));
-        GuardsPutRequest: |request| of(&bundle::of_one(request.clone()));
+        GuardsPutRequest: |request| for_request(&bundle::from_single_put(request.clone()));
         GuardsPutBundleRequest: |request| read(bundle::put_bundle(request, by()).map(Command::PutBundle));
         ApprovalsDecideRequest: |request| read(approval::decide(request, by()).map(Command::Decide));
         SessionsResetCircuitRequest: |request| match request.scope.is_empty() {
@@ -97,7 +97,7 @@ pub fn attach(metadata: &mut MetadataMap, at: Timestamp, signature: &[u8]) {
 ///
 /// # Errors
 /// Fails if the metadata value is malformed or the signature is too long.
-pub fn attached(metadata: &MetadataMap) -> Result<Option<(Timestamp, Vec<u8>)>, ValidationError> {
+pub fn signature_from_metadata(metadata: &MetadataMap) -> Result<Option<(Timestamp, Vec<u8>)>, ValidationError> {
     let read = |value: &MetadataValue<_>| {
         let encoded = value.to_bytes().unwrap_or_default();
         match encoded.split_first_chunk() {
@@ -130,7 +130,7 @@ pub fn set_authorities(
         .map_err(|reason| ValidationError::new("authorities", reason))?;
     admin::justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("set_authorities")
+        Fingerprint::new("set_authorities")
             .text(&authorities.order().to_string())
             .text(&message.justification)
     })?;

@@ -8,7 +8,7 @@ use decision::{Labels, Signal, Keyword};
 use crate::validate::{ValidationError, id};
 
 /// Parses the label names in a request.
-pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Keyword>, ValidationError> {
+pub(crate) fn parse_labels(labels: &[String]) -> Result<BTreeSet<Keyword>, ValidationError> {
     if labels.len() > LABELS_MAX {
         return Err(ValidationError::new(
             "labels",
@@ -34,7 +34,7 @@ pub(crate) fn counts(labels: &Labels) -> HashMap<String, u32> {
 ///
 /// # Errors
 /// Fails if a signal is unknown or a label is malformed.
-pub fn noticed(signals: &[String], labels: &HashMap<String, u32>) -> Result<Findings, ValidationError> {
+pub fn parse_findings(signals: &[String], labels: &HashMap<String, u32>) -> Result<Findings, ValidationError> {
     let signals: Option<_> = signals.iter().map(|name| Signal::from_name(name)).collect();
     let parse_label = |(label, count): (&String, &u32)| Ok((id("labels", Keyword::parse(label))?, *count));
     Ok(Findings {
@@ -51,6 +51,6 @@ pub fn noticed(signals: &[String], labels: &HashMap<String, u32>) -> Result<Find
 
 /// Describes signals and labels in sentences. If they cannot be parsed, for example because a newer
 /// server sent an unknown signal, it returns the signal names instead.
-pub fn in_words(signals: &[String], labels: &HashMap<String, u32>) -> String {
-    noticed(signals, labels).map_or_else(|_| signals.join(" "), |findings| findings.to_string())
+pub fn describe_findings(signals: &[String], labels: &HashMap<String, u32>) -> String {
+    parse_findings(signals, labels).map_or_else(|_| signals.join(" "), |findings| findings.to_string())
 }

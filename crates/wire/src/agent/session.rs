@@ -15,9 +15,9 @@ use crate::proto::shackle::v1 as proto;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DetailLevel {
     /// Includes all fields.
-    Whole,
+    Full,
     /// Omits the per-tool counters and the metadata, to keep lists of sessions small.
-    Listed,
+    Summary,
 }
 
 /// Converts a session to a message.
@@ -36,7 +36,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
     let account = account.as_ref();
     let last = session.last_call.as_ref();
     let windows = open_windows(session, guard, *now);
-    let is_full = detail == DetailLevel::Whole;
+    let is_full = detail == DetailLevel::Full;
     proto::SessionState {
         session_id: id.as_str().to_owned(),
         agent_id: session.agent.as_str().to_owned(),

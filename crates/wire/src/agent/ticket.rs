@@ -81,7 +81,7 @@ pub fn redeem(
 ) -> Result<Redeem, ValidationError> {
     let digest = Digest::of(&message.authorization);
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("redeem").bytes(digest.as_bytes())
+        Fingerprint::new("redeem").bytes(digest.as_bytes())
     })?;
     Ok(Redeem {
         by,
@@ -93,7 +93,7 @@ pub fn redeem(
 }
 
 /// Builds the response to a Redeem request.
-pub fn redeemed(reply: &Redeemed) -> proto::RedeemResponse {
+pub fn redeem_response(reply: &Redeemed) -> proto::RedeemResponse {
     proto::RedeemResponse {
         redeemed: reply.refused.is_none(),
         reason: reply

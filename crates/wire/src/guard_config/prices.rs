@@ -39,11 +39,11 @@ impl Setting<Tables> for Prices {
                 Ok(ModelPrice {
                     model: Pattern::parse(&row.model)
                         .map_err(|invalid| ValidationError::new("model", invalid.to_string()))?,
-                    price: token_price(price).map_err(|invalid| invalid.within("price"))?,
+                    price: token_price(price).map_err(|invalid| invalid.nested_in("price"))?,
                 })
             })?,
             other_models: match other_models {
-                Some(price) => token_price(price).map_err(|invalid| invalid.within("other_models"))?,
+                Some(price) => token_price(price).map_err(|invalid| invalid.nested_in("other_models"))?,
                 None => default.other_models,
             },
         })

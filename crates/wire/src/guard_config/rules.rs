@@ -11,7 +11,7 @@ use super::setting::Setting;
 use super::{above_zero, non_empty, parse_list, pattern, patterns, texts, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, known};
+use crate::validate::{ValidationError, id, parse_enum};
 
 impl Setting<Vec<proto::Rule>> for Vec<Rule> {
     fn read(_: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, ValidationError> {
@@ -61,7 +61,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
             .as_ref()
             .map(given)
             .transpose()
-            .map_err(|invalid| invalid.within("given"))?,
+            .map_err(|invalid| invalid.nested_in("given"))?,
         labels: non_empty(parse_names("labels", &rule.labels)?),
         points: above_zero(rule.points),
         level: above_zero(rule.level),
@@ -73,13 +73,13 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
                 "effect" => "cost_usd".into(),
                 field => field.replace(".test", ".values").into(),
             },
-            why: error.must.to_owned(),
+            reason: error.must.to_owned(),
         }),
     }
 }
 
 fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
-    let effect = match known("effect", rule.effect)? {
+    let effect = match parse_enum("effect", rule.effect)? {
         proto::RuleEffect::Deny => Effect::Deny { trips: rule.trips },
         proto::RuleEffect::Ask => Effect::Ask,
         proto::RuleEffect::Note => Effect::Note,
@@ -99,7 +99,7 @@ fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
 
 fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError> {
     use proto::PredicateOp as Op;
-    let op: Op = known("op", predicate.op)?;
+    let op: Op = parse_enum("op", predicate.op)?;
     let values = predicate.values.as_slice();
     let test = match (op, values) {
         (Op::Unspecified, _) => return Err(ValidationError::new("op", "is required")),

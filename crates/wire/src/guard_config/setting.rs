@@ -15,7 +15,7 @@ use machine::row::guard::POLICY_KEYS_MAX;
 use super::{above_zero, non_empty, check_length, breakers, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, known, optional};
+use crate::validate::{ValidationError, id, parse_enum, optional};
 
 /// A guard setting that a message represents as `Wire`, which is either one field or a tuple of
 /// related fields.
@@ -147,7 +147,7 @@ impl Setting<(f64, bool)> for Option<PerBillion> {
 impl Setting<(f64, i32)> for HitlRule {
     fn read(field: &'static str, (threshold, mode): (f64, i32), _: Self) -> Result<Self, ValidationError> {
         let threshold = money::ratio(field, threshold)?;
-        Ok(match known("hitl_mode", mode)? {
+        Ok(match parse_enum("hitl_mode", mode)? {
             proto::HitlMode::HitlNever => Self::Never,
             proto::HitlMode::HitlOnDeny => Self::OnDeny,
             proto::HitlMode::HitlOnBudgetThreshold => Self::OnThreshold(threshold),
@@ -307,7 +307,7 @@ impl Setting<Option<proto::Breakers>> for Breakers {
         default: Self,
     ) -> Result<Self, ValidationError> {
         wire.map_or(Ok(default), |wire| {
-            breakers::read(&wire).map_err(|invalid| invalid.within(field))
+            breakers::read(&wire).map_err(|invalid| invalid.nested_in(field))
         })
     }
 

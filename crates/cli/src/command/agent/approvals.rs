@@ -182,7 +182,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,
         "labels": approval.labels,
-        "findings": wire::agent::labels::in_words(&approval.signals, &approval.labels),
+        "findings": wire::agent::labels::describe_findings(&approval.signals, &approval.labels),
         "opened_at_ns": approval.opened_at_ns,
         "expires_at_ns": approval.expires_at_ns,
         "info_digest": hex(&approval.info_digest),

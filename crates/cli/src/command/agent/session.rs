@@ -144,7 +144,7 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
         .unwrap_or_default();
     let message = match state.labels.is_empty() {
         true => "The session has no labels.".to_owned(),
-        false => wire::agent::labels::in_words(&[], &state.labels),
+        false => wire::agent::labels::describe_findings(&[], &state.labels),
     };
     output::summary(
         output,

@@ -134,7 +134,7 @@ pub async fn get_session_state(
     };
     let found = found.ok_or(Refusal::SessionNotFound)?;
     state.admission.check_may_act_on(ctx, &id, &found.session)?;
-    Ok(wire::agent::session::state(&found, DetailLevel::Whole))
+    Ok(wire::agent::session::state(&found, DetailLevel::Full))
 }
 
 pub async fn end_session(

@@ -88,7 +88,7 @@ async fn stream_approval(
         let now = match found {
             Ok((Some(row), index)) => {
                 let arguments = approvals::load_params(&state.node, &id, &row).await;
-                Ok(approval::waited(&id, &row, arguments, index))
+                Ok(approval::wait_response(&id, &row, arguments, index))
             }
             // A finished approval is deleted after an hour. An agent that is later than that must
             // call PreExec again.

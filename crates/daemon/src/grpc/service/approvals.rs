@@ -13,7 +13,7 @@ use store::ParamsKind;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use wire::admin::approval::{self, Arguments};
+use wire::admin::approval::{self, ApprovalParams};
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
@@ -41,7 +41,7 @@ pub async fn list(
         approvals: listed
             .items
             .iter()
-            .map(|(id, row)| approval::approval(id, row, Arguments::default()))
+            .map(|(id, row)| approval::approval(id, row, ApprovalParams::default()))
             .collect(),
         next_page_token: listed
             .next
@@ -93,7 +93,7 @@ pub async fn decide(
             .approvals_waited_seconds_total
             .inc_by(waited.as_secs_f64());
     }
-    Ok(approval::decided(&reply))
+    Ok(approval::decide_response(&reply))
 }
 
 /// Prepares the parameters for a decision. To approve a call, its parameters must be available
@@ -140,7 +140,7 @@ async fn prepare_params(
 
 /// Fetches the parameters that belong to an approval's current status from any node that has them,
 /// and verifies their digests.
-pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> Arguments {
+pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> ApprovalParams {
     let fetch = async |part: fn(Digest) -> ParamsKind, digest: Option<Digest>, wanted: bool| {
         let digest = digest.filter(|_| wanted)?;
         let params = node.pending_params().get(&row.organization, id, part(digest)).await?;
@@ -149,7 +149,7 @@ pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> Argume
     };
     let successor = row.successor.as_ref().map(|successor| successor.digest);
     let modified = row.status == ApprovalStatus::Modified;
-    Arguments {
+    ApprovalParams {
         call: fetch(|_| ParamsKind::Call, row.digest, row.status.is_open())
             .await
             .unwrap_or_default(),
@@ -194,7 +194,7 @@ async fn stream_changes(
     };
     for (id, row) in &open {
         if sender
-            .send(Ok(response(Some(approval::approval(id, row, Arguments::default())))))
+            .send(Ok(response(Some(approval::approval(id, row, ApprovalParams::default())))))
             .await
             .is_err()
         {
@@ -228,7 +228,7 @@ async fn stream_changes(
                     .send(Ok(response(Some(approval::approval(
                         &id,
                         &row,
-                        Arguments::default(),
+                        ApprovalParams::default(),
                     )))))
                     .await
                     .is_err()

@@ -144,7 +144,7 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::BudgetsListRequest,
 ) -> Result<proto::BudgetsListResponse, RpcError> {
-    let filter = admin::accounts_wanted(&message)?;
+    let filter = admin::account_filter(&message)?;
     if let Some(below) = &filter.below {
         state.admission.check_role(ctx, rbac::account_target(below))?;
     }

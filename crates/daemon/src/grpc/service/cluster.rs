@@ -67,7 +67,7 @@ fn requested_members(state: &ServerState, message: &proto::ClusterInitRequest) -
         message
             .members
             .iter()
-            .map(|member| parse_member(member).map_err(|error| error.within("members")))
+            .map(|member| parse_member(member).map_err(|error| error.nested_in("members")))
             .collect::<Result<Vec<_>, _>>()?
     };
     let own = &state.node.member().name;
@@ -172,8 +172,8 @@ pub async fn add_learner(
         .member
         .ok_or_else(|| ValidationError::new("member", "is required"))?;
     let raft_id = member.raft_id;
-    let member = parse_member(&member).map_err(|error| error.within("member"))?;
-    check_raft_id("raft_id", raft_id).map_err(|error| error.within("member"))?;
+    let member = parse_member(&member).map_err(|error| error.nested_in("member"))?;
+    check_raft_id("raft_id", raft_id).map_err(|error| error.nested_in("member"))?;
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     let by = ctx.principal();

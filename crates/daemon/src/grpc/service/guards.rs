@@ -11,7 +11,7 @@ use machine::query;
 use machine::row::{Fault, Read as _, Rows};
 use machine::{Guard, GuardPath, Refusal, lint_warnings};
 use store::StateView;
-use wire::admin::dry_run::{self, Checked, Subject};
+use wire::admin::dry_run::{self, CheckResult, Subject};
 use wire::admin::{self, bundle};
 use wire::agent::ParsedPreExec;
 use wire::pagination::page;
@@ -31,7 +31,7 @@ pub async fn put(
 ) -> Result<proto::GuardsPutResponse, RpcError> {
     let put = admin::put_guard(&message, ctx.principal())?;
     if !message.signature.is_empty() {
-        let mut response = put_bundle(state, ctx, bundle::of_one(message)).await?;
+        let mut response = put_bundle(state, ctx, bundle::from_single_put(message)).await?;
         return Ok(proto::GuardsPutResponse {
             guard: response.guards.pop(),
             log_index: response.log_index,
@@ -129,7 +129,7 @@ pub async fn check(
     let checked = state.cluster
         .read(ctx, |view| evaluate_check(&state.admission, view, ctx, &subject, &request))
         .await?;
-    Ok(dry_run::checked(&checked?))
+    Ok(dry_run::check_response(&checked?))
 }
 
 fn evaluate_check(
@@ -138,7 +138,7 @@ fn evaluate_check(
     ctx: &RequestContext,
     subject: &Subject,
     request: &ParsedPreExec<'_>,
-) -> Result<Result<Checked, RpcError>, Fault> {
+) -> Result<Result<CheckResult, RpcError>, Fault> {
     let log_index = log_index(view);
     let mut overlay = Overlay::over(view);
     let id = match subject_session(&mut overlay, subject, log_index.saturating_add(1))? {
@@ -165,7 +165,7 @@ fn evaluate_check(
         nonce: evaluate::random_nonce(),
         ..request.call.clone()
     };
-    call.rules = evaluate::evaluate_call(&overlay, &call, &request.looked_at, &mut Default::default())?;
+    call.rules = evaluate::evaluate_call(&overlay, &call, &request.rule_input, &mut Default::default())?;
     let now = overlay.cluster()?.unwrap_or_default().now;
     let weighed = RuleEvaluation::of(&overlay, &leash, &session, &call, now)?;
     let outcome = evaluate::apply_speculatively(&mut overlay, log_index.saturating_add(2), call)?;
@@ -178,11 +178,11 @@ fn evaluate_check(
         Some(approval) => overlay.approval(approval)?.map(|approval| approval.estimate),
         None => None,
     };
-    Ok(Ok(Checked {
-        answer,
+    Ok(Ok(CheckResult {
+        reply: answer,
         hold: held.or(estimate).unwrap_or(NanoUsd::ZERO),
-        leash,
-        weighed,
+        guard_path: leash,
+        evaluation: weighed,
         log_index,
     }))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use machine::Refusal;
 use machine::command::SessionAction;
 use machine::query;
-use wire::admin::{self, SessionOrder};
+use wire::admin::{self, SessionCommand};
 use wire::agent::session::DetailLevel;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{RpcError, agent};
@@ -20,7 +20,7 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::SessionsListRequest,
 ) -> Result<proto::SessionsListResponse, RpcError> {
-    let filter = admin::sessions_wanted(&message)?;
+    let filter = admin::session_filter(&message)?;
     if let Some(scope) = &filter.of {
         state.admission.check_role(ctx, rbac::scope_target(scope))?;
     }
@@ -38,7 +38,7 @@ pub async fn list(
         sessions: listed
             .items
             .iter()
-            .map(|session| wire::agent::session::state(session, DetailLevel::Listed))
+            .map(|session| wire::agent::session::state(session, DetailLevel::Summary))
             .collect(),
         next_page_token: listed.next.map(|position| position.to_string()).unwrap_or_default(),
         latched: latched.iter().map(ToString::to_string).collect(),
@@ -63,7 +63,7 @@ pub async fn get(
             .deny_as_not_found(ctx, &resource, Refusal::SessionNotFound));
     }
     Ok(proto::SessionsGetResponse {
-        session: Some(wire::agent::session::state(&found, DetailLevel::Whole)),
+        session: Some(wire::agent::session::state(&found, DetailLevel::Full)),
         log_index,
     })
 }
@@ -87,8 +87,8 @@ macro_rules! session_actions {
             ctx: &RequestContext,
             message: proto::$request,
         ) -> Result<proto::$response, RpcError> {
-            let action = SessionOrder {
-                act: SessionAction::$act,
+            let action = SessionCommand {
+                action: SessionAction::$act,
                 request_id: &message.request_id,
                 session_id: &message.session_id,
                 justification: &message.justification,
@@ -129,9 +129,9 @@ session_actions! {
 async fn act(
     state: &ServerState,
     ctx: &RequestContext,
-    action: SessionOrder<'_>,
+    action: SessionCommand<'_>,
 ) -> Result<(i32, u64), RpcError> {
-    let act = admin::session_act(action, ctx.principal())?;
+    let act = admin::session_command(action, ctx.principal())?;
     let (status, position) = state.propose(ctx, act).await?;
     state.cluster.wait_applied(ctx, position.log_index).await;
     Ok((wire::enum_map::session_status(status).into(), position.log_index))

@@ -31,7 +31,7 @@ pub async fn redeem(
             return Err(pre_exec::halted_in_flight());
         }
     }
-    Ok(wire::agent::ticket::redeemed(&reply))
+    Ok(wire::agent::ticket::redeem_response(&reply))
 }
 
 /// Reports whether `Redeem` would succeed now, without consuming the ticket.
