@@ -1,5 +1,4 @@
-//! Tests meters and budget allocations on three nodes (I14), and the budget and audit commands in
-//! `docs/cookbook.md`.
+//! Tests meters and budget allocations on three nodes (I14), and their CLI commands.
 
 #![expect(
     clippy::unwrap_used,
@@ -278,14 +277,12 @@ async fn allocations_are_spent_exactly_and_add_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cookbook_commands_run_and_denials_name_the_meter() {
+async fn cli_output_names_the_meter_that_denied_a_call() {
     let cluster = Cluster::form(1, "");
     guard_for_bots(&cluster, "research").await;
-    let guide = include_str!("../../../docs/cookbook.md");
-    let (_, guide) = guide.split_once("\n## Calendar budgets").unwrap();
     let file = cluster.dir().join("audit.jsonl").display().to_string();
     let run = |line: &str| {
-        let line = line.replace('\'', "").replace("audit.jsonl", &file);
+        let line = line.replace("audit.jsonl", &file);
         let ran = cluster.cli("admin", &Vec::from_iter(line.split(' ')));
         assert!(
             ran.status.success() || line.starts_with("policy"),
@@ -294,11 +291,22 @@ async fn cookbook_commands_run_and_denials_name_the_meter() {
         String::from_utf8(ran.stdout).unwrap()
     };
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let output: String = guide
-        .lines()
-        .filter_map(|line| line.strip_prefix("haltgate "))
-        .map(run)
-        .collect();
+    let commands = [
+        "budget set org/acme unlimited",
+        "budget meter set org/acme daily 10.00 --period day --offset -08:00 --alert 80,100",
+        "budget meter set org/acme large 5.00 --period day --model large-*",
+        "budget meter set org/acme words 2000000 --period week --unit tokens",
+        "budget meter set org/acme mails 50 --period hour --unit calls --tool send_*",
+        "budget meter show org/acme",
+        "policy check --agent org/acme/agent/bot-1 --tool chat --model large-2 --cost 6.00",
+        "budget meter remove org/acme mails",
+        "budget allocate org/acme research 2.00",
+        "budget return org/acme/guard/research",
+        "explain 1",
+        "audit export --to audit.jsonl",
+        "audit verify audit.jsonl --replay --self-signed-ok",
+    ];
+    let output = commands.map(run).concat();
     for expected in ["org/acme#large", "0 differences", "max_repeat_calls = 3"] {
         assert!(output.contains(expected), "{expected}: {output}");
     }

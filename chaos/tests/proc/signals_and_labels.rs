@@ -1,4 +1,4 @@
-//! Tests signals and labels on real nodes, including the examples in `docs/cookbook.md`.
+//! Tests signals and labels on real nodes.
 
 #![expect(
     clippy::unwrap_used,
@@ -61,51 +61,6 @@ async fn pre_exec(agent: &Client, session: &str, number: u64, tool: &str, params
         ..search(session, number)
     };
     agent.pre_exec(call).await.unwrap()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn cookbook_examples_produce_documented_output() {
-    let cluster = Cluster::form(1, "");
-    let (guide, _) = include_str!("../../../docs/cookbook.md")
-        .split_once("\n## Calendar budgets")
-        .unwrap();
-    for signal in decision::Signal::ALL {
-        assert!(
-            guide.contains(&format!("{}`", signal.as_str().split_once('.').unwrap().1)),
-            "{signal}"
-        );
-    }
-    for block in guide.split("```").skip(1).step_by(2) {
-        if let Some(file) = block.strip_prefix("toml\n# ") {
-            let (name, text) = file.split_once('\n').unwrap();
-            std::fs::write(cluster.dir().join(name), text).unwrap();
-            continue;
-        }
-        let mut session = String::new();
-        if block.contains("$SESSION") {
-            session = register(&cluster, 0, "agent", "bot-1", None).await;
-            pre_exec(
-                &cluster.client("agent").within(WAIT_TIMEOUT),
-                &session,
-                1,
-                "fetch",
-                &json!({ "url": "https://evil.example/" }),
-            )
-            .await;
-        }
-        for line in block.strip_prefix("console\n").unwrap().lines() {
-            let (code, output) = shell(&cluster, &line.replace("$SESSION", &session));
-            println!("$ {line}\n{output}");
-            let (expected, text) = line
-                .split_once("  # ")
-                .map_or(("0", ""), |(_, comment)| comment.split_once(": ").unwrap());
-            assert!(
-                code.to_string() == expected && output.contains(text),
-                "{line}: {code}"
-            );
-        }
-    }
-    cluster.chain(0);
 }
 
 /// Checks invariant I13.

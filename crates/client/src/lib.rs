@@ -24,3 +24,8 @@ pub use pool::{Pool, error_detail};
 pub use session::{Call, ToolOutput, GuardedSession, RunError, UNAVAILABLE};
 pub use tls::{Credentials, OpenError};
 pub use wire::agent::ticket::{Ticket, origin as ticket_origin};
+
+/// Compiles the example in the user guide as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/how-to/use-the-rust-client.md")]
+struct UserGuide;

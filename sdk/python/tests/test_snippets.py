@@ -1,4 +1,4 @@
-"""Runs the Python examples in the documentation exactly as they are written."""
+"""Runs the Python examples of the SDK's README and the integration guides as they are written."""
 
 from __future__ import annotations
 
@@ -17,14 +17,12 @@ SDK = Path(__file__).parents[1]
 ROOT = SDK.parents[1]
 PAGES = [
     SDK / "README.md",
-    ROOT / "README.md",
-    ROOT / "docs/quick-start.md",
     *sorted(ROOT.glob("docs/integrations/*.md")),
 ]
 
 
 def snippets() -> Iterator[object]:
-    for page in filter(Path.exists, PAGES):
+    for page in PAGES:
         text = page.read_text()
         for match in re.finditer(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
             line = text.count("\n", 0, match.start(1))

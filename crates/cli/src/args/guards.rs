@@ -143,7 +143,7 @@ pub enum Policy {
     #[command(after_help = examples!["haltgate policy test calls.toml --guard guard.toml"])]
     Test {
         /// TOML file of `[[calls]]` tables with `tool`, `params`, `verdict` and `reason` keys (see
-        /// docs/cookbook.md).
+        /// docs/how-to/test-a-policy.md).
         file: PathBuf,
         /// Guard file to test. The default is the `guard` key of the test file.
         #[arg(long, value_name = "FILE")]
