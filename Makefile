@@ -50,6 +50,7 @@ lint: setup-build setup-test ## Check formatting, lints, doc comments, licenses,
 	@$(STEP) protobuf   $(MAKE) lint-proto
 	@$(STEP) shellcheck shellcheck --external-sources $$(git grep -lE '^(#!.*sh$$|# shellcheck shell)')
 	@$(STEP) ruff       ruff check --quiet . $$(git grep -l '^#!.*python' scripts)
+	@$(STEP) reference  scripts/generate-guard-reference --check
 	@$(STEP) licenses   scripts/deny
 	@$(STEP) monitoring scripts/monitoring
 	@$(STEP) chart      scripts/chart

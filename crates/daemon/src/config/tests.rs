@@ -313,8 +313,5 @@ fn configuration_reference_lists_every_key() {
         let key = move |(key, _): &(&str, bool)| format!("{section}.{key}");
         keys.iter().map(key)
     });
-    let guard = wire::guard_config::keys()
-        .into_keys()
-        .map(|key| format!("guard.{key}"));
-    assert_eq!(keys.chain(guard).collect::<BTreeSet<_>>(), described);
+    assert_eq!(keys.collect::<BTreeSet<_>>(), described);
 }
