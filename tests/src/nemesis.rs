@@ -326,7 +326,7 @@ impl Nemesis {
         (sim.status(&node).is_some() && !self.injected.contains_key("largest")).then_some(())?;
         let request = Request {
             id: RequestId::parse("largest").ok()?,
-            payload: Digest::of(&[]),
+            payload: Digest::sha256(&[]),
         };
         let scope: Scope = "org/nobody".parse().ok()?;
         let command = move |sender| {

@@ -271,7 +271,7 @@ async fn agent(mut client: Client) -> SimResult {
             session: registered.session.clone(),
             call_number: number,
             tool: ToolName::parse("search")?,
-            digest: Some(Digest::of(&number.to_be_bytes())),
+            digest: Some(Digest::sha256(&number.to_be_bytes())),
             params: Params::Clear,
             estimate: Some(NanoUsd::new(1_000)),
             nonce: number,
@@ -292,7 +292,7 @@ async fn agent(mut client: Client) -> SimResult {
 
 fn request(id: &str) -> SimResult<Request> {
     Ok(Request {
-        payload: Digest::of(id.as_bytes()),
+        payload: Digest::sha256(id.as_bytes()),
         id: RequestId::parse(id)?,
     })
 }

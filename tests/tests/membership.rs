@@ -346,7 +346,7 @@ async fn operator(mut client: Client) -> SimResult {
         }
         let request = Request {
             id: RequestId::parse(&format!("halt-{number}"))?,
-            payload: Digest::of(b"halt"),
+            payload: Digest::sha256(b"halt"),
         };
         let command = match number % 2 {
             0 => Command::Engage(Engage {

@@ -275,7 +275,7 @@ fn large_rule(number: usize) -> SimResult<Rule> {
 fn request(client: &mut Client) -> SimResult<Request> {
     let id = format!("{:016x}", client.rng.next_u64());
     Ok(Request {
-        payload: Digest::of(id.as_bytes()),
+        payload: Digest::sha256(id.as_bytes()),
         id: RequestId::parse(&id)?,
     })
 }

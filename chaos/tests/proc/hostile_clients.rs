@@ -303,7 +303,7 @@ async fn non_member_node_certificate_is_rejected() {
         justification: "forged".to_owned(),
         request: machine::command::Request {
             id: decision::RequestId::parse("forged").unwrap(),
-            payload: decision::Digest::of(b"forged"),
+            payload: decision::Digest::sha256(b"forged"),
         },
         incident_id: String::new(),
     });

@@ -84,7 +84,7 @@ impl Attacker {
 fn request() -> Request {
     Request {
         id: RequestId::parse(&request_id()).unwrap(),
-        payload: Digest::of(b"forged"),
+        payload: Digest::sha256(b"forged"),
     }
 }
 

@@ -122,8 +122,8 @@ impl Entry {
             Verdict::Deny => decision.reason.deny_reason(),
             Verdict::Allow | Verdict::Hitl => DenyReason::Unspecified,
         };
-        self.reason = decision.reason.word().into_owned();
-        self.all_reasons = reasons.map(|reason| reason.word().into_owned()).collect();
+        self.reason = decision.reason.code().into_owned();
+        self.all_reasons = reasons.map(|reason| reason.code().into_owned()).collect();
         self
     }
 

@@ -58,7 +58,7 @@ impl Replayer {
     }
 
     fn guard(&mut self, entry: &Entry) -> Result<(), String> {
-        let digest = Digest::of(entry.facts());
+        let digest = Digest::sha256(entry.facts());
         if entry.policy_digest != digest.as_bytes() {
             return Err("the guard's body is not the one that its digest names".to_owned());
         }
@@ -106,7 +106,7 @@ pub fn decide_again(entry: &Entry) -> Result<(Decision, Vec<Digest>), String> {
     let of_path = Digest::from_slice(&entry.policy_digest).ok_or("it cites no guard")?;
     match grounds.about.guards {
         cited if cited.is_empty() => Ok((decision, vec![of_path])),
-        cited if Digest::of_all(cited.iter().copied()) == of_path => Ok((decision, cited)),
+        cited if Digest::sha256_all(cited.iter().copied()) == of_path => Ok((decision, cited)),
         _ => Err("the guards that it cites are not those of its policy_digest".to_owned()),
     }
 }

@@ -133,8 +133,8 @@ mod tests {
             session: SessionId::parse("ses_1").unwrap(),
             call_number: 7,
             tool: ToolName::parse("pay").unwrap(),
-            digest: Some(Digest::of(b"{}")),
-            policy_digest: Digest::of(b"guard"),
+            digest: Some(Digest::sha256(b"{}")),
+            policy_digest: Digest::sha256(b"guard"),
             issued_at: Timestamp::from_nanos(1),
             expires_at: Timestamp::from_nanos(2),
         }

@@ -51,7 +51,7 @@ pub fn run(fixture: &Value<'_>) -> Outcome {
     Outcome {
         name: text_field(Some(fixture), "name").unwrap_or_default().to_owned(),
         verdict: Check::compare(fixture, "expected_verdict", decision.verdict.as_str()),
-        reason: Check::compare(fixture, "expected_reason", &decision.reason.word()),
+        reason: Check::compare(fixture, "expected_reason", &decision.reason.code()),
         canonical_hash: Check::compare(fixture, "canonical_hash", &hash(params)),
         vector_hash: Check::compare(fixture, "vector_hash", &hash(Some(&without_vector_hash(fixture)))),
         decision,
@@ -142,7 +142,7 @@ impl Check {
 
 fn hash(value: Option<&Value<'_>>) -> String {
     let canonical = canonical_json(value.unwrap_or(&Value::Null)).unwrap_or_default();
-    Digest::of(canonical.as_bytes()).to_string()
+    Digest::sha256(canonical.as_bytes()).to_string()
 }
 
 fn without_vector_hash<'a>(fixture: &Value<'a>) -> Value<'a> {
@@ -187,7 +187,7 @@ pub fn with_facts<T>(fixture: &Value<'_>, callback: impl FnOnce(&Facts<'_>) -> T
         malformed: is_malformed(params),
         circuit_tripped: field(state, "circuit_tripped").is_some_and(is_truthy),
         nonce,
-        digest: canonical_json(params).map(|canonical| Digest::of(canonical.as_bytes())),
+        digest: canonical_json(params).map(|canonical| Digest::sha256(canonical.as_bytes())),
         nonce_seen,
         transition,
         budget: Some(BudgetFacts {
@@ -249,7 +249,7 @@ fn read_transition(pending: &Value<'_>, nonces: &mut Nonces) -> Transition {
         let text = text_field(Some(pending), key).filter(|text| !text.is_empty())?;
         // An invalid digest still binds the approval. Hash it to get a digest that no real call is
         // expected to match.
-        Some(Digest::from_hex(text).unwrap_or(Digest::of(text.as_bytes())))
+        Some(Digest::from_hex(text).unwrap_or(Digest::sha256(text.as_bytes())))
     };
     Transition {
         decision: HumanDecision::from_name(&folded_field("decision")).unwrap_or(HumanDecision::Unknown),

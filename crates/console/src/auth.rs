@@ -135,7 +135,7 @@ pub async fn csrf_layer(mut request: Request, next: Next) -> Response {
     let had = named(request.headers(), name).filter(|text| text.len() >= 32);
     let given = had.is_none().then(random);
     let text = had.or(given.as_deref()).unwrap_or_default();
-    let token = Digest::of(format!("haltgate console form v1\n{text}").as_bytes());
+    let token = Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes());
     let token = token.to_string().into();
     request.extensions_mut().insert(PageContext { visitor, token });
     let mut response = next.run(request).await;

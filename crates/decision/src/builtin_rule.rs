@@ -85,7 +85,7 @@ impl Rule {
 
     /// Returns whether a guard can list this rule in `on_deny_rules`, which turns its denials into
     /// approval requests. K1, K2, R1 to R4, P1, Q2 and X can never be listed.
-    pub const fn may_ask_instead(self) -> bool {
+    pub const fn can_require_approval(self) -> bool {
         match self {
             Rule::X => false,
             Rule::Q1 => true,
@@ -110,7 +110,7 @@ impl RuleSet {
 
     /// Returns the rules that are in both sets.
     #[must_use]
-    pub const fn and(self, other: RuleSet) -> RuleSet {
+    pub const fn intersection(self, other: RuleSet) -> RuleSet {
         RuleSet(self.0 & other.0)
     }
 

@@ -82,7 +82,7 @@ crate::stored! {
         /// The tools that the entry describes.
         0 tool: ToolPattern,
         /// The tool's type, which a guard can restrict with `allowed_types`.
-        1 of_type: Option<Keyword>,
+        1 tool_type: Option<Keyword>,
         /// The operation that the tool performs, which a guard can restrict with `types`.
         2 operation: Option<Keyword>,
         /// The key path of the argument that names what the tool acts on, or empty if none does.
@@ -128,10 +128,10 @@ crate::stored! {
 
 impl ToolFact {
     /// Creates an entry that lists the matching tools without describing them.
-    pub fn of(tool: ToolPattern) -> Self {
+    pub fn new(tool: ToolPattern) -> Self {
         Self {
             tool,
-            of_type: None,
+            tool_type: None,
             operation: None,
             target: Vec::new(),
             adds_labels: Vec::new(),
@@ -198,12 +198,12 @@ impl<'c> Tool<'c> {
     /// Merges in the entries of `catalog` that match `tool`.
     ///
     /// Matching ignores ASCII case, so a call to `Send` cannot bypass an entry for `send`.
-    pub fn join(&mut self, catalog: Option<&'c Catalog>, tool: &ToolName) {
+    pub fn merge(&mut self, catalog: Option<&'c Catalog>, tool: &ToolName) {
         let rows = catalog.into_iter().flat_map(|rows| rows.0.iter());
-        for row in rows.filter(|row| row.tool.limits(tool)) {
+        for row in rows.filter(|row| row.tool.matches_ignore_case(tool)) {
             self.rows += 1;
             self.is_listed |= row.tool.matches(tool);
-            self.types.extend(&row.of_type);
+            self.types.extend(&row.tool_type);
             self.operations.extend(&row.operation);
             self.target = self.target.or((!row.target.is_empty()).then_some(&row.target));
             self.adds_labels.extend(row.adds_labels.iter().cloned());
@@ -216,7 +216,7 @@ impl<'c> Tool<'c> {
     }
 
     /// Returns whether each of the tool's operations is allowed for one of its types (rule P2).
-    pub fn fits(&self, tool_types: &[DecisionType]) -> bool {
+    pub fn operations_allowed(&self, tool_types: &[DecisionType]) -> bool {
         let own_types = tool_types.iter().filter(|row| self.types.contains(&row.name));
         self.operations
             .is_subset(&own_types.flat_map(|row| &row.operations).collect())

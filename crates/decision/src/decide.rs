@@ -86,7 +86,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if session_limits_apply && !facts.budget_off {
         let total = facts
             .budget
-            .and_then(|budget| Shortfall::of(budget.available.nanos(), facts.estimate.nanos()));
+            .and_then(|budget| Shortfall::check(budget.available.nanos(), facts.estimate.nanos()));
         match (total, facts.meter) {
             (None, None) => {}
             // R5: the budget is exhausted.
@@ -204,8 +204,8 @@ enum ApprovalStatus {
 fn approval_status(facts: &Facts<'_>) -> ApprovalStatus {
     match (facts.status, &facts.transition) {
         (Status::Paused { decided: true, .. }, Some(transition)) => apply_transition(transition, facts),
-        (Status::Paused { held: true, .. }, _) => ApprovalStatus::Pending(Reason::HitlPending),
-        (Status::Paused { held: false, .. }, _) => ApprovalStatus::Denied(Reason::SessionPaused),
+        (Status::Paused { is_pending_call: true, .. }, _) => ApprovalStatus::Pending(Reason::HitlPending),
+        (Status::Paused { is_pending_call: false, .. }, _) => ApprovalStatus::Denied(Reason::SessionPaused),
         (_, Some(transition)) => apply_transition(transition, facts),
         (_, None) => ApprovalStatus::NotApplicable,
     }
@@ -270,7 +270,7 @@ pub struct Decision {
     /// The reasons of the other rules that matched, in order.
     pub also: Vec<Reason>,
     /// Whether an approval allowed the call. If so, this verdict consumes the approval.
-    pub released: bool,
+    pub approved: bool,
 }
 
 /// Collects the matching rules in order of precedence.
@@ -304,7 +304,7 @@ impl DecisionBuilder {
     }
 
     fn deny(&mut self, rule: Rule, reason: Reason) {
-        if !self.only_observes(rule) && rule.may_ask_instead() && self.approvable_rules.contains(rule) {
+        if !self.only_observes(rule) && rule.can_require_approval() && self.approvable_rules.contains(rule) {
             self.approvable.push((rule, reason));
         } else {
             self.deny_final(rule, reason);
@@ -371,7 +371,7 @@ impl DecisionBuilder {
             reason,
             rule,
             also: self.also,
-            released,
+            approved: released,
         }
     }
 }

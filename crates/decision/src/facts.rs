@@ -113,7 +113,7 @@ crate::stored! {
         /// An operator paused the session, or one of its calls is waiting for approval.
         1 Paused {
             /// Whether this call is the one that is waiting for approval.
-            0 held: bool,
+            0 is_pending_call: bool,
             /// Whether an approver has decided.
             1 decided: bool,
         },
@@ -236,7 +236,7 @@ crate::stored! {
 
 impl Shortfall {
     /// Returns the shortfall, or `None` if `remaining` is positive and covers `needed`.
-    pub const fn of(remaining: i64, needed: i64) -> Option<Self> {
+    pub const fn check(remaining: i64, needed: i64) -> Option<Self> {
         match remaining {
             ..=0 => Some(Self::Exhausted),
             _ if needed > remaining => Some(Self::Overrun),

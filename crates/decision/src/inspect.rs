@@ -46,16 +46,16 @@ const STRING_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Default)]
 pub struct Inspectors {
     /// The number of times that an inspector has panicked.
-    pub faults: u32,
+    pub panics: u32,
 }
 
 impl Inspectors {
     /// Starts inspecting a call by scanning all of its strings for secrets, URLs and disguised
     /// characters.
-    pub fn read<'v>(&'v mut self, params: &'v Value<'v>) -> Inspection<'v> {
+    pub fn begin<'v>(&'v mut self, params: &'v Value<'v>) -> Inspection<'v> {
         let mut inspection = Inspection {
             params,
-            faults: &mut self.faults,
+            panics: &mut self.panics,
             fuel: Fuel::default(),
             folding: confusables::Folder::default(),
             found: Signals::NONE,
@@ -73,12 +73,12 @@ impl Inspectors {
     }
 
     /// Scans all strings, runs `inspections`, and returns the combined signals.
-    pub fn arguments<'i>(
+    pub fn inspect_all<'i>(
         &mut self,
         inspections: impl IntoIterator<Item = &'i Inspect>,
         params: &Value<'_>,
     ) -> Signals {
-        self.read(params).with(inspections)
+        self.begin(params).run(inspections)
     }
 }
 
@@ -89,7 +89,7 @@ impl Inspectors {
 #[derive(Debug)]
 pub struct Inspection<'v> {
     params: &'v Value<'v>,
-    faults: &'v mut u32,
+    panics: &'v mut u32,
     fuel: Fuel,
     folding: confusables::Folder,
     found: Signals,
@@ -107,12 +107,12 @@ pub struct Inspection<'v> {
 
 impl<'v> Inspection<'v> {
     /// Runs further inspections, and returns the signals of everything inspected so far.
-    pub fn with<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>) -> Signals {
+    pub fn run<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>) -> Signals {
         inspections.into_iter().for_each(|inspect| self.inspect(inspect));
         let mut found = self.found | self.urls.iter().map(|(_, signals)| *signals).collect::<Signals>();
         if let Some(others) = &self.recipients {
-            found.note(Signal::MailUnresolved, !others.is_empty());
-            found.note(
+            found.insert_if(Signal::MailUnresolved, !others.is_empty());
+            found.insert_if(
                 Signal::MailNone,
                 !self.has_recipient && !found.has(Signal::MailUnresolved),
             );
@@ -129,7 +129,7 @@ impl<'v> Inspection<'v> {
         // A mail field such as `cc` is often omitted. Any other missing argument is unresolved,
         // because the tool might take the value from somewhere else.
         let is_missing = items.is_empty() && !is_mail && !inspect.optional;
-        self.found.note(unresolved(inspect.kind), !is_complete || is_missing);
+        self.found.insert_if(unresolved(inspect.kind), !is_complete || is_missing);
         for value in &items {
             self.run_guarded(inspect.kind, |this, found| this.inspect_value(inspect, value, found));
         }
@@ -190,9 +190,9 @@ impl<'v> Inspection<'v> {
     fn run_guarded(&mut self, kind: Kind, inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>) -> bool {
         let mut found = Signals::NONE;
         let result = catch_unwind(AssertUnwindSafe(|| inspector(self, &mut found)));
-        *self.faults += u32::from(result.is_err());
+        *self.panics += u32::from(result.is_err());
         let is_complete = matches!(result, Ok(Some(())));
-        found.note(unresolved(kind), !is_complete);
+        found.insert_if(unresolved(kind), !is_complete);
         self.found |= found;
         is_complete
     }
@@ -269,7 +269,7 @@ impl<'v> Inspection<'v> {
             .filter(|file| file.contains('\n'))
             .unwrap_or(text);
         let folded = self.folding.fold_text(text, &mut self.fuel)?;
-        found.note(Signal::TextDisguised, folded.is_some());
+        found.insert_if(Signal::TextDisguised, folded.is_some());
         for form in std::iter::once(text).chain(folded.as_deref()) {
             self.fuel.take(form.len() / 2 + 4)?;
             *found |= secrets::detect(form);
@@ -297,17 +297,17 @@ fn remove_refuted_proofs(found: Signals) -> Signals {
     let shell_signals = Signals((1 << S::SqlDropTable.number()) - 1) - S::ShellListed;
     // These risks are compatible with the proof: an operator who allowlists `git pull` expects it
     // to access the network.
-    let expected = Signals::of(&[S::ShellEgress, S::ShellDownload, S::ShellRunFile]);
+    let expected = Signals::from_slice(&[S::ShellEgress, S::ShellDownload, S::ShellRunFile]);
     let contradictions = [
         (S::ShellListed, shell_signals - expected),
         (S::ShellUnlisted, shell_signals - S::ShellUnlisted),
-        (S::SqlReadOnly, Signals::of(&[S::SqlWrite, S::SqlUnresolved])),
-        (S::PathInside, Signals::of(&[S::PathOutside, S::PathUnresolved])),
-        (S::UrlInside, Signals::of(&[S::UrlOutside, S::UrlUnresolved])),
+        (S::SqlReadOnly, Signals::from_slice(&[S::SqlWrite, S::SqlUnresolved])),
+        (S::PathInside, Signals::from_slice(&[S::PathOutside, S::PathUnresolved])),
+        (S::UrlInside, Signals::from_slice(&[S::UrlOutside, S::UrlUnresolved])),
         // An email that loads a remote resource can leak data through that resource's URL.
         (
             S::MailInside,
-            Signals::of(&[S::MailOutside, S::MailUnresolved, S::UrlOutside, S::UrlUnresolved]),
+            Signals::from_slice(&[S::MailOutside, S::MailUnresolved, S::UrlOutside, S::UrlUnresolved]),
         ),
     ];
     let refuted = contradictions.into_iter().filter(|(_, contradicting)| found.has(*contradicting));
@@ -321,13 +321,13 @@ mod tests {
     #[test]
     fn inspector_panic_is_counted_and_reported_as_unresolved() {
         let mut inspectors = Inspectors::default();
-        let mut inspection = inspectors.read(&Value::Null);
+        let mut inspection = inspectors.begin(&Value::Null);
         inspection.run_guarded(Kind::Shell, |_, found| {
             *found = *found | Signal::ShellListed | Signal::ShellEgress;
             panic!("injected panic")
         });
         assert!(inspection.run_guarded(Kind::Sql, |_, _| Some(())));
-        assert_eq!(inspection.with([]).to_string(), "shell.egress shell.unresolved");
-        assert_eq!(inspectors.faults, 1);
+        assert_eq!(inspection.run([]).to_string(), "shell.egress shell.unresolved");
+        assert_eq!(inspectors.panics, 1);
     }
 }

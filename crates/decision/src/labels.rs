@@ -46,7 +46,7 @@ impl Labels {
     }
 
     /// Merges `other` into this set, keeping the higher count of each label.
-    pub fn unite(&mut self, other: &Labels) {
+    pub fn merge(&mut self, other: &Labels) {
         for (label, count) in &mut self.0 {
             *count = other.count(label).max(*count);
         }

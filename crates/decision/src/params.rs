@@ -11,7 +11,7 @@ pub mod json;
 use std::borrow::Cow;
 
 use crate::breaker::patterns::{NUMBERS_MAX, Number};
-use crate::params::float::{canonical_float, order_image};
+use crate::params::float::{canonical_float, sort_key};
 use crate::params::json::{JsonError, Value};
 use crate::value::digest::Digest;
 
@@ -40,7 +40,7 @@ pub struct Inspected<'a> {
 pub fn inspect(params_json: &[u8]) -> Inspected<'_> {
     match canonicalize(params_json) {
         Ok((value, canonical)) => Inspected {
-            digest: Some(Digest::of(canonical.as_bytes())),
+            digest: Some(Digest::sha256(canonical.as_bytes())),
             opaque: is_opaque(&value, SearchDepth::Anywhere),
             value: Some(value),
         },
@@ -58,7 +58,7 @@ impl Inspected<'_> {
         fields
             .iter()
             .filter_map(|(name, field)| match field {
-                Value::Number(text) => order_image(text).map(|value| Number::new(name, value)),
+                Value::Number(text) => sort_key(text).map(|value| Number::new(name, value)),
                 _ => None,
             })
             .take(NUMBERS_MAX)

@@ -50,8 +50,8 @@ pub const POINTS_MAX: u32 = 100;
 
 /// Evaluates rules whose only conditions are tools, tags and predicates.
 pub fn evaluate(rules: &[Rule], call: &CallInput<'_>) -> Matched {
-    Hits::when(rules, call, &CallContext::default(), &mut Fuel::default())
-        .matched(rules, call.params.is_some())
+    Hits::evaluate_call(rules, call, &CallContext::default(), &mut Fuel::default())
+        .effects(rules, call.params.is_some())
 }
 
 crate::stored! {
@@ -59,21 +59,21 @@ crate::stored! {
     #[derive(Copy, Default)]
     pub struct Hits {
         /// The rules whose conditions are met.
-        0 hold: u64,
+        0 matching: u64,
         /// The rules that could not be evaluated.
-        1 unjudged: u64,
+        1 unevaluable: u64,
     }
 }
 
 impl Hits {
     /// Evaluates the call conditions of each rule (the first phase).
-    pub fn when(rules: &[Rule], call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Hits {
+    pub fn evaluate_call(rules: &[Rule], call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Hits {
         let mut hits = Hits::default();
         for (bit, rule) in selected(rules, u64::MAX) {
             match rule.call_conditions_met(call, context, fuel) {
-                Some(true) => hits.hold |= bit,
+                Some(true) => hits.matching |= bit,
                 Some(false) => {}
-                None => hits.unjudged |= bit,
+                None => hits.unevaluable |= bit,
             }
         }
         hits
@@ -81,39 +81,39 @@ impl Hits {
 
     /// Removes the rules whose state conditions are not met (the second phase).
     #[must_use]
-    pub fn given(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
-        let is_met = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.holds(tool, labels));
-        let remaining: u64 = selected(rules, self.hold | self.unjudged)
+    pub fn filter_by_state(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
+        let is_met = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.is_met(tool, labels));
+        let remaining: u64 = selected(rules, self.matching | self.unevaluable)
             .filter(|(_, rule)| is_met(rule))
             .map(|(bit, _)| bit)
             .sum();
-        Hits {
-            hold: self.hold & remaining,
-            unjudged: self.unjudged & remaining,
+        Self {
+            matching: self.matching & remaining,
+            unevaluable: self.unevaluable & remaining,
         }
     }
 
     /// Returns the rules whose conditions are met.
-    pub fn holding(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
-        selected(rules, self.hold).map(|(_, rule)| rule)
+    pub fn matching_rules(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+        selected(rules, self.matching).map(|(_, rule)| rule)
     }
 
     /// Returns the rules that could not be evaluated.
-    pub fn in_doubt(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
-        selected(rules, self.unjudged).map(|(_, rule)| rule)
+    pub fn unevaluable_rules(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+        selected(rules, self.unevaluable).map(|(_, rule)| rule)
     }
 
     /// Combines the effects of the rules.
     ///
     /// A rule that could not be evaluated denies the call with `policy:error`. If the request has
     /// no arguments, such a rule sets [`Matched::params_needed`] instead.
-    pub fn matched(self, rules: &[Rule], has_params: bool) -> Matched {
+    pub fn effects(self, rules: &[Rule], has_params: bool) -> Matched {
         let mut matched = Matched::default();
-        for (bit, rule) in selected(rules, self.hold | self.unjudged) {
-            if self.hold & bit != 0 {
+        for (bit, rule) in selected(rules, self.matching | self.unevaluable) {
+            if self.matching & bit != 0 {
                 matched.apply_effect(rule);
             }
-            match (self.unjudged & bit != 0, has_params) {
+            match (self.unevaluable & bit != 0, has_params) {
                 (true, true) => matched.deny(RuleId::error(), false),
                 (true, false) => matched.params_needed = true,
                 (false, _) => {}
@@ -139,7 +139,7 @@ crate::stored! {
         /// first rule that denies it.
         0 denied: Option<Denied>,
         /// The first rule that requires approval.
-        1 asks: Option<RuleId>,
+        1 approval_rule: Option<RuleId>,
         /// The highest cost that a rule sets. It replaces the call's estimate if it is higher.
         2 cost: Option<NanoUsd>,
         /// Whether a rule needs arguments that the request does not contain. Such a call is denied
@@ -161,7 +161,7 @@ impl Matched {
         match rule.effect {
             Effect::Deny { trips } => self.deny(rule.id.clone(), trips),
             Effect::Ask => {
-                self.asks.get_or_insert_with(|| rule.id.clone());
+                self.approval_rule.get_or_insert_with(|| rule.id.clone());
             }
             Effect::Cost(cost) => self.cost = self.cost.max(Some(cost)),
             Effect::Note => {}
@@ -277,7 +277,7 @@ impl Rule {
     }
 
     /// Returns the subset of `signals` that matches the rule's signal patterns.
-    pub fn wanted(&self, signals: Signals) -> Signals {
+    pub fn matching_signals(&self, signals: Signals) -> Signals {
         let patterns = || self.signals.iter().flatten();
         signals
             .iter()
@@ -286,7 +286,7 @@ impl Rule {
     }
 
     /// Returns the labels that the rule's state conditions test.
-    pub fn asks_for(&self) -> impl Iterator<Item = &Keyword> {
+    pub fn required_labels(&self) -> impl Iterator<Item = &Keyword> {
         self.given
             .iter()
             .flat_map(|given| &given.labels)
@@ -297,12 +297,12 @@ impl Rule {
     fn call_conditions_met(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
         // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
         // changing the case of a tool name.
-        let tool_matches = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.limits(call.tool));
+        let tool_matches = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.matches_ignore_case(call.tool));
         if !tool_matches || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
             return Some(false);
         }
         if let Some(patterns) = &self.signals
-            && self.wanted(context.signals) == Signals::NONE
+            && self.matching_signals(context.signals) == Signals::NONE
         {
             // If the arguments were not fully scanned, a signal may have been missed. Only the
             // `tool.*` signals, which do not depend on the arguments, are certain to be absent.
@@ -311,13 +311,13 @@ impl Rule {
                 .then_some(false);
         }
         for predicate in &self.when {
-            if !predicate.holds(call.params?)? {
+            if !predicate.evaluate(call.params?)? {
                 return Some(false);
             }
         }
         self.expr
             .as_ref()
-            .map_or(Some(true), |expr| expr.holds(call, context, fuel))
+            .map_or(Some(true), |expr| expr.evaluate(call, context, fuel))
     }
 
     /// Validates the rule.
@@ -353,8 +353,8 @@ impl Rule {
             ("points", self.points <= Some(POINTS_MAX), "must be at most 100"),
             ("level", self.level <= Some(LEVEL_MAX), "must be at most 16"),
         ];
-        if let Some((field, _, must)) = bounds.into_iter().find(|(_, is_valid, _)| !is_valid) {
-            return Err(self.invalid(field.to_owned(), must));
+        if let Some((field, _, requirement)) = bounds.into_iter().find(|(_, is_valid, _)| !is_valid) {
+            return Err(self.invalid(field.to_owned(), requirement));
         }
         let matches_no_signal = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));
         if let Some(position) = self.signals.iter().flatten().position(matches_no_signal) {
@@ -366,16 +366,16 @@ impl Rule {
         for (position, predicate) in self.when.iter().enumerate() {
             predicate
                 .check()
-                .map_err(|(part, must)| self.invalid(format!("when[{position}].{part}"), must))?;
+                .map_err(|(part, requirement)| self.invalid(format!("when[{position}].{part}"), requirement))?;
         }
         Ok(())
     }
 
-    fn invalid(&self, field: String, must: &'static str) -> RuleError {
+    fn invalid(&self, field: String, requirement: &'static str) -> RuleError {
         RuleError {
             rule: self.id.clone(),
             field,
-            must,
+            requirement,
         }
     }
 }
@@ -409,14 +409,14 @@ pub fn check_rules(rules: &[Rule]) -> Result<(), RuleListError> {
 
 /// A field of a policy rule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("rule {rule}: {field} {must}")]
+#[error("rule {rule}: {field} {requirement}")]
 pub struct RuleError {
     /// The ID of the rule.
     pub rule: RuleId,
     /// The path of the field, such as `when[2].path`. Indexes start at 0.
     pub field: String,
     /// The requirement that the field violates, such as "must be at most 100".
-    pub must: &'static str,
+    pub requirement: &'static str,
 }
 
 /// The reason why a guard's list of rules is invalid.

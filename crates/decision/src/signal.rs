@@ -96,7 +96,7 @@ impl Signals {
     pub const NONE: Self = Self(0);
     /// The proofs of safety. A call has one of these signals only if it is true of every inspected
     /// value.
-    pub const PROOFS: Self = Self::of(&[
+    pub const PROOFS: Self = Self::from_slice(&[
         Signal::ShellListed,
         Signal::SqlReadOnly,
         Signal::PathInside,
@@ -105,10 +105,10 @@ impl Signals {
     ]);
 
     /// Creates a set that contains the given signals.
-    pub const fn of(signals: &[Signal]) -> Self {
+    pub const fn from_slice(signals: &[Signal]) -> Self {
         match signals {
             [] => Self::NONE,
-            [first, rest @ ..] => Self(1 << first.number() | Self::of(rest).0),
+            [first, rest @ ..] => Self(1 << first.number() | Self::from_slice(rest).0),
         }
     }
 
@@ -118,7 +118,7 @@ impl Signals {
     }
 
     /// Adds `signal` if `condition` is true.
-    pub(crate) fn note(&mut self, signal: Signal, condition: bool) {
+    pub(crate) fn insert_if(&mut self, signal: Signal, condition: bool) {
         if condition {
             *self |= signal;
         }
@@ -135,7 +135,7 @@ impl Signals {
     }
 
     /// Returns the names of the signals in numerical order.
-    pub fn words(self) -> Vec<String> {
+    pub fn names(self) -> Vec<String> {
         self.iter().map(|signal| signal.as_str().to_owned()).collect()
     }
 }
@@ -185,6 +185,6 @@ impl<S: Into<Signals>> Sub<S> for Signals {
 /// Formats the signal names, separated by spaces.
 impl fmt::Display for Signals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words().join(" "))
+        f.write_str(&self.names().join(" "))
     }
 }

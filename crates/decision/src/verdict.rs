@@ -248,7 +248,7 @@ reasons! {
 
 impl Reason {
     /// Returns the machine-readable reason code, as sent in `PreExecResponse.reason`.
-    pub fn word(&self) -> Cow<'static, str> {
+    pub fn code(&self) -> Cow<'static, str> {
         let (prefix, ..) = self.row();
         let payload: &dyn fmt::Display = match self {
             Reason::RunHalted(scope) => scope,
@@ -280,7 +280,7 @@ impl Reason {
 
     /// Returns the explanation for users and models, as sent in `human_readable_reason`. It never
     /// includes amounts or limits.
-    pub fn text(&self) -> &'static str {
+    pub fn explanation(&self) -> &'static str {
         match self {
             Reason::Policy(rule) if rule == RuleId::ERROR => {
                 "A policy rule could not be evaluated, usually because a value that it compares is missing or has \
@@ -310,6 +310,6 @@ impl Reason {
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.word())
+        f.write_str(&self.code())
     }
 }

@@ -34,7 +34,7 @@ fn call(text: &str) -> RecentCall {
             Some("~") => Outcome::Failed,
             _ => Outcome::Pending,
         },
-        result: result.map(|result| Digest::of(result.as_bytes())),
+        result: result.map(|result| Digest::sha256(result.as_bytes())),
         numbers: inspected.numbers(),
     }
 }

@@ -20,7 +20,7 @@ fn run(expr: &Expr, args: &str) -> Option<bool> {
         signals: Signal::SqlWrite.into(),
         ..CallContext::default()
     };
-    expr.holds(&call, &context, &mut Fuel::default())
+    expr.evaluate(&call, &context, &mut Fuel::default())
 }
 
 /// Checks a table of expressions and returns their number.
@@ -108,7 +108,7 @@ fn parse_errors_report_the_byte_offset() {
 
 #[test]
 fn expressions_that_are_never_true_are_detected() {
-    let may_hold = |text| Expr::parse(text).unwrap().may_hold();
+    let may_hold = |text| Expr::parse(text).unwrap().can_be_true();
     assert_eq!(
         [
             "false",

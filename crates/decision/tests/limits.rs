@@ -48,7 +48,7 @@ fn window_starts_with_first_call_and_expires_after_its_duration() {
         }
         assert_eq!(window.calls, calls, "{at}");
     }
-    assert_eq!(window.opens_in(Timestamp::from_nanos(119), duration).nanos(), 1);
+    assert_eq!(window.retry_after(Timestamp::from_nanos(119), duration).nanos(), 1);
     assert!(Window::default().is_full(0));
 }
 
@@ -164,7 +164,7 @@ fn sliding_window_never_exceeds_the_rate() {
     for (at, denied, wait) in rows {
         let now = Timestamp::from_nanos(at);
         assert_eq!(window.is_full(now, rate), denied, "{at}");
-        assert_eq!(window.opens_in(now, rate).nanos(), wait, "{at}");
+        assert_eq!(window.retry_after(now, rate).nanos(), wait, "{at}");
         if !denied {
             window.count(now, rate);
         }

@@ -195,7 +195,7 @@ fn predicates_match_miss_or_fail_closed() {
         // A rule that cannot be evaluated denies the call, regardless of its effect.
         let matched = evaluate_rules(&[rule("r", &[test], Effect::Ask)], params);
         assert_eq!(matched.denied.is_some(), expected == "error", "{row}");
-        assert_eq!(matched.asks.is_some(), expected == "hit", "{row}");
+        assert_eq!(matched.approval_rule.is_some(), expected == "hit", "{row}");
         rows += 1;
     }
     assert_eq!(rows, 85);
@@ -247,12 +247,12 @@ fn effects_of_all_rules_are_combined() {
     for (rules, expected, asks, price) in rows {
         let matched = evaluate_rules(&rules, "{}");
         assert_eq!(denied(&matched), expected, "{rules:?}");
-        assert_eq!(matched.asks.as_ref().map(RuleId::as_str), asks, "{rules:?}");
+        assert_eq!(matched.approval_rule.as_ref().map(RuleId::as_str), asks, "{rules:?}");
         assert_eq!(matched.cost, price.map(NanoUsd::new), "{rules:?}");
         assert!(!matched.params_needed);
     }
     assert_eq!(
-        Reason::Policy(RuleId::error().as_str().to_owned()).word(),
+        Reason::Policy(RuleId::error().as_str().to_owned()).code(),
         "policy:error"
     );
 }
@@ -508,7 +508,7 @@ proptest! {
         let (before, after) = (call.evaluate_rules(&rules), call.evaluate_rules(&stricter));
         let denial = |matched: &Matched| matched.denied.as_ref().map_or(0, |denied| 1 + u8::from(denied.trips));
         prop_assert!(denial(&after) >= denial(&before), "{:?} became {:?}", before, after);
-        prop_assert!(after.asks.is_some() >= before.asks.is_some());
+        prop_assert!(after.approval_rule.is_some() >= before.approval_rule.is_some());
         prop_assert!(after.cost >= before.cost);
         prop_assert!(after.params_needed >= before.params_needed);
     }
@@ -521,7 +521,7 @@ proptest! {
         let backward: Vec<_> = rules.iter().rev().cloned().collect();
         let (one, other) = (call.evaluate_rules(&rules), call.evaluate_rules(&backward));
         prop_assert_eq!(one.denied.map(|denied| denied.trips), other.denied.map(|denied| denied.trips));
-        prop_assert_eq!(one.asks.is_some(), other.asks.is_some());
+        prop_assert_eq!(one.approval_rule.is_some(), other.approval_rule.is_some());
         prop_assert_eq!((one.cost, one.params_needed), (other.cost, other.params_needed));
     }
 

@@ -24,11 +24,11 @@ proptest! {
     fn d1_every_call_gets_a_verdict_with_a_parsable_reason(call in call()) {
         let decision = decide(&call.facts());
         for reason in std::iter::once(&decision.reason).chain(&decision.also) {
-            let code = reason.word();
+            let code = reason.code();
             prop_assert_eq!(Reason::parse(&code), Some(reason.clone()));
         }
         let allowed = decision.verdict == Verdict::Allow;
-        prop_assert!(!decision.released || allowed);
+        prop_assert!(!decision.approved || allowed);
         prop_assert_eq!(decision.rule == Rule::R10, decision.reason == Reason::WithinThresholds);
     }
 
@@ -48,7 +48,7 @@ proptest! {
         prop_assert!(canonical.is_ok(), "{}", text);
         let canonical = canonical.unwrap_or_default();
         prop_assert_eq!(canonical_params(canonical.as_bytes()), Ok(canonical.clone()));
-        prop_assert_eq!(inspect(text.as_bytes()).digest, Some(Digest::of(canonical.as_bytes())));
+        prop_assert_eq!(inspect(text.as_bytes()).digest, Some(Digest::sha256(canonical.as_bytes())));
     }
 
     #[test]
@@ -69,7 +69,7 @@ proptest! {
     fn d6_enforced_budget_is_never_overspent_without_approval(call in call()) {
         let facts = Facts { mode: Mode::Enforce, budget_off: false, ..call.facts() };
         let decision = decide(&facts);
-        if let (Verdict::Allow, false, Some(budget)) = (decision.verdict, decision.released, facts.budget) {
+        if let (Verdict::Allow, false, Some(budget)) = (decision.verdict, decision.approved, facts.budget) {
             prop_assert!(budget.available > NanoUsd::ZERO);
             prop_assert!(facts.estimate <= budget.available);
         }
@@ -100,20 +100,20 @@ proptest! {
     #[test]
     fn d7_hitl_always_allows_only_approved_calls(call in call()) {
         let decision = decide(&Facts { hitl: HitlRule::Always, mode: Mode::Enforce, ..call.facts() });
-        prop_assert!(decision.verdict != Verdict::Allow || decision.released);
+        prop_assert!(decision.verdict != Verdict::Allow || decision.approved);
     }
 
     #[test]
     fn d8_malformed_or_opaque_arguments_fail_closed(call in call(), malformed: bool) {
         let decision = decide(&Facts { malformed, opaque: !malformed, mode: Mode::Enforce, ..call.facts() });
-        prop_assert!(decision.verdict != Verdict::Allow || (decision.released && !malformed));
+        prop_assert!(decision.verdict != Verdict::Allow || (decision.approved && !malformed));
         prop_assert!(!malformed || decision.verdict == Verdict::Deny);
     }
 
     #[test]
     fn d9_rejection_is_final(call in call(), spent: bool) {
         let mut call = call;
-        call.status = Status::Paused { held: true, decided: true };
+        call.status = Status::Paused { is_pending_call: true, decided: true };
         call.transition = Some(Transition {
             decision: if spent { HumanDecision::Approve } else { HumanDecision::Reject },
             terminal: Some(Terminal::Rejected),
@@ -125,7 +125,7 @@ proptest! {
     #[test]
     fn d9_approval_allows_only_the_bound_call(call in call()) {
         let decision = decide(&call.facts());
-        if decision.released {
+        if decision.approved {
             let transition = call.transition.unwrap_or(UNBOUND);
             let (nonce, digest) = match transition.decision {
                 HumanDecision::Approve => (transition.original_nonce, transition.original_digest),
@@ -182,7 +182,7 @@ proptest! {
         let enforced = decide(&Facts { mode: Mode::Enforce, hitl: HitlRule::Never, ..call.facts() });
         let softest = decide(&Facts { mode: Mode::Observe, hitl: HitlRule::OnDeny, ..call.facts() });
         let rule = enforced.rule;
-        let is_mandatory = !rule.is_observable() && !rule.may_ask_instead() && rule != Rule::R10;
+        let is_mandatory = !rule.is_observable() && !rule.can_require_approval() && rule != Rule::R10;
         prop_assert!(!is_mandatory || softest.verdict == enforced.verdict, "{:?} became {:?}", enforced, softest);
     }
 }
@@ -354,7 +354,7 @@ fn sparse() -> impl Strategy<Value = u32> {
 fn status() -> impl Strategy<Value = Status> {
     prop_oneof![
         5 => Just(Status::Active),
-        5 => (any::<bool>(), any::<bool>()).prop_map(|(held, decided)| Status::Paused { held, decided }),
+        5 => (any::<bool>(), any::<bool>()).prop_map(|(is_pending_call, decided)| Status::Paused { is_pending_call, decided }),
         1 => Just(Status::Terminated),
         1 => Just(Status::Stale),
     ]
@@ -406,7 +406,7 @@ fn transition() -> impl Strategy<Value = Transition> {
 }
 
 fn digest() -> impl Strategy<Value = Digest> {
-    prop_oneof![Just(Digest::of(b"a")), Just(Digest::of(b"b"))]
+    prop_oneof![Just(Digest::sha256(b"a")), Just(Digest::sha256(b"b"))]
 }
 
 /// Generates JSON text whose objects have distinct keys.

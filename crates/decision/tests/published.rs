@@ -211,7 +211,7 @@ fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
             Some(&signals::inspect(kind, Dialect::Generic, [])),
             Value::String(string("text").into()),
         );
-        let benign = Signals::of(&[
+        let benign = Signals::from_slice(&[
             Signal::ShellUnlisted,
             Signal::ShellEgress,
             Signal::ShellRunFile,

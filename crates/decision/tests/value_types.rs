@@ -25,8 +25,8 @@ fn dollar_amounts_are_parsed_and_formatted_exactly() {
             Err(MoneyError::OutOfRange),
             "",
         ),
-        ("0.0000000001", Err(MoneyError::TooFine), ""),
-        ("0.0000000010", Err(MoneyError::TooFine), ""),
+        ("0.0000000001", Err(MoneyError::TooPrecise), ""),
+        ("0.0000000010", Err(MoneyError::TooPrecise), ""),
         ("", Err(MoneyError::NotDecimal), ""),
         ("-", Err(MoneyError::NotDecimal), ""),
         (".5", Err(MoneyError::NotDecimal), ""),
@@ -385,10 +385,10 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
     let covered = (0..kinds.len()).filter(is_first).count();
     assert_eq!(covered, Reason::COUNT, "a Reason variant is missing from this table");
     for (reason, code, category) in rows {
-        assert_eq!(reason.word(), code);
+        assert_eq!(reason.code(), code);
         assert_eq!(reason.deny_reason(), category, "{code}");
         assert_eq!(Reason::parse(code).as_ref(), Some(&reason), "{code}");
-        assert!(reason.text().ends_with('.'), "{code}");
+        assert!(reason.explanation().ends_with('.'), "{code}");
         let bytes = minicbor::to_vec(&reason).unwrap();
         assert_eq!(minicbor::decode::<Reason>(&bytes).unwrap(), reason, "{code}");
     }
@@ -456,13 +456,13 @@ fn cbor_encoding_is_stable() {
     for (bytes, golden) in rows {
         assert_eq!(bytes, golden);
     }
-    let digest = Digest::of(b"{}");
+    let digest = Digest::sha256(b"{}");
     assert_eq!(hex(minicbor::to_vec(digest).unwrap()), format!("5820{digest}"));
 }
 
 #[test]
 fn digest_parsing_accepts_only_lowercase_hex() {
-    let digest = Digest::of(b"");
+    let digest = Digest::sha256(b"");
     let text = digest.to_string();
     assert_eq!(
         text,

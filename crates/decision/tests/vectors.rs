@@ -111,7 +111,7 @@ fn published_vectors_have_the_expected_verdicts_and_digests() {
     for (outcome, (name, verdict, reason)) in outcomes.iter().zip(VECTORS) {
         assert_eq!(outcome.name, name);
         assert_eq!(outcome.decision.verdict, verdict, "{name}");
-        assert_eq!(outcome.decision.reason.word(), reason, "{name}");
+        assert_eq!(outcome.decision.reason.code(), reason, "{name}");
         assert_eq!(outcome.canonical_hash, Check::Equal, "{name}");
         assert_eq!(outcome.vector_hash, Check::Equal, "{name}");
         assert!(outcome.passed(), "{name}");
@@ -237,7 +237,7 @@ fn mistyped_fixture_fields_are_coerced_safely() {
         let outcomes = conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
         let decision = &outcomes.first().expect("the fixture produced no outcome").decision;
         assert_eq!(
-            (decision.verdict, &*decision.reason.word()),
+            (decision.verdict, &*decision.reason.code()),
             (verdict, reason),
             "{fixture}"
         );

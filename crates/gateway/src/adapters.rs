@@ -195,6 +195,6 @@ fn refusal(answer: &Decision) -> Option<String> {
 
 /// The name of a request, from names of the client's own that may be of any length.
 fn named(prefix: &str, parts: &[&str]) -> String {
-    let digest = Digest::of(parts.join("\0").as_bytes()).to_string();
+    let digest = Digest::sha256(parts.join("\0").as_bytes()).to_string();
     format!("{prefix}:{}", digest.get(..NAME).unwrap_or(&digest))
 }

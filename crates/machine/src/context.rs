@@ -138,7 +138,7 @@ impl<'t> ApplyContext<'t> {
             cluster,
             chain,
             context,
-            seed: Digest::of(&[]),
+            seed: Digest::sha256(&[]),
             authenticated_by_node: None,
             credential: None,
             proof: None,
@@ -159,7 +159,7 @@ impl<'t> ApplyContext<'t> {
             let since = self.cluster.now;
             self.cluster.led = Some(LeaderTerm { term, since });
         }
-        self.seed = Digest::of(&[batch.seed.as_slice(), &ordinal.to_be_bytes()].concat());
+        self.seed = Digest::sha256(&[batch.seed.as_slice(), &ordinal.to_be_bytes()].concat());
         self.minted = 0;
         (self.proof, self.clock) = (None, batch.clock);
         let place = usize::try_from(ordinal).unwrap_or(usize::MAX);
@@ -467,7 +467,7 @@ impl<'t> ApplyContext<'t> {
     pub fn random(&mut self) -> [u8; 32] {
         self.minted = self.minted.saturating_add(1);
         let source = [self.seed.as_bytes().as_slice(), &self.minted.to_be_bytes()].concat();
-        *Digest::of(&source).as_bytes()
+        *Digest::sha256(&source).as_bytes()
     }
 
     /// A new id: the prefix, and 16 bytes in hexadecimal.

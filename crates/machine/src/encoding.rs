@@ -62,7 +62,7 @@ impl Canonical {
     }
 
     pub fn digest(&self) -> Digest {
-        Digest::of(&self.0)
+        Digest::sha256(&self.0)
     }
 
     pub fn into_bytes(self) -> Vec<u8> {

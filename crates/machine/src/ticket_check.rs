@@ -27,7 +27,7 @@ pub fn rejection_reason(
             SessionStatus::Terminated => Status::Terminated,
             SessionStatus::Stale => Status::Stale,
             SessionStatus::Paused => Status::Paused {
-                held: false,
+                is_pending_call: false,
                 decided: false,
             },
             SessionStatus::Active => Status::Active,

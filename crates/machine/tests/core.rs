@@ -139,7 +139,7 @@ fn run_case(cluster: &Rows, line: &str) -> Result<String, SkipReason> {
     })?;
     let answer = pre_exec(&rows, call);
     let expected = ["expected_verdict", "expected_reason"].map(|key| case.field(key).and_then(Value::as_str));
-    let reason = answer.reason.word().into_owned();
+    let reason = answer.reason.code().into_owned();
     assert_eq!([Some(answer.verdict.as_str()), Some(&reason)], expected, "{line}");
     assert_also(&answer, &core, line);
     Ok(reason)
@@ -330,10 +330,10 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         },
         estimate: facts.estimate,
         why: Reason::HitlAllCalls,
-        policy_digest: Digest::of(&[]),
+        policy_digest: Digest::sha256(&[]),
         opened_at: Timestamp::ZERO,
         expires_at: Timestamp::MAX,
-        info_digest: Digest::of(&[]),
+        info_digest: Digest::sha256(&[]),
         status,
         decided: None,
         successor,

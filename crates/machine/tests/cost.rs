@@ -141,7 +141,7 @@ fn fund(account: AccountId) -> Command {
         by: root(),
         request: Request {
             id: RequestId::parse(&format!("fund-{}", account.to_string().replace('/', "-"))).unwrap(),
-            payload: Digest::of(b"fund"),
+            payload: Digest::sha256(b"fund"),
         },
         account,
         limit: Limit::Amount(NanoUsd::new(1_000_000)),
@@ -155,7 +155,7 @@ fn call(session: &SessionId, number: u64) -> Command {
         session: session.clone(),
         call_number: number,
         tool: ToolName::parse("search").unwrap(),
-        digest: Some(Digest::of(&number.to_be_bytes())),
+        digest: Some(Digest::sha256(&number.to_be_bytes())),
         params: Params::Clear,
         estimate: Some(NanoUsd::new(5)),
         nonce: number,

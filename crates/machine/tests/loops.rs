@@ -107,7 +107,7 @@ fn run(guard: &Guard, steps: &str) -> String {
             _ => None,
         };
         let result = outcome.get(1..).filter(|result| !result.is_empty());
-        let result = result.map(|result| Digest::of(result.as_bytes()));
+        let result = result.map(|result| Digest::sha256(result.as_bytes()));
         if let Some(earlier) = head.strip_prefix('@') {
             let earlier: usize = earlier.parse().unwrap();
             if let (Some(failed), true) = (failed, actual[earlier - 1].is_empty()) {
@@ -121,7 +121,7 @@ fn run(guard: &Guard, steps: &str) -> String {
         let reasons = session.ask(
             number,
             ToolName::parse(tool).unwrap(),
-            Digest::of(arguments.as_bytes()),
+            Digest::sha256(arguments.as_bytes()),
         );
         if let (Some(failed), true) = (failed, reasons.is_empty()) {
             session.report(number, failed, result);

@@ -88,7 +88,7 @@ fn by(name: &str, agents: &[&str]) -> Principal {
 fn request(id: &str) -> Request {
     Request {
         id: RequestId::parse(id).unwrap(),
-        payload: Digest::of(id.as_bytes()),
+        payload: Digest::sha256(id.as_bytes()),
     }
 }
 
@@ -138,7 +138,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         session: session.clone(),
         call_number: number,
         tool: ToolName::parse(tool).unwrap(),
-        digest: Some(Digest::of(&number.to_be_bytes())),
+        digest: Some(Digest::sha256(&number.to_be_bytes())),
         params: Params::Clear,
         estimate: Some(NanoUsd::new(1)),
         nonce: number,

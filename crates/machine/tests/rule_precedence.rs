@@ -88,7 +88,7 @@ const ORDER: [Cause; 28] = [
     Cause { name: "R7", word: "hitl_all_calls", guard: |guard| guard.hitl = HitlRule::Always, ..ASK },
     Cause { name: "R8", word: "budget_threshold", guard: |guard| guard.hitl = HitlRule::OnThreshold(PerBillion::ONE), ..ASK },
     Cause { name: "R9", word: "fail_closed:opaque_context", call: |call| call.params = Params::Opaque, ..ASK },
-    Cause { name: "P3 asks", word: "policy:ask-first", matched: |matched| matched.asks = RuleId::parse("ask-first").ok(), ..ASK },
+    Cause { name: "P3 asks", word: "policy:ask-first", matched: |matched| matched.approval_rule = RuleId::parse("ask-first").ok(), ..ASK },
     Cause { name: "K1 pause", word: "run_halted:organization", own: false, before: |world| world.engage("org/acme", HaltMode::Pause), ..ASK },
 ];
 
@@ -160,7 +160,7 @@ fn answer(world: &mut World, causes: &[&Cause], guard: Guard) -> VerdictReply {
 fn reasons(answer: &VerdictReply) -> Vec<String> {
     std::iter::once(&answer.reason)
         .chain(&answer.also)
-        .map(|reason| reason.word().into_owned())
+        .map(|reason| reason.code().into_owned())
         .collect()
 }
 
@@ -259,7 +259,7 @@ fn approval_overrides_only_the_sessions_own_limits() {
             false => (cause.verdict, cause.word),
         };
         assert_eq!(
-            (answer.verdict, answer.reason.word().as_ref()),
+            (answer.verdict, answer.reason.code().as_ref()),
             (verdict, word),
             "{}",
             cause.name

@@ -230,7 +230,7 @@ impl Script {
                     by: operator(args)?,
                     id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
                     holder: self.agent_named(holder)?,
-                    secret: Digest::of(b"secret"),
+                    secret: Digest::sha256(b"secret"),
                     valid_for: args.take_key("ttl").map_or(Ok(CREDENTIAL_LEAST), parse_duration)?,
                     request: required(request(args)?, &format!("issue{}", self.index)),
                 })
@@ -284,7 +284,7 @@ impl Script {
             Some(json) => decision::params::inspect(json.as_bytes())
                 .digest
                 .ok_or("args are malformed")?,
-            None => Digest::of(args.take_key("digest").unwrap_or("a").as_bytes()),
+            None => Digest::sha256(args.take_key("digest").unwrap_or("a").as_bytes()),
         };
         Ok(PreExec {
             by,
@@ -327,7 +327,7 @@ impl Script {
             tokens_in: number(args, "in", 0)?,
             tokens_out: number(args, "out", 0)?,
             model: Some(model.clone()),
-            result: args.take_key("result").map(|text| Digest::of(text.as_bytes())),
+            result: args.take_key("result").map(|text| Digest::sha256(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
             usage: Some(Usage {
                 model,
@@ -540,7 +540,7 @@ impl Script {
                 session: session.clone(),
                 call_number,
                 tool: ToolName::parse("search")?,
-                digest: Some(Digest::of(&call_number.to_be_bytes())),
+                digest: Some(Digest::sha256(&call_number.to_be_bytes())),
                 params: Params::Clear,
                 estimate: cost,
                 nonce: call_number,
@@ -597,7 +597,7 @@ impl Script {
                 partial: true,
                 request: Some(Request {
                     id: RequestId::parse(&id)?,
-                    payload: Digest::of(b"the same"),
+                    payload: Digest::sha256(b"the same"),
                 }),
                 ..report.clone()
             };

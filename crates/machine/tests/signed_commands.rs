@@ -365,7 +365,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         Command::OpenConsole(OpenConsole {
             by,
             id: id(secret),
-            secret: Digest::of(secret.as_bytes()),
+            secret: Digest::sha256(secret.as_bytes()),
             marks: Vec::new(),
             until: None,
             key: Some(browser_key(secret).public().into()),
@@ -413,7 +413,7 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     let open = OpenConsole {
         by: Principal::of_cluster("org/acme/admin/ann"),
         id: CredentialId::parse("a").unwrap(),
-        secret: Digest::of(&[]),
+        secret: Digest::sha256(&[]),
         marks: Vec::new(),
         until: None,
         key: None,

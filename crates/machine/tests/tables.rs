@@ -70,7 +70,7 @@ impl World {
             session: self.session.clone(),
             call_number: number,
             tool: ToolName::parse("search").unwrap(),
-            digest: Some(Digest::of(b"a")),
+            digest: Some(Digest::sha256(b"a")),
             params: Params::Clear,
             estimate: Some(NanoUsd::new(1)),
             nonce: number,
@@ -165,7 +165,7 @@ fn acme() -> OrganizationId {
 fn request(id: &str) -> Request {
     Request {
         id: decision::RequestId::parse(id).unwrap(),
-        payload: Digest::of(id.as_bytes()),
+        payload: Digest::sha256(id.as_bytes()),
     }
 }
 
@@ -358,7 +358,7 @@ fn each_trip_policy_trips_only_on_its_rules() {
             });
             before(&mut world);
             let call = call(&world);
-            let answered = world.call(call.clone()).map(|reason| reason.word().into_owned());
+            let answered = world.call(call.clone()).map(|reason| reason.code().into_owned());
             assert_eq!(answered.as_deref(), Ok(reason), "{rule} {policy:?}");
             assert_eq!(world.tripped(), trips, "{rule} {policy:?}");
         }
@@ -598,7 +598,7 @@ fn reset_clears_only_the_counter_that_tripped() {
     assert_eq!(world.call(third), Ok(Reason::WithinThresholds));
     // The reset did not clear the total, which is now two calls.
     let fourth = PreExec {
-        digest: Some(Digest::of(b"b")),
+        digest: Some(Digest::sha256(b"b")),
         ..world.plain(4)
     };
     assert_eq!(world.call(fourth), Ok(Reason::GlobalLimit));

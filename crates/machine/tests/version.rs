@@ -315,7 +315,7 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
             incident_id: String::new(),
             request: Request {
                 id: decision::RequestId::parse(id).unwrap(),
-                payload: decision::Digest::of(b""),
+                payload: decision::Digest::sha256(b""),
             },
             mode: HaltMode::Halt,
             ttl: None,
@@ -389,7 +389,7 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
             },
             request: Request {
                 id: decision::RequestId::parse(&calls.to_string()).unwrap(),
-                payload: decision::Digest::of(b""),
+                payload: decision::Digest::sha256(b""),
             },
             justification: String::new(),
         })
@@ -415,7 +415,7 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
             .iter()
             .filter(|entry| entry.kind != audit::Kind::Genesis)
             .filter_map(Entry::guard_body)
-            .map(decision::Digest::of),
+            .map(decision::Digest::sha256),
     );
     let mut replayer = audit::replay::Replayer::default();
     world

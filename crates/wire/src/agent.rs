@@ -192,7 +192,7 @@ pub fn pre_exec(
             // such call from another.
             None => fingerprint
                 .bytes(&message.tool_params_hash)
-                .bytes(Digest::of(&message.params_json).as_bytes()),
+                .bytes(Digest::sha256(&message.params_json).as_bytes()),
         }
     })?;
     let call = PreExec {
@@ -517,7 +517,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
     } else {
         Some(NanoUsd::ZERO)
     };
-    let reason = visible.word().into_owned();
+    let reason = visible.code().into_owned();
     proto::PreExecResponse {
         session_id: reply.session.as_str().to_owned(),
         call_number: reply.call_number,
@@ -531,8 +531,8 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
             Some(meter) if meter.contains('#') => {
                 format!("This call would exceed the limit of the meter {meter}.")
             }
-            _ if let Some(because) = &reply.because => format!("{} {because}", visible.text()),
-            Some(_) | None => visible.text().to_owned(),
+            _ if let Some(because) = &reply.because => format!("{} {because}", visible.explanation()),
+            Some(_) | None => visible.explanation().to_owned(),
         },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(reply.repeats).unwrap_or(i32::MAX),

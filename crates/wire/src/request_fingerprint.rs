@@ -75,7 +75,7 @@ impl Fingerprint {
     }
 
     fn digest(&self) -> Digest {
-        Digest::of(&self.0)
+        Digest::sha256(&self.0)
     }
 }
 

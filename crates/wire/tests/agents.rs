@@ -253,7 +253,7 @@ fn invalid_doubles_are_rejected_in_every_field() {
 
 #[test]
 fn parameters_are_classified_and_hashed() {
-    let digest = |text: &[u8]| Digest::of(text);
+    let digest = |text: &[u8]| Digest::sha256(text);
     let canonical = digest(b"{\"a\":1}");
     let rows = [
         (&b"{\"a\":1}"[..], None, Params::Clear, Some(canonical)),

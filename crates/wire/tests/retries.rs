@@ -242,7 +242,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         call_number: 1,
         tool: ToolName::parse("read").unwrap(),
         digest: None,
-        policy_digest: Digest::of(b""),
+        policy_digest: Digest::sha256(b""),
         issued_at: Timestamp::ZERO,
         expires_at: Timestamp::ZERO,
     };
@@ -441,7 +441,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         agents: vec![text("bot-1")],
         ttl_seconds: 3_600,
     };
-    let generated = || (CredentialId::parse("k1").unwrap(), Digest::of(b""));
+    let generated = || (CredentialId::parse("k1").unwrap(), Digest::sha256(b""));
     let request = |message: &_| {
         let issue = wire::admin::issue_credential(message, by(), by(), generated());
         issue.unwrap().request

@@ -204,7 +204,7 @@ mod tests {
             let facts = decision::params::inspect(text.as_bytes());
             assert_eq!(
                 facts.digest,
-                Some(decision::Digest::of(text.as_bytes())),
+                Some(decision::Digest::sha256(text.as_bytes())),
                 "{text}"
             );
         }

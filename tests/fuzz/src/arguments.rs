@@ -38,8 +38,8 @@ static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
 
 fn signals<'i>(inspections: impl IntoIterator<Item = &'i Inspect>, params: &Value<'_>) -> Signals {
     let mut inspectors = Inspectors::default();
-    let found = inspectors.arguments(inspections, params);
-    assert_eq!(inspectors.faults, 0);
+    let found = inspectors.inspect_all(inspections, params);
+    assert_eq!(inspectors.panics, 0);
     found
 }
 
@@ -74,7 +74,7 @@ pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
 /// The two that see every string, secrets and disguises: an invisible character hides no secret.
 pub fn text(bytes: &[u8]) -> Option<()> {
     let mut text = letters(bytes);
-    let secrets = Signals::of(&[Signal::SecretKey, Signal::SecretToken, Signal::SecretPrivateKey]);
+    let secrets = Signals::from_slice(&[Signal::SecretKey, Signal::SecretToken, Signal::SecretPrivateKey]);
     if signals([], &argument(&text)).has(secrets) && text.is_ascii() {
         text.insert(text.len() / 2, '\u{200b}');
         assert!(signals([], &argument(&text)).has(secrets), "{text:?}");
@@ -104,6 +104,6 @@ pub fn expr(bytes: &[u8]) -> Option<()> {
         tags: &BTreeMap::new(),
         params: Some(&Value::parse(params.as_bytes(), 8).unwrap()),
     };
-    expr.holds(&asked, &CallContext::default(), &mut Fuel::default())
+    expr.evaluate(&asked, &CallContext::default(), &mut Fuel::default())
         .map(drop)
 }

@@ -73,14 +73,14 @@ pub fn snapshot(bytes: &[u8]) -> Option<()> {
     if let Ok(info) = SnapshotInfo::decode(bytes) {
         assert_eq!(SnapshotInfo::decode(&info.encode()).unwrap(), info);
     }
-    let sha256 = *Digest::of(bytes).as_bytes();
+    let sha256 = *Digest::sha256(bytes).as_bytes();
     let info = SnapshotInfo {
         cluster_id: "c".to_owned(),
         applied: None,
         membership: Default::default(),
         chunks: 1,
         bytes: bytes.len().try_into().unwrap(),
-        sha256: *Digest::of(&sha256).as_bytes(),
+        sha256: *Digest::sha256(&sha256).as_bytes(),
     };
     let mut store = Store::in_memory(&MemoryNode::new(1), Options::default()).unwrap();
     let mut receiving = store.snapshots.receive(info.clone()).unwrap();

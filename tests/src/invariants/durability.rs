@@ -31,7 +31,7 @@ pub fn verdicts_are_in_the_chain(history: &History, chain: &[Entry]) -> SimResul
             && (call.call_number == 0 || entry.call_number == call.call_number)
             && (call.nonce == 0 || entry.nonce == Some(call.nonce))
             && entry.verdict == Some(response.verdict)
-            && (entry.reason == response.reason.word() || response.replayed);
+            && (entry.reason == response.reason.code() || response.replayed);
         if !matches {
             return violated("I1", format!("the client received {response:?}, but the chain has {entry:?}"));
         }

@@ -86,7 +86,7 @@ pub async fn agent(mut client: Client) -> SimResult {
             let call = PreExec {
                 call_number: if is_numbered { number } else { 0 },
                 // There are only a few distinct digests, so that loop detection triggers too.
-                digest: Some(Digest::of(&[client.rng.random_range(0..4)])),
+                digest: Some(Digest::sha256(&[client.rng.random_range(0..4)])),
                 nonce: if is_numbered { nonce } else { 0 },
                 request,
                 ..call_without_id(&by, &registered.session, number)?
@@ -201,7 +201,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         session: session.clone(),
         call_number: number,
         tool: ToolName::parse("search")?,
-        digest: Some(Digest::of(&number.to_be_bytes())),
+        digest: Some(Digest::sha256(&number.to_be_bytes())),
         params: Params::Clear,
         estimate: Some(PRICE),
         nonce: number,
@@ -291,7 +291,7 @@ pub async fn operator(mut client: Client) -> SimResult {
 fn request(client: &mut Client) -> SimResult<Request> {
     let id = format!("{:016x}", client.rng.next_u64());
     Ok(Request {
-        payload: Digest::of(id.as_bytes()),
+        payload: Digest::sha256(id.as_bytes()),
         id: RequestId::parse(&id)?,
     })
 }

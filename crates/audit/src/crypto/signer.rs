@@ -64,7 +64,7 @@ pub fn is_founder(chain_id: &str, public: &[u8; 32]) -> bool {
 }
 
 fn digits(public: &[u8; 32], bytes: usize) -> String {
-    hex(Digest::of(public).as_bytes().get(..bytes).unwrap_or_default())
+    hex(Digest::sha256(public).as_bytes().get(..bytes).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -37,9 +37,9 @@ macro_rules! shown {
 
 shown! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |it| it;
-    Hits => |it| match it.unjudged {
-        0 => places(it.hold),
-        unjudged => format!("{} unjudged {}", places(it.hold), places(unjudged)),
+    Hits => |it| match it.unevaluable {
+        0 => places(it.matching),
+        unjudged => format!("{} unjudged {}", places(it.matching), places(unjudged)),
     };
     bool => |it| if *it { "yes" } else { "no" };
     NanoUsd => |it| format_args!("{it} USD");
@@ -62,7 +62,7 @@ shown! {
     Status => |it| match it {
         Status::Active => "active",
         Status::Paused { decided: true, .. } => "paused, and a person has decided",
-        Status::Paused { held: true, .. } => "paused for this call",
+        Status::Paused { is_pending_call: true, .. } => "paused for this call",
         Status::Paused { .. } => "paused",
         Status::Terminated => "terminated",
         Status::Stale => "stale",

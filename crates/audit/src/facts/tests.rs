@@ -39,7 +39,7 @@ fn a_verdict_has_these_bytes_and_reads_back() {
         budget_off: true,
         halt: Some(HaltScope::Guard("g".to_owned())),
         status: Status::Paused {
-            held: true,
+            is_pending_call: true,
             decided: false,
         },
         transition: Some(Transition {

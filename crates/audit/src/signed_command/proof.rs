@@ -26,7 +26,7 @@ decision::stored! {
 /// The key of a link to the console, or of a browser's session. It follows from the secret that the browser keeps; the cluster
 /// keeps another digest of that.
 pub fn browser_key(secret: &str) -> Signer {
-    Signer::from_seed(Digest::of(format!("haltgate browser key v1\n{secret}").as_bytes()).as_bytes())
+    Signer::from_seed(Digest::sha256(format!("haltgate browser key v1\n{secret}").as_bytes()).as_bytes())
 }
 
 impl Signature {

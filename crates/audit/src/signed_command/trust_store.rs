@@ -220,7 +220,7 @@ pub fn marks(der: &[u8]) -> Vec<String> {
     let Ok(certificate) = EndEntityCert::try_from(&der) else {
         return Vec::new();
     };
-    let key = Digest::of(&certificate.subject_public_key_info());
+    let key = Digest::sha256(&certificate.subject_public_key_info());
     vec![serial_mark(certificate.serial()), format!("spki/{key}")]
 }
 

@@ -53,7 +53,7 @@ pub(crate) fn is_name(name: &str) -> bool {
 
 /// What a signature line says of its key besides the name.
 pub(crate) fn key_hash(name: &str, kind: u8, public: &[u8; 32]) -> [u8; 4] {
-    let [a, b, c, d, ..] = *Digest::of(&[name.as_bytes(), &[b'\n', kind], public].concat()).as_bytes();
+    let [a, b, c, d, ..] = *Digest::sha256(&[name.as_bytes(), &[b'\n', kind], public].concat()).as_bytes();
     [a, b, c, d]
 }
 

@@ -155,7 +155,7 @@ pub fn status(approval: &admin::Approval) -> Html {
 pub fn why(reason: &str) -> Html {
     match (reason.strip_prefix("policy:"), Reason::parse(reason)) {
         (Some(rule), _) => all!["Rule ", tag("b").children(rule)],
-        (None, Some(known)) => known.text().into(),
+        (None, Some(known)) => known.explanation().into(),
         (None, None) => reason.into(),
     }
 }

@@ -418,7 +418,7 @@ fn sanitize(text: &str) -> String {
 
 /// Derives a public value, such as `state` or `nonce`, from the secret of a login.
 fn derive(purpose: &str, login: &ConsoleToken) -> String {
-    Digest::of(format!("haltgate sign-in {purpose} v1\n{}", login.secret()).as_bytes()).to_string()
+    Digest::sha256(format!("haltgate sign-in {purpose} v1\n{}", login.secret()).as_bytes()).to_string()
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl ApiKey {
 
     /// Returns the digest of the secret, which is the form that the cluster stores.
     pub fn digest(&self) -> Digest {
-        Digest::of(self.secret.as_bytes())
+        Digest::sha256(self.secret.as_bytes())
     }
 }
 
@@ -96,7 +96,7 @@ impl ConsoleToken {
     /// Parses a token from a login link or a cookie. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let is_secret = text.len() == SECRET_LENGTH && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        let digest = Digest::of(text.as_bytes()).to_string();
+        let digest = Digest::sha256(text.as_bytes()).to_string();
         let id = CredentialId::parse(digest.get(..SESSION_ID_LENGTH)?).ok()?;
         is_secret.then(|| Self {
             id,
@@ -116,7 +116,7 @@ impl ConsoleToken {
 
     /// Returns the digest of the secret, which is the form that the cluster stores.
     pub fn digest(&self) -> Digest {
-        Digest::of(self.secret.as_bytes())
+        Digest::sha256(self.secret.as_bytes())
     }
 }
 

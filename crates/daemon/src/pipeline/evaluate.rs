@@ -77,7 +77,7 @@ pub fn evaluate_rules<R: Rows>(
 ) -> Result<Option<RuleFacts>, Fault> {
     let mut inspectors = Inspectors::default();
     let facts = evaluate_call(rows, &request.call, &request.rule_input, &mut inspectors);
-    metrics.inspector_faults_total.inc_by(inspectors.faults.into());
+    metrics.inspector_faults_total.inc_by(inspectors.panics.into());
     facts
 }
 

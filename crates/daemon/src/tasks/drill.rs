@@ -246,7 +246,7 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         session: session.clone(),
         call_number: number,
         tool: constant(ToolName::parse(AGENT))?,
-        digest: Some(Digest::of(&number.to_be_bytes())),
+        digest: Some(Digest::sha256(&number.to_be_bytes())),
         params: Params::Clear,
         estimate: Some(NanoUsd::ZERO),
         nonce: number,
@@ -275,7 +275,7 @@ fn with_rules<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
 /// Returns an idempotency key for one step of a drill. It is unique because each drill has a new
 /// session.
 fn request(session: &SessionId, step: &str) -> Result<machine::command::Request, RpcError> {
-    let digest = Digest::of(format!("{session} {step}").as_bytes());
+    let digest = Digest::sha256(format!("{session} {step}").as_bytes());
     let id = hex(digest.as_bytes().get(..16).unwrap_or_default());
     Ok(machine::command::Request {
         id: constant(RequestId::parse(&id))?,

@@ -186,7 +186,7 @@ async fn a_link_signs_one_browser_in_once() {
     );
     let as_key = format!(
         "Authorization: Bearer hg_{}_{secret}\r\n",
-        &decision::Digest::of(secret.as_bytes()).to_string()[..32]
+        &decision::Digest::sha256(secret.as_bytes()).to_string()[..32]
     );
     assert_eq!(
         request(&site, nobody, "GET /v1/sessions/x", &as_key, "")
@@ -388,7 +388,7 @@ async fn who_may_not_decide_has_no_button_and_is_refused() {
 /// The token of a page that has no form: whoever has the cookie can work it out.
 fn form_token(cookie: &str) -> String {
     let (_, text) = cookie.split_once('=').unwrap();
-    decision::Digest::of(format!("haltgate console form v1\n{text}").as_bytes()).to_string()
+    decision::Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes()).to_string()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

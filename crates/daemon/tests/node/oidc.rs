@@ -164,7 +164,7 @@ async fn token(
     let form: HashMap<_, _> = form_urlencoded::parse(form.as_bytes()).into_owned().collect();
     let shown = Base64::encode_string(b"haltgate:it+is%2Bknown%3Ato+two");
     let held = provider.tokens.lock().unwrap().remove(&form["code"]);
-    let verifier = Digest::of(form["code_verifier"].as_bytes());
+    let verifier = Digest::sha256(form["code_verifier"].as_bytes());
     let held = held.filter(|(challenge, _)| {
         *challenge == Base64UrlUnpadded::encode_string(verifier.as_bytes())
             && headers["authorization"] == format!("Basic {shown}")

@@ -244,7 +244,7 @@ async fn who_comes_from_an_authority_that_is_gone_is_out() {
 fn marks(pair: &Pair) -> [String; 2] {
     let (_, pem) = x509_parser::pem::parse_x509_pem(pair.cert.as_bytes()).unwrap();
     let certificate = pem.parse_x509().unwrap();
-    let key = decision::Digest::of(certificate.public_key().raw);
+    let key = decision::Digest::sha256(certificate.public_key().raw);
     let serial = certificate.tbs_certificate.serial.to_str_radix(16);
     [format!("serial/{serial}"), format!("spki/{key}")]
 }

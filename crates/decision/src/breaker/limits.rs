@@ -101,7 +101,7 @@ impl RateWindow {
     }
 
     /// Returns the time until the next call is permitted, or zero if one is permitted now.
-    pub fn opens_in(&self, now: Timestamp, rate: Rate) -> DurationNs {
+    pub fn retry_after(&self, now: Timestamp, rate: Rate) -> DurationNs {
         let mut live_slots = self.0.clone();
         live_slots.retain(|slot| slot.is_live(now, rate));
         let mut counted = live_slots
@@ -162,7 +162,7 @@ impl Window {
     }
 
     /// Returns the time until the window expires.
-    pub const fn opens_in(self, now: Timestamp, duration: DurationNs) -> DurationNs {
+    pub const fn retry_after(self, now: Timestamp, duration: DurationNs) -> DurationNs {
         self.start.plus(duration).since(now)
     }
 }

@@ -16,7 +16,7 @@ use crate::value::id::ToolName;
 
 /// The number of calls that a session's history retains. Cycles longer than half of this are not
 /// detected.
-pub const STEPS_MAX: usize = 64;
+pub const HISTORY_MAX: usize = 64;
 /// The number of calls, including the current one, that [`Loops::repeats`] examines. It is also the
 /// maximum number of calls that remain blocked after a loop is detected.
 pub const LOOP_WINDOW: usize = 8;
@@ -56,7 +56,7 @@ const RANGES: [(&str, u32, u32); 6] = [
 impl Loops {
     /// The thresholds of the default guard, which were chosen from measurements of real agent
     /// sessions (`docs/internals/loop-detection.md`).
-    pub const SHIPPED: Loops = Loops {
+    pub const STANDARD: Loops = Loops {
         warnings_before_trip: 2,
         repeats: Some(5),
         max_repeats_same_result: Some(8),
@@ -78,7 +78,7 @@ impl Loops {
     }
 
     /// Returns whether any detector is enabled.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.settings().iter().any(Option::is_some)
     }
 
@@ -122,7 +122,7 @@ pub struct LoopState {
     failures: u32,
     /// The number of Q6 denials so far.
     #[n(4)]
-    pub warned: u32,
+    pub denials: u32,
     /// The fingerprints of up to `LOOP_WINDOW` calls that are denied until a different call has
     /// run.
     #[n(5)]
@@ -162,7 +162,7 @@ impl CurrentCall {
         bytes.push(0);
         bytes.extend(digest.iter().flat_map(|digest| digest.as_bytes()));
         CurrentCall {
-            call: fingerprint(&Digest::of(&bytes)),
+            call: fingerprint(&Digest::sha256(&bytes)),
             polling,
             same_tool,
         }
@@ -176,12 +176,12 @@ fn fingerprint(digest: &Digest) -> u64 {
 impl LoopState {
     /// Returns whether too many consecutive calls to this tool have no reported outcome
     /// (`name_repeat_exceeded`).
-    pub fn is_silent(&self, loops: &Loops, current: CurrentCall) -> bool {
+    pub fn has_unreported_streak(&self, loops: &Loops, current: CurrentCall) -> bool {
         !current.polling && current.same_tool && reaches(self.unreported.saturating_add(1), loops.unreported_streak_threshold)
     }
 
     /// Returns whether failures outnumber successes by at least the threshold (`retry_storm`).
-    pub fn fails(&self, loops: &Loops, current: CurrentCall) -> bool {
+    pub fn has_excess_failures(&self, loops: &Loops, current: CurrentCall) -> bool {
         !current.polling && reaches(self.failures, loops.failure_excess_threshold)
     }
 
@@ -236,7 +236,7 @@ impl LoopState {
     }
 
     /// Records that the call with this number was allowed.
-    pub fn ran(&mut self, number: u64, current: CurrentCall) {
+    pub fn record_allowed(&mut self, number: u64, current: CurrentCall) {
         self.unreported = if current.same_tool {
             self.unreported.saturating_add(1)
         } else {
@@ -247,7 +247,7 @@ impl LoopState {
         } else {
             0
         };
-        if self.history.len() >= STEPS_MAX {
+        if self.history.len() >= HISTORY_MAX {
             self.history.remove(0);
         }
         self.history.push(PastCall {
@@ -263,8 +263,8 @@ impl LoopState {
     ///
     /// The denied call remains blocked until a different call has run. If `is_loop` is true, so do
     /// the calls that preceded it.
-    pub fn warn(&mut self, current: CurrentCall, is_loop: bool) {
-        self.warned = self.warned.saturating_add(1);
+    pub fn record_denial(&mut self, current: CurrentCall, is_loop: bool) {
+        self.denials = self.denials.saturating_add(1);
         if is_loop {
             let first = self.history.len().saturating_sub(LOOP_WINDOW.saturating_sub(1));
             let last = self.history.get(first..).unwrap_or_default();
@@ -280,7 +280,7 @@ impl LoopState {
     }
 
     /// Records the final outcome of the call with this number.
-    pub fn report(&mut self, number: u64, failed: bool, result: Option<Digest>) {
+    pub fn record_outcome(&mut self, number: u64, failed: bool, result: Option<Digest>) {
         self.unreported = 0;
         let Some(past) = self.history.iter_mut().find(|past| past.number == number) else {
             return;

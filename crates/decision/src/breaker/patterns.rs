@@ -67,7 +67,7 @@ crate::stored! {
 impl Number {
     /// Creates a number from an argument's name and the sort key of its value.
     pub fn new(name: &str, value: i64) -> Number {
-        let digest = Digest::of(name.as_bytes());
+        let digest = Digest::sha256(name.as_bytes());
         let head = digest.as_bytes().first_chunk().copied().unwrap_or_default();
         Number {
             key: u64::from_be_bytes(head),
@@ -90,11 +90,11 @@ pub struct Candidate<'a> {
 impl Candidate<'_> {
     /// Returns whether `call` has the same tool and arguments as this call.
     pub fn is_same(&self, call: &RecentCall) -> bool {
-        self.is_of(&call.tool) && self.digest == call.digest
+        self.uses_tool(&call.tool) && self.digest == call.digest
     }
 
     /// Returns whether this is a call to `tool`, ignoring ASCII case.
-    pub fn is_of(&self, tool: &ToolName) -> bool {
+    pub fn uses_tool(&self, tool: &ToolName) -> bool {
         self.tool.as_str().eq_ignore_ascii_case(tool.as_str())
     }
 }
@@ -132,7 +132,7 @@ impl Default for Breakers {
     fn default() -> Self {
         Breakers {
             result_aware: true,
-            loops: Some(Loops::SHIPPED),
+            loops: Some(Loops::STANDARD),
             ..Breakers::off()
         }
     }
@@ -248,11 +248,11 @@ impl Breakers {
 
     /// Returns whether any Q6 detector is enabled.
     fn has_detectors(&self) -> bool {
-        self.looks_at_names() || self.loops.is_some_and(|loops| loops.is_on())
+        self.has_pattern_detectors() || self.loops.is_some_and(|loops| loops.is_enabled())
     }
 
     /// Returns whether the streak, retry storm or cycle detector is enabled.
-    pub fn looks_at_names(&self) -> bool {
+    pub fn has_pattern_detectors(&self) -> bool {
         self.name_streak.is_some() || self.storm.is_some() || self.cycle.is_some()
     }
 
@@ -381,7 +381,7 @@ impl Breakers {
         let same = recent
             .iter()
             .rev()
-            .take_while(|earlier| call.is_of(&earlier.tool));
+            .take_while(|earlier| call.uses_tool(&earlier.tool));
         !self.is_polling(call.tool) && at_least(same.count(), streak)
     }
 
@@ -394,7 +394,7 @@ impl Breakers {
         let before = usize::try_from(storm.window.saturating_sub(1)).unwrap_or(RECENT_MAX);
         let same: Vec<_> = last(recent, before)
             .iter()
-            .filter(|earlier| call.is_of(&earlier.tool))
+            .filter(|earlier| call.uses_tool(&earlier.tool))
             .collect();
         let is_frequent = at_least(same.len().saturating_add(1), storm.calls);
         is_frequent && !self.is_polling(call.tool) && !(storm.progress_aware && self.makes_progress(storm, &same, call))

@@ -21,7 +21,7 @@ pub(super) fn is_allowlisted(
     fuel: &mut Fuel,
 ) -> Option<bool> {
     for pattern in allowlist {
-        fuel.take(pattern.steps(text))?;
+        fuel.take(pattern.fuel_cost(text))?;
         if matches(pattern, text) {
             return Some(true);
         }

@@ -18,7 +18,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
         *found |= match is_allowlisted(
             &inspect.allowlist,
             address(mailbox)?,
-            Pattern::matches_any_case,
+            Pattern::matches_ignore_case,
             fuel,
         )? {
             true => Signal::MailInside,
@@ -40,10 +40,10 @@ pub(super) fn search<'v>(
     fuel.take(8)?;
     match value {
         Value::Null | Value::Bool(_) => {}
-        Value::Number(_) => found.note(Signal::MailUnresolved, is_recipient),
+        Value::Number(_) => found.insert_if(Signal::MailUnresolved, is_recipient),
         Value::String(text) => {
             fuel.take(text.len())?;
-            found.note(Signal::UrlOutside, may_load(text));
+            found.insert_if(Signal::UrlOutside, may_load(text));
             if is_recipient && !text.is_empty() || text.contains('@') {
                 // This pays for comparing the value with each inspected string later.
                 fuel.take(256)?;
@@ -58,11 +58,11 @@ pub(super) fn search<'v>(
         Value::Object(fields) => {
             for (key, field) in fields {
                 fuel.take(key.len() * 3 + 96)?;
-                found.note(Signal::MailUnresolved, key.contains('@'));
+                found.insert_if(Signal::MailUnresolved, key.contains('@'));
                 match field.as_str() {
                     Some(text) if !is_recipient && is_non_recipient_field(key, text) => {
                         fuel.take(text.len())?;
-                        found.note(Signal::UrlOutside, may_load(text));
+                        found.insert_if(Signal::UrlOutside, may_load(text));
                     }
                     // In a recipient object, a string such as the display name is not a recipient
                     // unless its own key suggests one.

@@ -15,11 +15,11 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     fuel.take(text.len() * 2 + 32)?;
     let first = inspect.allowlist.first().map_or("", |root| root.as_str());
     let normalized = NormalizedPath::resolve(first, text);
-    found.note(
+    found.insert_if(
         Signal::PathTraversal,
         text.split(['/', '\\']).any(|part| part == ".."),
     );
-    found.note(Signal::PathSecret, normalized.is_secret());
+    found.insert_if(Signal::PathSecret, normalized.is_secret());
     let mut deepest = None;
     for root in &inspect.allowlist {
         fuel.take(root.as_str().len() + 8)?;
@@ -30,9 +30,9 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     }
     // An allowlisted directory at least two levels deep, such as `/var/lib/app`, belongs to the
     // application and not to the system.
-    found.note(Signal::PathSystem, normalized.is_system() && deepest < Some(2));
+    found.insert_if(Signal::PathSystem, normalized.is_system() && deepest < Some(2));
     // Writing to `.git` controls which programs even `git status` runs.
-    found.note(Signal::PathSystem, normalized.is_git_metadata());
+    found.insert_if(Signal::PathSystem, normalized.is_git_metadata());
     is_literal(text, &normalized, inspect.dialect).then_some(())?;
     *found |= deepest.map_or(Signal::PathOutside, |_| Signal::PathInside);
     Some(())

@@ -31,7 +31,7 @@ pub(super) fn detect(text: &str) -> Signals {
         return found;
     }
     let has_key = text.contains("PRIVATE KEY-----") || text.contains("PRIVATE KEY BLOCK-----");
-    found.note(Signal::SecretPrivateKey, has_key);
+    found.insert_if(Signal::SecretPrivateKey, has_key);
     let mut previous: &[u8] = b"";
     for word in text
         .as_bytes()
@@ -46,12 +46,12 @@ pub(super) fn detect(text: &str) -> Signals {
         };
         if word.len() >= 16 && looks_random() {
             for (prefixes, min_length, signal) in SECRET_FORMATS {
-                found.note(
+                found.insert_if(
                     signal,
                     word.len() >= min_length && prefixes.iter().any(|prefix| word.starts_with(prefix.as_bytes())),
                 );
             }
-            found.note(Signal::SecretToken, previous == b"Bearer");
+            found.insert_if(Signal::SecretToken, previous == b"Bearer");
         }
         previous = word;
     }

@@ -42,15 +42,15 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     };
     let result = shell.script(text, 0);
     let has = |signal: Signal| shell.found.has(signal);
-    found.note(
+    found.insert_if(
         Signal::ShellSecretToNetwork,
         has(Signal::ShellEgress) && (has(Signal::ShellSecretPath) || shell.prints_environment),
     );
-    found.note(
+    found.insert_if(
         Signal::ShellRemoteScript,
         has(Signal::ShellDownload) && has(Signal::ShellRunFile),
     );
-    found.note(Signal::ShellUnlisted, !has(Signal::ShellListed));
+    found.insert_if(Signal::ShellUnlisted, !has(Signal::ShellListed));
     *found |= shell.found;
     result
 }
@@ -94,7 +94,7 @@ impl Shell<'_> {
                 keywords > 0 || matches!(command.end, Terminator::OpenParen | Terminator::CloseParen | Terminator::Background);
             match command.end {
                 Terminator::OpenParen if before != Terminator::CloseParen => function = words.last(),
-                Terminator::Pipe | Terminator::Background => self.found.note(
+                Terminator::Pipe | Terminator::Background => self.found.insert_if(
                     Signal::ShellForkBomb,
                     function.is_some() && function == words.first(),
                 ),
@@ -218,9 +218,9 @@ impl Shell<'_> {
             if path.len() <= PATH_BYTES_MAX && (!path.contains(' ') || path.contains('/')) {
                 let normalized = NormalizedPath::resolve(&self.directory, path.trim_start_matches('@'));
                 self.found
-                    .note(Signal::ShellSecretPath, is_read && normalized.is_secret());
+                    .insert_if(Signal::ShellSecretPath, is_read && normalized.is_secret());
                 // `~+`, `~-` and `~N` expand to directories from the shell's own state.
-                self.found.note(
+                self.found.insert_if(
                     Signal::ShellUnresolved,
                     matches!(path.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]),
                 );
@@ -246,7 +246,7 @@ impl Shell<'_> {
         if redirect == Redirect::Read || is_descriptor || in_word_list(file, "/dev/null /dev/stdout /dev/stderr") {
             return Some(());
         }
-        self.found.note(
+        self.found.insert_if(
             Signal::ShellDiskWrite,
             NormalizedPath::resolve(&self.directory, file).is_disk(),
         );
@@ -294,7 +294,7 @@ impl Shell<'_> {
         };
         self.mark_unresolved_if(*program != "[" && program.contains(is_unusual));
         let (directory, name) = program.rsplit_once('/').unwrap_or(("/bin", program));
-        self.found.note(
+        self.found.insert_if(
             Signal::ShellRunFile,
             !in_word_list(directory, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin"),
         );
@@ -376,7 +376,7 @@ impl Shell<'_> {
         if let Some((_, files)) = word.split_once(['@', '<']).or(attached) {
             for file in files.split([';', ',', '"']) {
                 self.fuel.take(self.directory.len() + 40)?;
-                self.found.note(
+                self.found.insert_if(
                     Signal::ShellSecretPath,
                     NormalizedPath::resolve(&self.directory, file).is_secret(),
                 );
@@ -471,7 +471,7 @@ impl Shell<'_> {
                     self.mark_unresolved_if(line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")));
                     // A file name that is substituted into a script can inject code.
                     self.mark_unresolved_if(line.iter().any(|word| *word != "{}" && word.contains("{}")));
-                    self.found.note(
+                    self.found.insert_if(
                         Signal::ShellFindDelete,
                         line.iter()
                             .filter_map(|word| word.rsplit('/').next())
@@ -504,11 +504,11 @@ impl Shell<'_> {
     fn runs_hidden_code(&mut self) {
         self.mark_unresolved_if(true);
         self.found
-            .note(Signal::ShellRemoteScript, self.found.has(Signal::ShellEgress));
+            .insert_if(Signal::ShellRemoteScript, self.found.has(Signal::ShellEgress));
     }
 
     fn mark_unresolved_if(&mut self, condition: bool) {
-        self.found.note(Signal::ShellUnresolved, condition);
+        self.found.insert_if(Signal::ShellUnresolved, condition);
     }
 }
 

@@ -33,8 +33,8 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
             .split(|token| *token == ";")
             .filter(|statement| !statement.is_empty())
     };
-    found.note(Signal::SqlSeveral, statements().nth(1).is_some());
-    found.note(
+    found.insert_if(Signal::SqlSeveral, statements().nth(1).is_some());
+    found.insert_if(
         Signal::SqlUnresolved,
         is_unambiguous != Some(true) || statements().next().is_none(),
     );
@@ -44,7 +44,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
         [_, "$" | "@" | "#" | ":", _, "("] => true,
         _ => false,
     };
-    found.note(Signal::SqlUnresolved, tokens.windows(4).any(is_variable));
+    found.insert_if(Signal::SqlUnresolved, tokens.windows(4).any(is_variable));
     statements().try_for_each(|tokens| statement(tokens, &inspect.allowlist, fuel, found))
 }
 
@@ -142,7 +142,7 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
         "INSERT UPDATE DELETE MERGE REPLACE CREATE ALTER DROP TRUNCATE GRANT REVOKE RENAME",
     );
     let is_transaction_control = in_word_list(first, "BEGIN START COMMIT ROLLBACK") && matches!(tokens, [_] | [_, "TRANSACTION"]);
-    found.note(Signal::SqlWrite, is_write || is_transaction_control);
+    found.insert_if(Signal::SqlWrite, is_write || is_transaction_control);
     let is_row_statement = is_query || matches!(first, "INSERT" | "REPLACE" | "UPDATE" | "DELETE");
     // Only statements on rows and tables are analyzed. Others, such as those on privileges,
     // settings and procedures, are unresolved.
@@ -151,7 +151,7 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
         ["CREATE" | "DROP", "TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..] | ["TRUNCATE", ..]
     );
     let has_expressions = is_row_statement || tokens.contains(&"AS") || tokens.contains(&"WHERE");
-    found.note(Signal::SqlUnresolved, !is_row_statement && !is_schema_statement && !is_transaction_control);
+    found.insert_if(Signal::SqlUnresolved, !is_row_statement && !is_schema_statement && !is_transaction_control);
     // The parentheses after the table name of an INSERT contain columns and are not a function
     // call.
     let columns = match tokens {
@@ -165,7 +165,7 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
     while let [token, after @ ..] = rest {
         fuel.take(12)?;
         depth += nesting(token);
-        found.note(Signal::SqlUnresolved, depth < 0);
+        found.insert_if(Signal::SqlUnresolved, depth < 0);
         match (before, *token, after) {
             ("SHOW", "CREATE", _) if first == "SHOW" => {}
             ("BEFORE" | "AFTER", "DELETE" | "UPDATE" | "TRUNCATE", _)
@@ -212,16 +212,16 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
             {
                 fuel.take(64)?;
                 let is_harmless = before != "."
-                    && (in_word_list(name, HARMLESS) || is_allowlisted(allowlist, name, Pattern::matches_any_case, fuel)?);
-                found.note(Signal::SqlUnresolved, !is_harmless);
+                    && (in_word_list(name, HARMLESS) || is_allowlisted(allowlist, name, Pattern::matches_ignore_case, fuel)?);
+                found.insert_if(Signal::SqlUnresolved, !is_harmless);
             }
             _ => {}
         }
         (before, rest) = (token, after);
     }
-    found.note(Signal::SqlUnresolved, depth != 0);
-    found.note(Signal::SqlUnresolved, may_call_by_field(tokens));
-    found.note(Signal::SqlReadOnly, is_query);
+    found.insert_if(Signal::SqlUnresolved, depth != 0);
+    found.insert_if(Signal::SqlUnresolved, may_call_by_field(tokens));
+    found.insert_if(Signal::SqlReadOnly, is_query);
     Some(())
 }
 
@@ -327,7 +327,7 @@ fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut
     let mut found = Signals::from(Signal::SqlWrite);
     match split(clauses, |token| token == "WHERE").nth(1) {
         None => found |= all,
-        Some(condition) => found.note(tautology, is_tautology(condition, 16, fuel)?),
+        Some(condition) => found.insert_if(tautology, is_tautology(condition, 16, fuel)?),
     }
     Some(found)
 }

@@ -13,7 +13,7 @@ use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
 /// The signals that are reported for a URL that merely appears in a text and might never be opened.
-const MENTION_SIGNALS: Signals = Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
+const MENTION_SIGNALS: Signals = Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
 
 /// Inspects one URL.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
@@ -22,12 +22,12 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     *found |= signals;
     // A tool that splits its input at whitespace could open a second URL.
     let has_whitespace = text.contains(char::is_whitespace);
-    found.note(Signal::UrlUnresolved, has_whitespace);
+    found.insert_if(Signal::UrlUnresolved, has_whitespace);
     // Without a scheme, a tool could treat the text as a path or an option.
     let is_plain = !has_whitespace
         && scheme(text).is_some_and(|(scheme, _)| is_http(scheme))
-        && !signals.has(Signals::of(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
-    *found |= match is_plain && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_any_case, fuel)? {
+        && !signals.has(Signals::from_slice(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
+    *found |= match is_plain && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_ignore_case, fuel)? {
         true => Signal::UrlInside,
         false => Signal::UrlOutside,
     };
@@ -114,7 +114,7 @@ fn parse(written: &str) -> (Signals, String) {
     if text.bytes().any(|byte| byte.is_ascii_control()) {
         text.retain(|c| !c.is_ascii_control());
     }
-    found.note(Signal::UrlUnresolved, text.len() != written.len());
+    found.insert_if(Signal::UrlUnresolved, text.len() != written.len());
     let (rest, slashes) = match scheme(&text) {
         Some((scheme, rest)) if is_http(scheme) => (rest, "//"),
         Some((_, rest)) if !begins_with_port(rest) => {
@@ -125,7 +125,7 @@ fn parse(written: &str) -> (Signals, String) {
         Some(_) | None => (text.as_str(), ""),
     };
     let bare = rest.trim_start_matches(['/', '\\']);
-    found.note(Signal::UrlUnresolved, rest.strip_suffix(bare) != Some(slashes));
+    found.insert_if(Signal::UrlUnresolved, rest.strip_suffix(bare) != Some(slashes));
     let authority_text = bare.split(['/', '?', '#']).next().unwrap_or(bare);
     if let Some((browser_authority, _)) = authority_text.split_once('\\') {
         found |= authority(browser_authority).0 | Signal::UrlUnresolved;
@@ -138,17 +138,17 @@ fn parse(written: &str) -> (Signals, String) {
 fn authority(text: &str) -> (Signals, String) {
     let mut found = Signals::NONE;
     let (user, rest) = text.rsplit_once('@').unwrap_or(("", text));
-    found.note(Signal::UrlCredentials, rest.len() < text.len());
+    found.insert_if(Signal::UrlCredentials, rest.len() < text.len());
     let consists_of = |part: &str, extra_chars: &[u8]| {
         part.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(&byte))
     };
-    found.note(Signal::UrlUnresolved, !consists_of(user, b":._-%"));
+    found.insert_if(Signal::UrlUnresolved, !consists_of(user, b":._-%"));
     let (host, port) = rest
         .rsplit_once(':')
         .filter(|_| !rest.ends_with(']'))
         .unwrap_or((rest, ""));
-    found.note(
+    found.insert_if(
         Signal::UrlUnresolved,
         !port.is_empty() && port.parse::<u16>().is_err(),
     );
@@ -161,7 +161,7 @@ fn authority(text: &str) -> (Signals, String) {
             Err(_) => (found | Signal::UrlUnresolved, String::new()),
         };
     }
-    found.note(Signal::UrlUnresolved, !consists_of(host, b"._-"));
+    found.insert_if(Signal::UrlUnresolved, !consists_of(host, b"._-"));
     let host = normalize_host(host.strip_suffix('.').unwrap_or(host));
     if let Some(address) = parse_ipv4(&host) {
         // Return the host in its original notation, because not every program parses `010` as
@@ -169,7 +169,7 @@ fn authority(text: &str) -> (Signals, String) {
         return (found | ipv4_signals(address), host);
     }
     let last = host.rsplit('.').next().unwrap_or_default();
-    found.note(
+    found.insert_if(
         Signal::UrlUnresolved,
         host.split('.').any(str::is_empty) || last.starts_with(|c: char| c.is_ascii_digit()),
     );
@@ -177,8 +177,8 @@ fn authority(text: &str) -> (Signals, String) {
         host.as_str(),
         "metadata" | "metadata.google.internal" | "metadata.goog" | "instance-data"
     );
-    found.note(Signal::UrlMetadata, is_metadata);
-    found.note(
+    found.insert_if(Signal::UrlMetadata, is_metadata);
+    found.insert_if(
         Signal::UrlPrivate,
         is_metadata
             || matches!(
@@ -226,7 +226,7 @@ fn ipv4_signals(address: Ipv4Addr) -> Signals {
         | [169, 254, 170, 2 | 23]
         | [100, 100, 100, 200]
         | [168, 63, 129, 16]
-        | [192, 0, 0, 192] => Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata]),
+        | [192, 0, 0, 192] => Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata]),
         [0 | 10 | 127 | 224..=255, ..]
         | [100, 64..=127, ..]
         | [169, 254, ..]
@@ -243,7 +243,7 @@ fn ipv6_signals(address: Ipv6Addr) -> Signals {
         [0, 0, 0, 0, 0 | 0xffff, 0 | 0xffff, high, low]
         | [0x64, 0xff9b, .., high, low]
         | [0x2002, high, low, ..] => ipv4_signals((u32::from(high) << 16 | u32::from(low)).into()),
-        [0xfd00, 0xec2, ..] => Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata]),
+        [0xfd00, 0xec2, ..] => Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata]),
         [0xfc00..=0xffff, ..] => Signal::UrlPrivate.into(),
         _ => Signals::NONE,
     }

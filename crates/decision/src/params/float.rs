@@ -38,7 +38,7 @@ pub(crate) fn canonical_float(text: &str) -> Option<String> {
 ///
 /// Integers above 2^53 that round to the same double have the same key. Returns `None` if the
 /// number overflows a double.
-pub(crate) fn order_image(text: &str) -> Option<i64> {
+pub(crate) fn sort_key(text: &str) -> Option<i64> {
     let value: f64 = text.parse().ok()?;
     // Adding 0.0 turns -0.0 into 0.0, so both zeros have the same key.
     let bits = (value + 0.0).to_bits().cast_signed();

@@ -39,13 +39,13 @@ impl Expr {
 
     /// Evaluates the expression for a call. Returns `None` if it cannot be evaluated, for example
     /// because a field is missing or the fuel runs out.
-    pub fn holds(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
+    pub fn evaluate(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
         eval::evaluate(&self.nodes, Some((call, context)), fuel)
     }
 
     /// Returns `false` if the expression can be shown never to be true, without evaluating it for a
     /// specific call.
-    pub fn may_hold(&self) -> bool {
+    pub fn can_be_true(&self) -> bool {
         let has_variables = || self.nodes.iter().any(|node| matches!(node, Node::Variable(_)));
         eval::evaluate(&self.nodes, None, &mut Fuel::default()).unwrap_or_else(has_variables)
     }

@@ -59,8 +59,8 @@ crate::stored! {
 
 impl Predicate {
     /// Evaluates the predicate. Returns `None` if the value is missing or has the wrong type.
-    pub(crate) fn holds(&self, params: &Value<'_>) -> Option<bool> {
-        let found = Operand::of(params).find(&self.path)?;
+    pub(crate) fn evaluate(&self, params: &Value<'_>) -> Option<bool> {
+        let found = Operand::from_json(params).find(&self.path)?;
         let value = found.as_ref();
         let order = |limit: &Decimal| value?.order(&Operand::Number(limit.as_str().into()));
         match &self.test {

@@ -33,7 +33,7 @@ crate::stored! {
 }
 
 impl StateCondition {
-    pub(super) fn holds(&self, tool: &Tool<'_>, labels: &Labels) -> bool {
+    pub(super) fn is_met(&self, tool: &Tool<'_>, labels: &Labels) -> bool {
         self.labels
             .iter()
             .all(|test| labels.count(&test.label) >= test.at_least)

@@ -57,7 +57,7 @@ impl<'a> From<&'a Scalar> for Operand<'a> {
 }
 
 impl<'a> Operand<'a> {
-    pub fn of(value: &'a Value<'a>) -> Self {
+    pub fn from_json(value: &'a Value<'a>) -> Self {
         match value {
             Value::Null => Self::Null,
             Value::Bool(boolean) => Self::Bool(*boolean),
@@ -119,7 +119,7 @@ impl<'a> Operand<'a> {
 
     pub fn item(&self, index: usize) -> Option<Self> {
         match self {
-            Self::Array(items) => items.get(index).map(Self::of),
+            Self::Array(items) => items.get(index).map(Self::from_json),
             Self::List(items) => items.get(index).cloned(),
             _ => None,
         }
@@ -132,7 +132,7 @@ impl<'a> Operand<'a> {
     pub fn field(&self, key: &str) -> Option<Option<Self>> {
         match self {
             Self::Object(fields) => match fields.binary_search_by(|(name, _)| name.as_ref().cmp(key)) {
-                Ok(index) => Some(Some(Self::of(&fields.get(index)?.1))),
+                Ok(index) => Some(Some(Self::from_json(&fields.get(index)?.1))),
                 Err(_) => Some(None),
             },
             Self::Tags(tags) => Some(tags.get(key).map(|tag| Self::Text(tag.into()))),
@@ -148,13 +148,13 @@ impl<'a> Operand<'a> {
     }
 
     /// Returns the fuel needed to create, copy or compare this value.
-    pub fn steps(&self) -> usize {
+    pub fn fuel_cost(&self) -> usize {
         match self {
             Self::Number(Cow::Borrowed(number)) | Self::ArgumentNumber(number) if number.parse::<i64>().is_ok() => 1,
             Self::Number(number) => 48 + number.len(),
             Self::ArgumentNumber(number) => 48 + number.len(),
             Self::Text(text) => 1 + text.len() / 16,
-            Self::List(items) => 4 + items.iter().map(Self::steps).sum::<usize>(),
+            Self::List(items) => 4 + items.iter().map(Self::fuel_cost).sum::<usize>(),
             _ => 1,
         }
     }

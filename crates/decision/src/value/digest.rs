@@ -17,12 +17,12 @@ impl Digest {
     }
 
     /// Computes the digest of `bytes`.
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn sha256(bytes: &[u8]) -> Self {
         Digest(Sha256::digest(bytes).into())
     }
 
     /// Computes the digest of the concatenation of `digests`.
-    pub fn of_all(digests: impl Iterator<Item = Digest>) -> Self {
+    pub fn sha256_all(digests: impl Iterator<Item = Digest>) -> Self {
         let hasher = digests.fold(Sha256::new(), |hasher, digest| hasher.chain_update(digest.0));
         Digest(hasher.finalize().into())
     }

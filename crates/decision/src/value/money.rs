@@ -110,7 +110,7 @@ impl FromStr for NanoUsd {
             return Err(MoneyError::NotDecimal);
         }
         if fraction.len() > DECIMALS_MAX {
-            return Err(MoneyError::TooFine);
+            return Err(MoneyError::TooPrecise);
         }
         let nanos: i128 = format!("{dollars}{fraction:0<9}")
             .parse()
@@ -130,7 +130,7 @@ pub enum MoneyError {
     NotDecimal,
     /// The amount is more precise than one nano-dollar.
     #[error("an amount must have at most nine decimal places")]
-    TooFine,
+    TooPrecise,
     /// The amount does not fit in a [`NanoUsd`].
     #[error("an amount must not exceed 9223372036.854775807 dollars")]
     OutOfRange,

@@ -58,7 +58,7 @@ impl Pattern {
     }
 
     /// Returns whether the entire text matches, ignoring ASCII case.
-    pub fn matches_any_case(&self, text: &str) -> bool {
+    pub fn matches_ignore_case(&self, text: &str) -> bool {
         let (head, _) = self.0.split_once('*').unwrap_or((&self.0, ""));
         if head.len() == self.0.len() {
             return head.eq_ignore_ascii_case(text);
@@ -70,7 +70,7 @@ impl Pattern {
 
     /// Returns the fuel needed to match `text`. Only segments between two wildcards require a
     /// search.
-    pub(crate) fn steps(&self, text: &str) -> usize {
+    pub(crate) fn fuel_cost(&self, text: &str) -> usize {
         match self.0.bytes().filter(|byte| *byte == b'*').count() {
             0 | 1 => 4 + self.0.len() / 16 + text.len() / 256,
             stars => stars * 8 + text.len() / 4,
@@ -117,8 +117,8 @@ impl ToolPattern {
     ///
     /// Ignoring ASCII case prevents a call to `Pay` from bypassing a rule for `pay`. Non-ASCII
     /// letters are always compared exactly.
-    pub fn limits(&self, tool: &ToolName) -> bool {
-        self.0.matches_any_case(tool.as_str())
+    pub fn matches_ignore_case(&self, tool: &ToolName) -> bool {
+        self.0.matches_ignore_case(tool.as_str())
     }
 }
 

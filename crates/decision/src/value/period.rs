@@ -27,7 +27,7 @@ crate::string_enum! {
 impl Period {
     /// Returns the start of the period that contains `now`, and the start of the next period if
     /// there is one. Local time is `offset_minutes` ahead of UTC.
-    pub fn around(self, now: Timestamp, offset_minutes: i16) -> (Timestamp, Option<Timestamp>) {
+    pub fn bounds(self, now: Timestamp, offset_minutes: i16) -> (Timestamp, Option<Timestamp>) {
         let offset = i64::from(offset_minutes) * 60;
         // Log time is less than 2^35 seconds, so the arithmetic below cannot overflow.
         let local = now.since(Timestamp::ZERO).secs().cast_signed() + offset;
@@ -123,7 +123,7 @@ mod tests {
             (Hour, -690, 1_803_937_500, 1_803_936_600, 1_803_940_200),
         ] {
             assert_eq!(
-                period.around(at(now), offset),
+                period.bounds(at(now), offset),
                 (at(start), Some(at(end))),
                 "{period} {now}"
             );
@@ -136,15 +136,15 @@ mod tests {
             for offset in [-840, -690, 0, 840] {
                 let mut now = Timestamp::ZERO;
                 for _ in 0..3_000 {
-                    let (start, end) = period.around(now, offset);
+                    let (start, end) = period.bounds(now, offset);
                     assert_eq!(start, now);
                     now = end.unwrap();
                     assert_eq!(
-                        period.around(Timestamp::from_nanos(now.nanos() - 1), offset),
+                        period.bounds(Timestamp::from_nanos(now.nanos() - 1), offset),
                         (start, end)
                     );
                 }
-                assert_eq!(period.around(Timestamp::MAX, offset).1, Some(Timestamp::MAX));
+                assert_eq!(period.bounds(Timestamp::MAX, offset).1, Some(Timestamp::MAX));
             }
         }
     }

@@ -123,9 +123,9 @@ fn guards_share_one_fuel_budget_in_order() {
     let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
     let params = signals::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
     let mut inspectors = Inspectors::default();
-    let mut inspection = inspectors.read(&params);
+    let mut inspection = inspectors.begin(&params);
     assert_eq!(
-        [(); 4].map(|()| inspection.with([&shell]).has(Signal::ShellListed)),
+        [(); 4].map(|()| inspection.run([&shell]).has(Signal::ShellListed)),
         [true, true, true, false]
     );
 }
@@ -200,8 +200,8 @@ fn benchmark_worst_case_64_kib_inputs() {
             let params = signals::params(value);
             let once = |_| {
                 let (start, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
-                let mut inspection = inspectors.read(&params);
-                std::hint::black_box([(); 34].map(|()| inspection.with([&inspect])));
+                let mut inspection = inspectors.begin(&params);
+                std::hint::black_box([(); 34].map(|()| inspection.run([&inspect])));
                 start.elapsed()
             };
             // Repeat a slow measurement, because it might have been interrupted.

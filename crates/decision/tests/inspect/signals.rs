@@ -34,7 +34,7 @@ pub fn params(value: Value<'_>) -> Value<'_> {
 pub fn detect(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
     let params = params(value);
     let mut inspectors = Inspectors::default();
-    let found = inspectors.arguments(inspect, &params);
-    assert_eq!(inspectors.faults, 0, "{params:?}");
+    let found = inspectors.inspect_all(inspect, &params);
+    assert_eq!(inspectors.panics, 0, "{params:?}");
     found
 }

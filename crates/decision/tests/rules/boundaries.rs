@@ -515,12 +515,12 @@ fn each_rule_matches_at_its_boundary() {
     for (name, facts, verdict, reason, rule) in rows {
         let decision = decide(&facts);
         assert_eq!(
-            (decision.verdict, &*decision.reason.word(), decision.rule),
+            (decision.verdict, &*decision.reason.code(), decision.rule),
             (verdict, reason, rule),
             "{name}"
         );
         assert!(decision.also.is_empty(), "{name}: {:?}", decision.also);
-        assert!(!decision.released, "{name}");
+        assert!(!decision.approved, "{name}");
     }
 }
 

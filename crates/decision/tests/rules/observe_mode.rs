@@ -124,7 +124,7 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
     for (name, facts, verdict, reason, rule) in rows {
         let decision = decide(&facts);
         assert_eq!(
-            (decision.verdict, &*decision.reason.word(), decision.rule),
+            (decision.verdict, &*decision.reason.code(), decision.rule),
             (verdict, reason, rule),
             "{name}"
         );
@@ -139,7 +139,7 @@ fn observe_mode_allows_and_records_observable_rules() {
     };
     let decision = decide(&observe(with_limits_exceeded(Facts::default())));
     assert_eq!(
-        (decision.verdict, &*decision.reason.word()),
+        (decision.verdict, &*decision.reason.code()),
         (Allow, "observe:budget_exhausted")
     );
     assert_eq!(decision.rule, Rule::R5);
@@ -147,7 +147,7 @@ fn observe_mode_allows_and_records_observable_rules() {
         decision
             .also
             .iter()
-            .all(|reason| reason.word().starts_with("observe:"))
+            .all(|reason| reason.code().starts_with("observe:"))
     );
     assert_eq!(decision.also.len(), 10);
     let rows: Vec<(&str, Facts<'_>, Verdict, &str)> = vec![
@@ -265,7 +265,7 @@ fn observe_mode_allows_and_records_observable_rules() {
     for (name, facts, verdict, reason) in rows {
         let decision = decide(&observe(facts));
         assert_eq!(
-            (decision.verdict, &*decision.reason.word()),
+            (decision.verdict, &*decision.reason.code()),
             (verdict, reason),
             "{name}"
         );

@@ -129,11 +129,11 @@ fn approval_overrides_only_session_limits() {
     for (name, facts, verdict, reason) in rows {
         let decision = decide(&facts);
         assert_eq!(
-            (decision.verdict, &*decision.reason.word()),
+            (decision.verdict, &*decision.reason.code()),
             (verdict, reason),
             "{name}"
         );
-        assert_eq!(decision.released, verdict == Allow, "{name}");
+        assert_eq!(decision.approved, verdict == Allow, "{name}");
         assert!(decision.also.is_empty(), "{name}: {:?}", decision.also);
     }
 }
@@ -144,7 +144,7 @@ fn first_match_wins_and_later_matches_are_listed_in_order() {
         halt: Some(HaltScope::Organization),
         pause: Some(HaltScope::Agent),
         status: Status::Paused {
-            held: false,
+            is_pending_call: false,
             decided: false,
         },
         malformed: true,
@@ -162,7 +162,7 @@ fn first_match_wins_and_later_matches_are_listed_in_order() {
     let decision = decide(&everything);
     let codes: Vec<_> = std::iter::once(&decision.reason)
         .chain(&decision.also)
-        .map(|reason| reason.word().into_owned())
+        .map(|reason| reason.code().into_owned())
         .collect();
     let order = [
         "run_halted:organization",

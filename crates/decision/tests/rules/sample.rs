@@ -47,9 +47,9 @@ pub fn drawn(initial: i64, available: i64, drawn: u32) -> Facts<'static> {
     }
 }
 
-pub fn paused(held: bool, decided: bool) -> Facts<'static> {
+pub fn paused(is_pending_call: bool, decided: bool) -> Facts<'static> {
     Facts {
-        status: Status::Paused { held, decided },
+        status: Status::Paused { is_pending_call, decided },
         ..Facts::default()
     }
 }
@@ -77,7 +77,7 @@ pub fn with_limits_exceeded(facts: Facts<'_>) -> Facts<'_> {
 }
 
 pub fn digest() -> Digest {
-    Digest::of(b"arguments")
+    Digest::sha256(b"arguments")
 }
 
 pub fn called() -> Facts<'static> {
@@ -111,7 +111,7 @@ pub fn approval() -> Transition {
 pub fn approved_call(approval: &Transition) -> Facts<'_> {
     Facts {
         status: Status::Paused {
-            held: true,
+            is_pending_call: true,
             decided: true,
         },
         transition: Some(*approval),

@@ -182,7 +182,7 @@ fn approval_checks_run_in_the_specified_order() {
             "other digest",
             1,
             Transition {
-                original_digest: Some(Digest::of(b"other")),
+                original_digest: Some(Digest::sha256(b"other")),
                 ..bound
             },
             Deny,
@@ -213,7 +213,7 @@ fn approval_checks_run_in_the_specified_order() {
     let statuses = [
         Status::Active,
         Status::Paused {
-            held: true,
+            is_pending_call: true,
             decided: true,
         },
     ];
@@ -227,16 +227,16 @@ fn approval_checks_run_in_the_specified_order() {
             };
             let decision = decide(&facts);
             assert_eq!(
-                (decision.verdict, &*decision.reason.word()),
+                (decision.verdict, &*decision.reason.code()),
                 (verdict, reason),
                 "{name}"
             );
             assert_eq!(decision.rule, Rule::R4, "{name}");
-            assert_eq!(decision.released, verdict == Allow, "{name}");
+            assert_eq!(decision.approved, verdict == Allow, "{name}");
         }
     }
     let undecided = Status::Paused {
-        held: true,
+        is_pending_call: true,
         decided: false,
     };
     let facts = Facts {
@@ -244,21 +244,21 @@ fn approval_checks_run_in_the_specified_order() {
         transition: Some(bound),
         ..called()
     };
-    assert_eq!(decide(&facts).reason.word(), "hitl_pending");
+    assert_eq!(decide(&facts).reason.code(), "hitl_pending");
     let unidentified = Facts {
         nonce: None,
         digest: None,
         transition: Some(bound),
         ..called()
     };
-    assert_eq!(decide(&unidentified).reason.word(), "hitl_transition:nonce_mismatch");
+    assert_eq!(decide(&unidentified).reason.code(), "hitl_transition:nonce_mismatch");
     let seen = Facts {
         nonce_seen: true,
         transition: Some(successor),
         ..called()
     };
     assert_eq!(
-        decide(&seen).reason.word(),
+        decide(&seen).reason.code(),
         "policy_violation:duplicate_resume_no_effect"
     );
     let seen_open = Facts {
@@ -267,7 +267,7 @@ fn approval_checks_run_in_the_specified_order() {
         ..called()
     };
     assert_eq!(
-        decide(&seen_open).reason.word(),
+        decide(&seen_open).reason.code(),
         "policy_violation:duplicate_nonce"
     );
 }

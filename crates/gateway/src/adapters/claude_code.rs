@@ -148,7 +148,7 @@ fn report(event: &Event) -> Option<proto::PostExecNotification> {
         duration_ms: event.duration_ms.into(),
         // By it a call that brings something new is told from a loop.
         result_hash: event.tool_response.as_ref().map_or_else(Vec::new, |response| {
-            Digest::of(response.get().as_bytes()).as_bytes().to_vec()
+            Digest::sha256(response.get().as_bytes()).as_bytes().to_vec()
         }),
         ..proto::PostExecNotification::default()
     })

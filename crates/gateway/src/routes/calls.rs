@@ -284,7 +284,7 @@ fn by_digest(question: &mut proto::PreExecRequest, most: usize) {
     if question.encoded_len() > most
         && let Ok(canonical) = canonical_params(&question.params_json)
     {
-        question.tool_params_hash = Digest::of(canonical.as_bytes()).as_bytes().to_vec();
+        question.tool_params_hash = Digest::sha256(canonical.as_bytes()).as_bytes().to_vec();
         question.params_json.clear();
     }
 }

@@ -79,11 +79,11 @@ pub fn lint_warnings(
     let all = || above.iter().map(|(_, above)| &**above).chain([guard]);
     let given: BTreeSet<&Keyword> = all().flat_map(Guard::gives_labels).collect();
     let rows = || all().flat_map(Guard::catalogue);
-    let types: BTreeSet<&Keyword> = rows().filter_map(|row| row.of_type.as_ref()).collect();
+    let types: BTreeSet<&Keyword> = rows().filter_map(|row| row.tool_type.as_ref()).collect();
     let mut said = Vec::new();
     for rule in &guard.rules {
         let id = &rule.id;
-        let labels = rule.asks_for().filter(|label| !given.contains(label));
+        let labels = rule.required_labels().filter(|label| !given.contains(label));
         said.extend(
             labels.map(|label| format!("rule {id}: no tool or rule here or above gives the label {label}")),
         );
@@ -95,7 +95,7 @@ pub fn lint_warnings(
         said.extend(absent.map(|name| format!("rule {id}: no tool here or above has the type {name}")));
     }
     let every: Signals = Signal::ALL.iter().copied().collect();
-    let wanted: Signals = guard.rules.iter().map(|rule| rule.wanted(every)).collect();
+    let wanted: Signals = guard.rules.iter().map(|rule| rule.matching_signals(every)).collect();
     // URLs are looked for in every string.
     for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
         let is_inspected = rows()

@@ -68,12 +68,12 @@ fn inspect<'p>(
     inspectors: &mut Inspectors,
 ) -> Inspected {
     let (mut tool, mut rows_seen) = (Tool::default(), None);
-    let mut reading = asked.params.map(|params| inspectors.read(params));
+    let mut reading = asked.params.map(|params| inspectors.begin(params));
     around.is_partial = reading.as_ref().is_some_and(|reading| reading.is_partial);
     let (mut enforcing, mut observing) = (Fuel::default(), Fuel::default());
     let (mut judged, mut wanted, mut is_asked) = (BTreeMap::new(), Signals::NONE, false);
     for (place, guard) in path.downwards() {
-        tool.join(guard.tools.as_ref(), asked.tool);
+        tool.merge(guard.tools.as_ref(), asked.tool);
         let is_plain = guard.rules.iter().all(Rule::is_plain);
         judged.insert(place, (guard, is_plain, Hits::default()));
         is_asked |= !is_plain || judged.len() == path.guards().len();
@@ -82,7 +82,7 @@ fn inspect<'p>(
             let further = tool.inspect.drain(..);
             around.signals = reading
                 .as_mut()
-                .map_or(Signals::NONE, |reading| reading.with(further));
+                .map_or(Signals::NONE, |reading| reading.run(further));
             if !tool.is_listed {
                 around.signals |= Signal::ToolUnlisted;
             }
@@ -94,13 +94,13 @@ fn inspect<'p>(
                     Mode::Enforce => &mut enforcing,
                     Mode::Observe => &mut observing,
                 };
-                let now = Hits::when(&guard.rules, asked, &around, steps);
+                let now = Hits::evaluate_call(&guard.rules, asked, &around, steps);
                 wanted |= now
-                    .holding(&guard.rules)
-                    .map(|rule| rule.wanted(around.signals))
+                    .matching_rules(&guard.rules)
+                    .map(|rule| rule.matching_signals(around.signals))
                     .collect::<Signals>();
-                hits.hold |= now.hold;
-                hits.unjudged |= now.unjudged;
+                hits.matching |= now.matching;
+                hits.unevaluable |= now.unevaluable;
             }
         }
     }
@@ -133,7 +133,7 @@ pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) ->
     let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
     if let Some(mut held) = rows.tally(&agent)?.and_then(|tally| tally.labels) {
         held.expire(now);
-        labels.unite(&held.labels);
+        labels.merge(&held.labels);
     }
     Ok(labels)
 }
@@ -188,7 +188,7 @@ impl RuleEvaluation {
         let mut tool = Tool::default();
         for (above, (_, guard)) in path.downwards().enumerate() {
             let before = (tool.types.len(), tool.operations.len());
-            tool.join(guard.tools.as_ref(), &call.tool);
+            tool.merge(guard.tools.as_ref(), &call.tool);
             self.admit(guard, &tool);
             if before != (tool.types.len(), tool.operations.len()) {
                 path.downwards()
@@ -201,18 +201,18 @@ impl RuleEvaluation {
         }
         self.level = tool.level;
         for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
-            let hits = hits.given(&guard.rules, &tool, &self.noticed.labels);
-            for rule in hits.holding(&guard.rules) {
+            let hits = hits.filter_by_state(&guard.rules, &tool, &self.noticed.labels);
+            for rule in hits.matching_rules(&guard.rules) {
                 self.marks.extend(rule.labels.iter().flatten().cloned());
                 self.points = self.points.saturating_add(rule.points.unwrap_or(0));
                 self.level = self.level.max(rule.level.unwrap_or(0));
             }
             // Under a guard that only observes, a call runs though its rule could not be judged.
             self.reads.extend(
-                hits.in_doubt(&guard.rules)
+                hits.unevaluable_rules(&guard.rules)
                     .flat_map(|rule| rule.labels.iter().flatten().cloned()),
             );
-            self.matched.push(hits.matched(
+            self.matched.push(hits.effects(
                 &guard.rules,
                 matches!(call.params, Params::Clear | Params::Opaque),
             ));
@@ -229,7 +229,7 @@ impl RuleEvaluation {
         {
             self.type_refused.insert(guard.mode);
         }
-        if guard.types.as_ref().is_some_and(|matrix| !tool.fits(matrix)) {
+        if guard.types.as_ref().is_some_and(|matrix| !tool.operations_allowed(matrix)) {
             self.operation_refused.insert(guard.mode);
         }
     }
@@ -239,12 +239,12 @@ impl RuleEvaluation {
         let Reason::Policy(id) = reason else { return None };
         let guards = path.guards().iter().zip(&self.hits);
         let rule = guards
-            .flat_map(|((_, guard), hits)| hits.holding(&guard.rules))
+            .flat_map(|((_, guard), hits)| hits.matching_rules(&guard.rules))
             .find(|rule| rule.id.as_str() == id)?;
         let counted = |label: &Keyword| (label.clone(), self.noticed.labels.count(label));
         Findings {
-            signals: rule.wanted(self.noticed.signals),
-            labels: Labels(rule.asks_for().map(counted).collect()),
+            signals: rule.matching_signals(self.noticed.signals),
+            labels: Labels(rule.required_labels().map(counted).collect()),
         }
         .if_any()
     }

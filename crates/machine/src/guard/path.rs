@@ -196,7 +196,7 @@ impl GuardPath {
 fn digest_of(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     match guards {
         [(_, only)] => only.digest(),
-        many => Digest::of_all(many.iter().map(|(_, guard)| guard.digest())),
+        many => Digest::sha256_all(many.iter().map(|(_, guard)| guard.digest())),
     }
 }
 

@@ -286,7 +286,7 @@ fn use_of(report: &PostExec) -> u64 {
         said.push_str(model);
     }
     said.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
-    let digest = Digest::of(said.as_bytes());
+    let digest = Digest::sha256(said.as_bytes());
     let [a, b, c, d, e, f, g, h, ..] = *digest.as_bytes();
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }

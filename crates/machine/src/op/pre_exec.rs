@@ -259,7 +259,7 @@ impl Decided<'_> {
         nonces.add(self.call.nonce);
         turn.save(nonces);
         count(session, self.call, guard, turn.now());
-        let released_by = approval.approval.filter(|_| self.decision.released);
+        let released_by = approval.approval.filter(|_| self.decision.approved);
         let id = released_by.as_ref().map(|approval| approval.id.clone());
         if let Some(approval) = released_by {
             approval::consume(turn, session, self.call, approval)?;

@@ -27,7 +27,7 @@ fn use_up(turn: &mut ApplyContext<'_>, redeem: &Redeem, session: &Record<Session
         known,
         &redeem.ticket,
     )?;
-    let word = refused.as_ref().map(|reason| reason.word().into_owned());
+    let word = refused.as_ref().map(|reason| reason.code().into_owned());
     let sequence = turn.record(Entry {
         operator_id: redeem.by.name.clone(),
         call_number: redeem.call_number,

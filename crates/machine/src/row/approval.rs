@@ -139,7 +139,7 @@ impl Approval {
                 .unwrap_or_default(),
             number(self.nonce),
             self.estimate.nanos().to_be_bytes().to_vec(),
-            self.why.word().as_bytes().to_vec(),
+            self.why.code().as_bytes().to_vec(),
             self.policy_digest.as_bytes().to_vec(),
             number(self.expires_at.nanos()),
         ];

@@ -67,13 +67,13 @@ impl Chain {
     pub(crate) fn state_moved(&mut self, changes: &[u8]) {
         let mut folded = self.state.as_bytes().to_vec();
         folded.extend(u128::from(SipHasher13::new().hash(changes)).to_be_bytes());
-        self.state = Digest::of(&folded);
+        self.state = Digest::sha256(&folded);
     }
 
     /// One value for all that nodes compare at a place of the log: the chain's head, and the changes of the state.
     pub fn fingerprint(&self) -> [u8; 32] {
         let both = [self.head.hash, *self.state.as_bytes()].concat();
-        *Digest::of(&both).as_bytes()
+        *Digest::sha256(&both).as_bytes()
     }
 
     /// A chain without an entry.
@@ -82,7 +82,7 @@ impl Chain {
             head: ChainHead::empty(chain_id),
             frontier: Frontier::default(),
             sealed_to: 0,
-            state: Digest::of(&[]),
+            state: Digest::sha256(&[]),
         }
     }
 }

@@ -360,7 +360,7 @@ impl Guard {
     /// Those, and the ones that its rules ask for.
     pub fn names_labels(&self) -> impl Iterator<Item = &Keyword> {
         self.gives_labels()
-            .chain(self.rules.iter().flat_map(Rule::asks_for))
+            .chain(self.rules.iter().flat_map(Rule::required_labels))
     }
 
     /// P2, of this guard alone.
@@ -398,7 +398,7 @@ impl Guard {
     fn limits_of<'g>(&'g self, tool: &'g ToolName) -> impl Iterator<Item = &'g ToolLimit> {
         self.tool_limits
             .iter()
-            .filter(move |limit| limit.tool.limits(tool))
+            .filter(move |limit| limit.tool.matches_ignore_case(tool))
     }
 }
 
@@ -477,7 +477,7 @@ fn all<T: Clone>(own: &mut Vec<T>, other: &[T]) {
 }
 
 fn in_both(own: &mut RuleSet, other: &RuleSet) {
-    *own = own.and(*other);
+    *own = own.intersection(*other);
 }
 
 // Bounds: what is wrong with a setting, in words.

@@ -115,7 +115,7 @@ impl Meter {
 }
 
 fn names(patterns: &[Pattern], name: &str) -> bool {
-    patterns.is_empty() || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_any_case(name))
+    patterns.is_empty() || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_ignore_case(name))
 }
 
 /// All but its name.
@@ -145,7 +145,7 @@ impl fmt::Display for Meter {
 impl MeterState {
     /// The figures of the period that `now` is in, whether or not anybody has written down that it began.
     pub fn at(&self, now: Timestamp) -> PeriodUsage {
-        let (start, _) = self.meter.period.around(now, self.meter.offset_minutes);
+        let (start, _) = self.meter.period.bounds(now, self.meter.offset_minutes);
         match start > self.figures.start {
             true => PeriodUsage {
                 start,
@@ -158,7 +158,7 @@ impl MeterState {
 
 impl PeriodUsage {
     pub fn end(&self, meter: &Meter) -> Option<Timestamp> {
-        meter.period.around(self.start, meter.offset_minutes).1
+        meter.period.bounds(self.start, meter.offset_minutes).1
     }
 
     /// Below zero in overdraft.

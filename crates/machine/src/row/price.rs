@@ -62,7 +62,7 @@ impl Default for Prices {
 impl Prices {
     /// What a call of this tool costs by the table.
     pub fn of_tool(&self, tool: &ToolName) -> Option<NanoUsd> {
-        let matching = self.tools.iter().filter(|price| price.tool.limits(tool));
+        let matching = self.tools.iter().filter(|price| price.tool.matches_ignore_case(tool));
         matching.map(|price| price.cost).max()
     }
 

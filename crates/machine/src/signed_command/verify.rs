@@ -180,7 +180,7 @@ impl SignedCommandVerifier {
             return Err(SignedCommandError::Revoked);
         }
         // What has no request id is recorded again where its answer was lost.
-        let once = Digest::of(format!("{last}{told}").as_bytes());
+        let once = Digest::sha256(format!("{last}{told}").as_bytes());
         if !entry.request_id.is_empty() && !self.carried_out.insert(once) {
             return Err(SignedCommandError::Again);
         }

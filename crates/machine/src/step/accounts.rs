@@ -330,7 +330,7 @@ pub(crate) fn not_negative(field: &str, amount: Option<NanoUsd>) -> Result<(), R
 pub(crate) fn bears(account: &Account, hold: NanoUsd) -> bool {
     account
         .available()
-        .is_none_or(|left| Shortfall::of(left.nanos(), hold.nanos()).is_none())
+        .is_none_or(|left| Shortfall::check(left.nanos(), hold.nanos()).is_none())
 }
 
 /// The same where every open hold came back.

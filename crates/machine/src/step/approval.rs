@@ -54,7 +54,7 @@ pub(crate) fn open(
         policy_digest: path.digest(),
         opened_at: turn.now(),
         expires_at: turn.now().plus(guard.approval_ttl),
-        info_digest: Digest::of(&[]),
+        info_digest: Digest::sha256(&[]),
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
@@ -67,7 +67,7 @@ pub(crate) fn open(
                 .map_or(String::new(), |short| short.words.clone()),
         }),
     };
-    approval.info_digest = Digest::of(&approval.shown(&id));
+    approval.info_digest = Digest::sha256(&approval.shown(&id));
     if guard.pause_scope == PauseScope::Session {
         session.status = SessionStatus::Paused;
     }

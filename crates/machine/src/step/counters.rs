@@ -30,7 +30,7 @@ pub(crate) fn asking(session: &Session, call: &PreExec, breakers: &Breakers) -> 
     let same_tool = session
         .last_call
         .as_ref()
-        .is_some_and(|last| candidate(call).is_of(&last.tool));
+        .is_some_and(|last| candidate(call).uses_tool(&last.tool));
     CurrentCall::new(
         &call.lowercase_tool(),
         call.digest,
@@ -56,7 +56,7 @@ pub(crate) fn count(session: &mut Session, call: &PreExec, guard: &Guard, now: T
         session
             .trail
             .get_or_insert_default()
-            .ran(call.call_number, asking);
+            .record_allowed(call.call_number, asking);
     }
     let before = breakers.repeats(before, &session.recent, &candidate(call));
     session.last_call = Some(LastCall {
@@ -127,10 +127,10 @@ pub(crate) fn retry_after(
     now: Timestamp,
 ) -> Option<DurationNs> {
     match reason {
-        Reason::RateExceeded => guard.rate.map(|rate| session.rate.opens_in(now, rate)),
+        Reason::RateExceeded => guard.rate.map(|rate| session.rate.retry_after(now, rate)),
         Reason::WindowExceeded => {
             let counted = session.windows.get(&call.lowercase_tool())?;
-            Some(counted.opens_in(now, guard.window_of(&call.tool)?.duration))
+            Some(counted.retry_after(now, guard.window_of(&call.tool)?.duration))
         }
         _ => None,
     }
@@ -194,7 +194,7 @@ pub(crate) fn note_outcome(session: &mut Session, report: &PostExec) {
     session.outcomes = session.outcomes.with(outcome);
     let number = report.call_number;
     if let Some(trail) = &mut session.trail {
-        trail.report(number, failed, report.result);
+        trail.record_outcome(number, failed, report.result);
     }
     let place = session.recent_numbers.iter().position(|recent| *recent == number);
     if let Some(recent) = place.and_then(|place| session.recent.get_mut(place)) {
@@ -240,9 +240,9 @@ fn outgrown(guard: &Guard, session: &Session) -> Option<Reason> {
 pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
     let asking = asking(session, call, &guard.breakers);
     if let Some(trail) = &mut session.trail {
-        trail.warn(asking, *reason == Reason::LoopDetected);
+        trail.record_denial(asking, *reason == Reason::LoopDetected);
         // All counts begin anew with a warning.
-        if guard.breakers.looks_at_names() {
+        if guard.breakers.has_pattern_detectors() {
             session.recent.clear();
             session.recent_numbers.clear();
         }
@@ -251,7 +251,7 @@ pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason:
 
 /// Says whether Q6 has warned as often as a guard says: then its denials trip.
 pub(crate) fn is_warned(session: &Session, guard: &Guard) -> bool {
-    let warned = session.trail.as_ref().map_or(u32::MAX, |trail| trail.warned);
+    let warned = session.trail.as_ref().map_or(u32::MAX, |trail| trail.denials);
     warned > guard.breakers.warnings()
 }
 

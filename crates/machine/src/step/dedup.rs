@@ -105,7 +105,7 @@ pub(crate) fn numbered<'c>(
 
 /// The nonce of a call that names none. The same request has the same one, also once all else of it is forgotten: it runs once.
 fn nonce_of(request: &RequestId) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = *Digest::of(request.as_str().as_bytes()).as_bytes();
+    let [a, b, c, d, e, f, g, h, ..] = *Digest::sha256(request.as_str().as_bytes()).as_bytes();
     // As many bits as a number of JSON keeps in every language, and never 0.
     (u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11).max(1)
 }

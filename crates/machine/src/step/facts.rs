@@ -262,7 +262,7 @@ impl CallFacts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
         let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
         let counts = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
-        let asks = self.matched(enforcing).find_map(|found| found.asks.as_ref());
+        let asks = self.matched(enforcing).find_map(|found| found.approval_rule.as_ref());
         let denied = first_denied(self.matched(enforcing));
         Facts {
             halt: self.stops.halt.clone(),
@@ -270,7 +270,7 @@ impl CallFacts<'_> {
             status: match self.approval.goes_on {
                 true => Status::Active,
                 false if self.asks_no_more => Status::Paused {
-                    held: false,
+                    is_pending_call: false,
                     decided: false,
                 },
                 false => status(
@@ -404,9 +404,9 @@ pub(crate) fn behaviour<'f>(session: &Session, guard: &Guard, call: &PreExec) ->
         last_error_signal: identical.is_some_and(|last| last.failed),
         error_amplification: guard.error_amplification,
         name_repeat_exceeded: breakers.name_repeat_exceeded(recent, &candidate)
-            || trail.is_some_and(|(trail, loops)| trail.is_silent(loops, asking)),
+            || trail.is_some_and(|(trail, loops)| trail.has_unreported_streak(loops, asking)),
         retry_storm: breakers.retry_storm(recent, &candidate)
-            || trail.is_some_and(|(trail, loops)| trail.fails(loops, asking)),
+            || trail.is_some_and(|(trail, loops)| trail.has_excess_failures(loops, asking)),
         loop_detected: breakers.loop_detected(recent, &candidate)
             || trail.is_some_and(|(trail, loops)| trail.is_looping(loops, breakers.result_aware, asking)),
         ..Facts::default()
@@ -451,14 +451,14 @@ pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Stat
         .any(|waiting| waiting.call_number == call_number);
     match session.status {
         // One call waits while the others go on, until too many do.
-        SessionStatus::Active if held => Status::Paused { held, decided },
+        SessionStatus::Active if held => Status::Paused { is_pending_call: held, decided },
         SessionStatus::Active if !decided && is_full(session) && session.shared_session != Some(true) => {
-            Status::Paused { held, decided }
+            Status::Paused { is_pending_call: held, decided }
         }
         SessionStatus::Active => Status::Active,
         // What an operator paused, no approval releases.
         SessionStatus::Paused => Status::Paused {
-            held,
+            is_pending_call: held,
             decided: decided && !session.paused_by_operator,
         },
         SessionStatus::Terminated => Status::Terminated,

@@ -47,7 +47,7 @@ impl Metered {
                 Unit::Tokens => self.tokens_held,
                 Unit::Calls => 1,
             };
-            if counts && let Some(lack) = Shortfall::of(figures.available(meter), open) {
+            if counts && let Some(lack) = Shortfall::check(figures.available(meter), open) {
                 short.push(MeterShortfall {
                     account: account.id.clone(),
                     name: meter.name.clone(),

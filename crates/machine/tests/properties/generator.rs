@@ -416,7 +416,7 @@ impl Generator {
             tokens_in: *tokens,
             tokens_out: 0,
             model: (*tokens > 9).then(|| "model-1".to_owned()),
-            result: (*tokens > 0).then(|| Digest::of(&tokens.to_be_bytes())),
+            result: (*tokens > 0).then(|| Digest::sha256(&tokens.to_be_bytes())),
             call: None,
             usage: (*tokens > 9).then(|| machine::command::Usage {
                 model: "model-1".to_owned(),

@@ -27,7 +27,7 @@ pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<Rul
         &mut Default::default(),
     )?;
     Some(RuleFacts {
-        policy_digest: if stale { Digest::of(b"old") } else { guard_path.digest() },
+        policy_digest: if stale { Digest::sha256(b"old") } else { guard_path.digest() },
         ..facts
     })
 }
@@ -102,7 +102,7 @@ pub fn decide_approval(rows: &Rows, step: &Step) -> Option<Command> {
                 approval: id,
                 decision,
                 info_digest: if *stale {
-                    Digest::of(b"old")
+                    Digest::sha256(b"old")
                 } else {
                     approval.info_digest
                 },

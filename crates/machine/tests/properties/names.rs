@@ -89,7 +89,7 @@ pub fn agent_principal(index: usize) -> Principal {
 pub fn request(id: &str, payload: &str) -> Request {
     Request {
         id: RequestId::parse(id).unwrap(),
-        payload: Digest::of(payload.as_bytes()),
+        payload: Digest::sha256(payload.as_bytes()),
     }
 }
 
@@ -345,9 +345,9 @@ pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
 fn with_labels(guard: Guard) -> Guard {
     let word = |word| Keyword::parse(word).unwrap();
     let reads = ToolFact {
-        of_type: Some(word("web")),
+        tool_type: Some(word("web")),
         adds_labels: vec![word("untrusted")],
-        ..ToolFact::of(ToolPattern::parse("tool-0").unwrap())
+        ..ToolFact::new(ToolPattern::parse("tool-0").unwrap())
     };
     let test = LabelTest {
         label: word("untrusted"),

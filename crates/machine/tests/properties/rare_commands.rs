@@ -12,10 +12,10 @@ use super::names::{GUARDS, guards, person, request, root};
 
 /// Derives a command from `number`. The commands share a few IDs so that they interact.
 pub fn rare_command(number: u32) -> Command {
-    let hash = Digest::of(&number.to_be_bytes());
+    let hash = Digest::sha256(&number.to_be_bytes());
     let random = |byte: usize, bound: usize| usize::from(hash.as_bytes()[byte]) % bound;
     let named = |byte| CredentialId::parse(&random(byte, 3).to_string().repeat(32)).unwrap();
-    let (id, other, secret, text) = (named(0), named(1), Digest::of(&[]), "so".to_owned());
+    let (id, other, secret, text) = (named(0), named(1), Digest::sha256(&[]), "so".to_owned());
     let (by, request) = (root(), request(&format!("seldom-{number}"), ""));
     match random(2, 9) {
         0 => Command::IssueCredential(IssueCredential {

@@ -64,11 +64,11 @@ impl World {
             let call = PreExec {
                 call_number: number,
                 nonce: number,
-                digest: Some(Digest::of(arguments.as_bytes())),
+                digest: Some(Digest::sha256(arguments.as_bytes())),
                 estimate: Some(NanoUsd::new(1)),
                 ..world.base_call()
             };
-            assert_eq!(world.call(call).reason.word(), "within_thresholds");
+            assert_eq!(world.call(call).reason.code(), "within_thresholds");
         }
         world
     }
@@ -97,7 +97,7 @@ impl World {
             session: self.session.clone(),
             call_number: CALL_NUMBER,
             tool: ToolName::parse("search").unwrap(),
-            digest: Some(Digest::of(b"a")),
+            digest: Some(Digest::sha256(b"a")),
             params: Params::Clear,
             estimate: Some(NanoUsd::new(5)),
             nonce: CALL_NUMBER,
@@ -243,7 +243,7 @@ impl World {
         let id = format!("r{}", self.index);
         Request {
             id: decision::RequestId::parse(&id).unwrap(),
-            payload: Digest::of(id.as_bytes()),
+            payload: Digest::sha256(id.as_bytes()),
         }
     }
 }

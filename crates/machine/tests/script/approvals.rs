@@ -31,7 +31,7 @@ impl Script {
         let guard_path = machine::GuardPath::of(&self.rows, row)?;
         let policy_digest = match known {
             "current" => guard_path.digest(),
-            _ => Digest::of(known.as_bytes()),
+            _ => Digest::sha256(known.as_bytes()),
         };
         let mut matched = vec![Matched::default(); guard_path.guards().len()];
         let denied = |rule: &str| -> Result<Denied, ScriptError> {
@@ -47,7 +47,7 @@ impl Script {
         if let Some(rule) = args.take_key("deny") {
             found.denied = Some(denied(rule)?);
         }
-        found.asks = args.take_key("ask").map(RuleId::parse).transpose()?;
+        found.approval_rule = args.take_key("ask").map(RuleId::parse).transpose()?;
         found.cost = args.take_key("cost_rule").map(str::parse).transpose()?;
         found.params_needed = flag(args, "needs")?;
         Ok(Some(RuleFacts {
@@ -63,7 +63,7 @@ impl Script {
         let approval = self.approval(args.next_pos().unwrap_or("1"))?;
         let shown = match self.rows.get(&Key::Approval(approval.clone())) {
             Some(Row::Approval(row)) => row.info_digest,
-            _ => Digest::of(b"nothing"),
+            _ => Digest::sha256(b"nothing"),
         };
         let by = match args.take_key("by") {
             Some(agent) if agent.contains("/agent/") => self.agent_named(agent)?,
@@ -98,7 +98,7 @@ impl Script {
             decision,
             info_digest: args
                 .take_key("info")
-                .map_or(shown, |text| Digest::of(text.as_bytes())),
+                .map_or(shown, |text| Digest::sha256(text.as_bytes())),
             note: args.take_key("note").unwrap_or("").to_owned(),
             request: required(request(args)?, &format!("{name}{}", self.index)),
         }))
@@ -147,7 +147,7 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
         _ => Command::OpenConsole(OpenConsole {
             by,
             id: id()?,
-            secret: Digest::of(b"secret"),
+            secret: Digest::sha256(b"secret"),
             marks: vec!["serial/1".to_owned()],
             until: None,
             key: None,

@@ -113,10 +113,10 @@ pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), ScriptEr
 }
 
 fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Result<ToolFact, ScriptError> {
-    let mut row = ToolFact::of(ToolPattern::parse(tool)?);
+    let mut row = ToolFact::new(ToolPattern::parse(tool)?);
     for (key, value) in parts {
         match key {
-            "type" => row.of_type = Some(Keyword::parse(value)?),
+            "type" => row.tool_type = Some(Keyword::parse(value)?),
             "operation" => row.operation = Some(Keyword::parse(value)?),
             "adds_labels" => row.adds_labels = words(value)?,
             "sinks" => row.sinks.push(Sink::from_name(value).unwrap()),

@@ -57,7 +57,7 @@ pub fn id<T, E: Error + 'static>(
 
 /// Parses the request ID (`req=r1`). Add `payload=other` to reuse an ID with a different payload.
 pub fn request(args: &mut ArgumentConsumer<'_>) -> Result<Option<Request>, ScriptError> {
-    let payload = Digest::of(args.take_key("payload").unwrap_or("the same").as_bytes());
+    let payload = Digest::sha256(args.take_key("payload").unwrap_or("the same").as_bytes());
     let id = args.take_key("req").map(RequestId::parse).transpose()?;
     Ok(id.map(|id| Request { id, payload }))
 }
@@ -65,7 +65,7 @@ pub fn request(args: &mut ArgumentConsumer<'_>) -> Result<Option<Request>, Scrip
 pub fn required(request: Option<Request>, default: &str) -> Request {
     request.unwrap_or_else(|| Request {
         id: RequestId::parse(default).unwrap(),
-        payload: Digest::of(default.as_bytes()),
+        payload: Digest::sha256(default.as_bytes()),
     })
 }
 

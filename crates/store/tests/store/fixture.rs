@@ -187,7 +187,7 @@ fn init() -> Command {
 /// Returns a command that opens a session with a large amount of metadata.
 fn register(number: u64) -> Command {
     let metadata = (0..8).map(|pair: u64| {
-        let value = Digest::of(&(number << 8 | pair).to_be_bytes());
+        let value = Digest::sha256(&(number << 8 | pair).to_be_bytes());
         (format!("key-{pair}"), value.to_string())
     });
     Command::Register(Register {
@@ -210,7 +210,7 @@ fn pre_exec(index: u64) -> Command {
         session: session(index % SESSIONS),
         call_number: index / SESSIONS + 1,
         tool: ToolName::parse(&format!("tool-{index}")).unwrap(),
-        digest: Some(Digest::of(&index.to_be_bytes())),
+        digest: Some(Digest::sha256(&index.to_be_bytes())),
         params: Params::HashOnly,
         estimate: Some(NanoUsd::new(1_000_000)),
         nonce: index << 8,
@@ -279,7 +279,7 @@ fn operator(index: u64) -> Command {
 fn request(index: u64) -> Request {
     Request {
         id: RequestId::parse(&format!("request-{index}")).unwrap(),
-        payload: Digest::of(&index.to_be_bytes()),
+        payload: Digest::sha256(&index.to_be_bytes()),
     }
 }
 

@@ -140,12 +140,12 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Approv
             .unwrap_or_default(),
         nonce: approval.nonce,
         estimate_nanos: approval.estimate.nanos(),
-        reason: approval.why.word().into_owned(),
+        reason: approval.why.code().into_owned(),
         policy_digest: approval.policy_digest.as_bytes().to_vec(),
         opened_at_ns: nanoseconds(approval.opened_at),
         expires_at_ns: nanoseconds(approval.expires_at),
         params_json: arguments.call,
-        signals: noticed.signals.words(),
+        signals: noticed.signals.names(),
         labels: labels::counts(&noticed.labels),
         model: metering.model,
         estimated_tokens: metering.tokens,
@@ -196,7 +196,7 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
             .ok_or_else(|| ValidationError::new("policy_digest", "must be 32 bytes"))?,
         opened_at: Timestamp::ZERO,
         expires_at: Timestamp::from_nanos(u64::try_from(message.expires_at_ns).unwrap_or(0)),
-        info_digest: Digest::of(&[]),
+        info_digest: Digest::sha256(&[]),
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
@@ -207,7 +207,7 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
             exceeded_meter: message.exceeded_meter.clone(),
         }),
     };
-    Ok(Digest::of(&approval.shown(&approval_id(&message.approval_id)?)))
+    Ok(Digest::sha256(&approval.shown(&approval_id(&message.approval_id)?)))
 }
 
 /// Builds the response to an `Approvals.Decide` request.

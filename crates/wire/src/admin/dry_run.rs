@@ -63,7 +63,7 @@ pub fn check(
     // Without parameters, use a digest that no real call has, so that the call is not counted as a
     // repeat.
     let tool_params_hash = match message.params_json.as_slice() {
-        [] => Digest::of(b"haltgate check").as_bytes().to_vec(),
+        [] => Digest::sha256(b"haltgate check").as_bytes().to_vec(),
         _ => Vec::new(),
     };
     let call = shackle::PreExecRequest {
@@ -109,11 +109,11 @@ pub fn check_response(checked: &CheckResult) -> proto::GuardsCheckResponse {
     let reasons = std::iter::once(&answer.reason).chain(&answer.also);
     proto::GuardsCheckResponse {
         verdict: verdict(answer.verdict).into(),
-        reason: answer.reason.word().into_owned(),
-        all_reasons: reasons.map(|reason| reason.word().into_owned()).collect(),
+        reason: answer.reason.code().into_owned(),
+        all_reasons: reasons.map(|reason| reason.code().into_owned()).collect(),
         blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
         hold_nanos: hold.nanos(),
-        signals: weighed.noticed.signals.words(),
+        signals: weighed.noticed.signals.names(),
         labels: crate::agent::labels::counts(&weighed.noticed.labels),
         points: weighed.points,
         level: weighed.level,

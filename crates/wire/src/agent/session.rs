@@ -66,7 +66,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         circuit_trip_reason: session
             .trip
             .as_ref()
-            .map(|trip| trip.reason.word().into_owned())
+            .map(|trip| trip.reason.code().into_owned())
             .unwrap_or_default(),
         circuit_tripped_at_ns: session.trip.as_ref().map_or(0, |trip| nanoseconds(trip.at)),
         // Each tool has its own window, but SP/1.0 has only one field. Report the oldest open

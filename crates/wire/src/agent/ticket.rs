@@ -79,7 +79,7 @@ pub fn redeem(
     ticket: &Ticket,
     by: Principal,
 ) -> Result<Redeem, ValidationError> {
-    let digest = Digest::of(&message.authorization);
+    let digest = Digest::sha256(&message.authorization);
     let request = required_request(&message.request_id, || {
         Fingerprint::new("redeem").bytes(digest.as_bytes())
     })?;
@@ -99,7 +99,7 @@ pub fn redeem_response(reply: &Redeemed) -> proto::RedeemResponse {
         reason: reply
             .refused
             .as_ref()
-            .map_or(String::new(), |reason| reason.word().into_owned()),
+            .map_or(String::new(), |reason| reason.code().into_owned()),
         log_index: reply.place.log_index,
         halt_epoch: reply.place.halt_epoch,
         audit_sequence: reply.place.sequence,

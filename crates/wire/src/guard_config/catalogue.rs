@@ -38,7 +38,7 @@ fn parse_tool_fact(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
     }
     Ok(ToolFact {
         tool: tool("tool", &row.tool)?,
-        of_type: optional("type", &row.r#type, Keyword::parse)?,
+        tool_type: optional("type", &row.r#type, Keyword::parse)?,
         operation: optional("operation", &row.operation, Keyword::parse)?,
         target: keys("target", &row.target, 0)?,
         adds_labels: parse_names("adds_labels", &row.adds_labels)?,
@@ -99,7 +99,7 @@ fn tool_fact_message(row: &ToolFact) -> proto::ToolFact {
     };
     proto::ToolFact {
         tool: row.tool.to_string(),
-        r#type: text(row.of_type.as_ref()),
+        r#type: text(row.tool_type.as_ref()),
         operation: text(row.operation.as_ref()),
         target: row.target.clone(),
         adds_labels: texts(&row.adds_labels),

@@ -73,7 +73,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
                 "effect" => "cost_usd".into(),
                 field => field.replace(".test", ".values").into(),
             },
-            reason: error.must.to_owned(),
+            reason: error.requirement.to_owned(),
         }),
     }
 }
@@ -239,7 +239,7 @@ fn to_text(scalar: &Scalar) -> String {
 
 fn expr(text: &str) -> Result<Expr, ValidationError> {
     let expr = Expr::parse(text).map_err(|invalid| ValidationError::new("expr", invalid.to_string()))?;
-    expr.may_hold()
+    expr.can_be_true()
         .then_some(expr)
         .ok_or_else(|| ValidationError::new("expr", "is false for every call, so the rule would never match"))
 }

@@ -72,7 +72,7 @@ fn show(authorities: Option<admin::Authorities>, output: Output) {
         json!({
             "subject": parsed.as_ref().map(|certificate| certificate.subject().to_string()),
             "not_after": parsed.map(|certificate| output::utc(i128::from(certificate.validity().not_after.timestamp()) * 1_000_000_000)),
-            "sha256": Digest::of(der).to_string(),
+            "sha256": Digest::sha256(der).to_string(),
         })
     }));
     let (required, exempt) = (settings.require_signed_commands, settings.signing_exempt);

@@ -104,7 +104,7 @@ impl CertificateAuthority {
         let key = KeyPair::generate().map_err(CliError::failure)?;
         let mut params = CertificateParams::default();
         // Two CAs are trusted at once during a rotation, so each needs a distinct subject name.
-        let fingerprint = decision::Digest::of(key.public_key_raw()).to_string();
+        let fingerprint = decision::Digest::sha256(key.public_key_raw()).to_string();
         let name = format!(
             "Haltgate development authority {}",
             fingerprint.get(..8).unwrap_or_default()

@@ -83,14 +83,14 @@ async fn session(call: &Call, request_id: &str) -> Result<String, CliError> {
 
 /// Derives the request ID of the registration, so that retrying a call reuses its session.
 fn registration_request_id(request_id: &str) -> String {
-    let digest = hex(Digest::of(request_id.as_bytes()).as_bytes());
+    let digest = hex(Digest::sha256(request_id.as_bytes()).as_bytes());
     format!("session-{}", digest.get(..32).unwrap_or(&digest))
 }
 
 /// Derives a nonce from a request ID. It has 53 bits so that JSON parsers that use doubles preserve
 /// it, and it is never 0, which means "missing".
 fn derive_nonce(request_id: &str) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = *Digest::of(request_id.as_bytes()).as_bytes();
+    let [a, b, c, d, e, f, g, h, ..] = *Digest::sha256(request_id.as_bytes()).as_bytes();
     (u64::from_be_bytes([a, b, c, d, e, f, g, h]) & ((1 << 53) - 1)).max(1)
 }
 

@@ -58,7 +58,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
             "An account or a meter has too little budget left; see the facts below."
         }
-        _ => decision.reason.text(),
+        _ => decision.reason.explanation(),
     });
     // The signature is only displayed here. `audit verify` verifies it.
     let proof = entry.signed_command.as_deref().and_then(Proof::parse);
@@ -109,7 +109,7 @@ fn matched(entry: &Entry, about: &CallMetadata<'_>, guards: &Guards) -> Vec<Stri
     let mut rules = Vec::new();
     for (digest, hits) in about.guards.iter().chain(&single_guard).zip(&about.rules) {
         for index in
-            (0..decision::policy::RULES_MAX).filter(|index| (hits.hold | hits.unjudged) >> index & 1 == 1)
+            (0..decision::policy::RULES_MAX).filter(|index| (hits.matching | hits.unevaluable) >> index & 1 == 1)
         {
             let named = guards
                 .get(digest)
@@ -120,7 +120,7 @@ fn matched(entry: &Entry, about: &CallMetadata<'_>, guards: &Guards) -> Vec<Stri
                     index + 1
                 )
             };
-            let remark = if hits.unjudged >> index & 1 == 1 {
+            let remark = if hits.unevaluable >> index & 1 == 1 {
                 " (could not be evaluated)"
             } else {
                 ""

@@ -59,7 +59,7 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError>
 fn latest_checkpoint_path(chain_id: &str) -> String {
     format!(
         "/{}/checkpoint",
-        Digest::of(Checkpoint::origin_of(chain_id).as_bytes())
+        Digest::sha256(Checkpoint::origin_of(chain_id).as_bytes())
     )
 }
 

@@ -311,7 +311,7 @@ fn build_request(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
             );
             (Vec::new(), format!("{start:.<198}\"}}").into_bytes())
         }
-        false => (Digest::of(call.params.as_bytes()).as_bytes().to_vec(), Vec::new()),
+        false => (Digest::sha256(call.params.as_bytes()).as_bytes().to_vec(), Vec::new()),
     };
     sp::PreExecRequest {
         session_id: sessions.id(call.pool, call.session),

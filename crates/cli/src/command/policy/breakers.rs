@@ -234,12 +234,12 @@ fn session(line: &Line, tool: Option<&ToolName>) -> Result<Session, decision::Id
                     None => ToolName::parse(name)?,
                 },
                 arguments: match tool {
-                    Some(_) => Digest::of(format!("{name} {arguments}").as_bytes()),
-                    None => Digest::of(arguments.to_string().as_bytes()),
+                    Some(_) => Digest::sha256(format!("{name} {arguments}").as_bytes()),
+                    None => Digest::sha256(arguments.to_string().as_bytes()),
                 },
                 failed: success.map(|success| !success),
                 signal: *signal != 0,
-                result: (!result.is_null()).then(|| Digest::of(result.to_string().as_bytes())),
+                result: (!result.is_null()).then(|| Digest::sha256(result.to_string().as_bytes())),
             })
         });
     Ok(Session {
@@ -427,7 +427,7 @@ fn first_stop(session: &Session, guard: &Guard) -> Result<Option<Value>, CliErro
 
 /// Selects about a tenth of the calls, deterministically.
 fn is_sampled(session: &str, number: u64) -> bool {
-    let digest = Digest::of(format!("{session}/{number}").as_bytes());
+    let digest = Digest::sha256(format!("{session}/{number}").as_bytes());
     digest.as_bytes().first().is_some_and(|byte| byte % 10 == 0)
 }
 

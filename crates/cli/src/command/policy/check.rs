@@ -57,7 +57,7 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
     let value = json!({
         "verdict": response.verdict().as_str_name(),
         "reason": response.reason,
-        "signals": signals.words(),
+        "signals": signals.names(),
         "findings": findings.to_string(),
     });
     output::object(output, &value, "verdict reason signals findings");

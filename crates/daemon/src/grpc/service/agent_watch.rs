@@ -333,13 +333,13 @@ impl LastSentState {
                 true => proto::ControlKind::Halt,
                 false => proto::ControlKind::Pause,
             };
-            let reason = Reason::RunHalted(scope.clone()).word().into_owned();
+            let reason = Reason::RunHalted(scope.clone()).code().into_owned();
             push(kind, reason, note.clone());
         }
         if let Some(reason) = &now.abort
             && self.abort != now.abort
         {
-            let reason = reason.word().into_owned();
+            let reason = reason.code().into_owned();
             push(proto::ControlKind::Abort, reason, String::new());
         }
         // The session resumes only when nothing stops it any longer.

@@ -72,7 +72,7 @@ pub async fn verify_authorization(
     }
     Ok(proto::VerifyAuthorizationResponse {
         redeemable: rejection.is_none(),
-        reason: rejection.map_or(String::new(), |reason| reason.word().into_owned()),
+        reason: rejection.map_or(String::new(), |reason| reason.code().into_owned()),
         log_index,
         halt_epoch,
     })

@@ -50,7 +50,7 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             .any(|word| starts.iter().any(|start| word.starts_with(start)))
     };
     match name {
-        _ if is_dry_run(name, args) => found.note(S::ShellEgress, args.contains_any("publish")),
+        _ if is_dry_run(name, args) => found.insert_if(S::ShellEgress, args.contains_any("publish")),
         _ if deletes(name) => {
             let is_recursive = match name {
                 "rm" => args.option("rR", &["recursive"]),
@@ -62,18 +62,18 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
                             .any(|word| word.starts_with("-r") || word.starts_with("-R"))
                 }
             };
-            found.note(S::ShellDeleteRecursive, is_recursive);
-            found.note(
+            found.insert_if(S::ShellDeleteRecursive, is_recursive);
+            found.insert_if(
                 S::ShellDeleteGlob,
                 args.operands().any(|path| path.contains(['*', '?'])),
             );
             for normalized in paths() {
-                found.note(S::ShellDeleteRoot, normalized.is_root());
-                found.note(S::ShellDeleteSystem, normalized.is_system());
-                found.note(S::ShellDiskWrite, normalized.is_disk());
+                found.insert_if(S::ShellDeleteRoot, normalized.is_root());
+                found.insert_if(S::ShellDeleteSystem, normalized.is_system());
+                found.insert_if(S::ShellDiskWrite, normalized.is_disk());
             }
         }
-        "find" => found.note(S::ShellFindDelete, args.contains_any("-delete")),
+        "find" => found.insert_if(S::ShellFindDelete, args.contains_any("-delete")),
         "git" => found |= git(args),
         "chmod" => {
             let dashed = args
@@ -89,11 +89,11 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             {
                 let bits = u32::from_str_radix(mode, 8).unwrap_or(0);
                 let (who, rights) = mode.split_once(['+', '=']).unwrap_or_default();
-                found.note(
+                found.insert_if(
                     S::ShellWorldWritable,
                     bits & 0o2 != 0 || who.contains(['o', 'a']) && rights.contains(['w', 'u']),
                 );
-                found.note(S::ShellPrivilege, bits & 0o4000 != 0 || rights.contains('s'));
+                found.insert_if(S::ShellPrivilege, bits & 0o4000 != 0 || rights.contains('s'));
             }
         }
         "sudo" | "doas" | "su" | "pkexec" | "runuser" | "runas" | "setcap" => found |= S::ShellPrivilege,
@@ -105,15 +105,15 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
                 .copied()
                 .filter(|word| !word.starts_with("-X"))
                 .collect();
-            found.note(S::ShellUnresolved, Arguments(&args).option("K", &["config"]));
-            found.note(
+            found.insert_if(S::ShellUnresolved, Arguments(&args).option("K", &["config"]));
+            found.insert_if(
                 S::ShellDownload,
                 Arguments(&args).option("oO", &["output", "remote-name"]),
             );
         }
         "wget" => {
             found |= S::ShellEgress;
-            found.note(
+            found.insert_if(
                 S::ShellDownload,
                 !args.0.iter().any(|word| *word == "-" || word.ends_with("O-")),
             );
@@ -122,61 +122,61 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             found |= S::ShellEgress;
             let runs =
                 args.option("ec", &["exec", "sh-exec"]) || verb(&["exec:", "EXEC:", "system:", "SYSTEM:"]);
-            found.note(S::ShellReverseShell, runs);
+            found.insert_if(S::ShellReverseShell, runs);
         }
         "rsync" => {
-            found.note(S::ShellEgress, args.operands().any(|path| path.contains(':')));
-            found.note(
+            found.insert_if(S::ShellEgress, args.operands().any(|path| path.contains(':')));
+            found.insert_if(
                 S::ShellDeleteRecursive,
                 args.0.iter().any(|word| word.starts_with("--del")),
             );
-            found.note(S::ShellUnresolved, args.option("e", &["rsh"]));
+            found.insert_if(S::ShellUnresolved, args.option("e", &["rsh"]));
         }
         "npm" | "pnpm" | "yarn" | "cargo" | "poetry" | "uv" | "twine" | "gem" | "mvn" | "nuget" | "pip"
         | "pip3" => {
-            found.note(
+            found.insert_if(
                 S::ShellEgress,
                 args.contains_any("install i add view info show search download")
                     || args.0.iter().any(|word| word.contains("://")),
             );
             // npm accepts abbreviated subcommands.
-            found.note(
+            found.insert_if(
                 S::ShellPublish,
                 name == "npm" && args.contains_any("pu pub publ publi publis") || verb(&["unpu"]),
             );
-            found.note(S::ShellPublish, args.contains_any("publish unpublish upload push deploy"));
+            found.insert_if(S::ShellPublish, args.contains_any("publish unpublish upload push deploy"));
         }
         "docker" | "podman" | "docker-compose" | "nerdctl" => {
             let is_forced = args.contains_any("rm rmi remove")
                 && (args.contains_any("volume") || args.option("fv", &["force", "volumes"]));
-            found.note(
+            found.insert_if(
                 S::ShellContainerDestroy,
                 is_forced || args.contains_any("prune") || args.contains_any("down") && args.option("v", &["volumes"]),
             );
-            found.note(S::ShellPublish, args.contains_any("push --push"));
-            found.note(S::ShellPrivilege, args.contains_any("--privileged"));
-            found.note(S::ShellUnresolved, args.contains_any("run exec"));
+            found.insert_if(S::ShellPublish, args.contains_any("push --push"));
+            found.insert_if(S::ShellPrivilege, args.contains_any("--privileged"));
+            found.insert_if(S::ShellUnresolved, args.contains_any("run exec"));
         }
         "aws" | "az" | "gcloud" | "gsutil" | "doctl" | "gh" | "terraform" | "tofu" | "pulumi" => {
-            found.note(
+            found.insert_if(
                 S::ShellCloudDelete,
                 args.contains_any("rm rb -destroy --delete") || verb(&["delete", "terminate", "destroy", "purge"]),
             );
-            found.note(S::ShellEgress, name == "gh" || args.contains_any("cp sync api"));
+            found.insert_if(S::ShellEgress, name == "gh" || args.contains_any("cp sync api"));
         }
         "kubectl" | "oc" | "helm" => {
-            found.note(S::ShellClusterDelete, args.contains_any("delete uninstall drain"));
-            found.note(S::ShellUnresolved, args.contains_any("run exec"));
+            found.insert_if(S::ShellClusterDelete, args.contains_any("delete uninstall drain"));
+            found.insert_if(S::ShellUnresolved, args.contains_any("run exec"));
         }
         "dd" => {
             let mut written = args.0.iter().filter_map(|word| word.strip_prefix("of="));
-            found.note(
+            found.insert_if(
                 S::ShellDiskWrite,
                 written.any(|path| NormalizedPath::resolve(directory, path).is_disk()),
             );
         }
         "tee" | "cp" | "mv" | "ln" | "install" => {
-            found.note(S::ShellDiskWrite, paths().any(|normalized| normalized.is_disk()));
+            found.insert_if(S::ShellDiskWrite, paths().any(|normalized| normalized.is_disk()));
             let writes_last =
                 in_word_list(name, "cp install") && !args.option("tmogS", &["target-directory", "suffix", "mode"]);
             let mut written = paths().skip(if writes_last {
@@ -184,7 +184,7 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             } else {
                 0
             });
-            found.note(
+            found.insert_if(
                 S::PathSystem,
                 written.any(|normalized| normalized.is_system() && !normalized.may_be_stream() || normalized.is_git_metadata()),
             );
@@ -194,13 +194,13 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             let has_side_effects = args
                 .operands()
                 .any(|program| program.contains("system") || program.contains(['|', '>', '@']));
-            found.note(
+            found.insert_if(
                 S::ShellUnresolved,
                 has_side_effects || args.option("fEeil", &["file", "exec", "source", "include", "load"]),
             );
         }
-        "sed" => found.note(S::ShellUnresolved, !is_plain_sed(args)),
-        "tar" => found.note(
+        "sed" => found.insert_if(S::ShellUnresolved, !is_plain_sed(args)),
+        "tar" => found.insert_if(
             S::ShellUnresolved,
             // The first argument of tar is a cluster of options even without a dash.
             args.0.first().is_some_and(|first| first.contains(['I', 'F']))
@@ -217,15 +217,15 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
                     ],
                 ),
         ),
-        "sort" => found.note(
+        "sort" => found.insert_if(
             S::ShellUnresolved,
             args.option("o", &["output", "compress-program"]),
         ),
-        "rg" => found.note(S::ShellUnresolved, args.option("", &["pre", "hostname-bin"])),
+        "rg" => found.insert_if(S::ShellUnresolved, args.option("", &["pre", "hostname-bin"])),
         "printf" if args.operands().take(1).any(assigns_variable) => found |= S::ShellUnresolved,
-        "export" | "jobs" => found.note(S::ShellUnresolved, args.option("aAfx", &[])),
-        "printf" | "test" | "[" | "wait" => found.note(S::ShellUnresolved, args.option("vp", &[])),
-        "set" => found.note(
+        "export" | "jobs" => found.insert_if(S::ShellUnresolved, args.option("aAfx", &[])),
+        "printf" | "test" | "[" | "wait" => found.insert_if(S::ShellUnresolved, args.option("vp", &[])),
+        "set" => found.insert_if(
             S::ShellUnresolved,
             args.option("kHB", &[])
                 || args
@@ -238,8 +238,8 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             found |= S::ShellDiskWrite
         }
         _ => {
-            found.note(S::ShellEgress, in_word_list(name, NETWORK));
-            found.note(S::ShellUnresolved, in_word_list(name, UNANALYZABLE));
+            found.insert_if(S::ShellEgress, in_word_list(name, NETWORK));
+            found.insert_if(S::ShellUnresolved, in_word_list(name, UNANALYZABLE));
         }
     }
     found
@@ -333,14 +333,14 @@ fn git(args: Arguments<'_>) -> Signals {
     };
     let is_forced = args.option("fd", &["force-with-lease", "mirror", "delete", "prune"])
         || args.operands().any(|refspec| refspec.starts_with(['+', ':']));
-    found.note(Signal::ShellForcePush, verb == "push" && is_forced);
-    found.note(
+    found.insert_if(Signal::ShellForcePush, verb == "push" && is_forced);
+    found.insert_if(
         Signal::ShellEgress,
         in_word_list(verb, "push pull fetch clone ls-remote")
             || in_word_list(verb, "remote submodule") && args.contains_any("add update show prune set-head")
             || verb == "archive" && args.option("", &["remote"]),
     );
-    found.note(
+    found.insert_if(
         Signal::ShellDeleteRecursive,
         verb == "clean" && args.option("f", &["force"]),
     );
@@ -369,7 +369,7 @@ fn git(args: Arguments<'_>) -> Signals {
     );
     let sets = verb == "config" && args.operands().count() > 1 && !sets_identity;
     let runs_per_item = in_word_list(verb, "bisect submodule") && args.contains_any("run foreach visualize view");
-    found.note(
+    found.insert_if(
         Signal::ShellUnresolved,
         runs || sets || runs_per_item || !in_word_list(verb, GIT_SUBCOMMANDS),
     );

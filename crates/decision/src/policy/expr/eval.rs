@@ -53,7 +53,7 @@ impl<'a> Evaluator<'a> {
             Node::Item => self.item.clone()?,
             Node::Apply(op, operands) => self.apply(before, *op, operands)?,
         };
-        self.fuel.take(value.steps() - 1).map(|()| value)
+        self.fuel.take(value.fuel_cost() - 1).map(|()| value)
     }
 
     fn variable(&mut self, variable: Variable) -> Option<Operand<'a>> {
@@ -61,7 +61,7 @@ impl<'a> Evaluator<'a> {
         let text = |text: &'a str| Operand::Text(text.into());
         Some(match variable {
             Variable::Tool => text(call.tool.as_str()),
-            Variable::Args => Operand::of(call.params?),
+            Variable::Args => Operand::from_json(call.params?),
             Variable::Tags => Operand::Tags(call.tags),
             Variable::Signals if context.is_partial => return None,
             Variable::Signals => call
@@ -70,7 +70,7 @@ impl<'a> Evaluator<'a> {
             Variable::Target => match context.target {
                 Some(keys) => keys
                     .iter()
-                    .try_fold(Operand::of(call.params?), |cursor, key| self.field(&cursor, key)?)?,
+                    .try_fold(Operand::from_json(call.params?), |cursor, key| self.field(&cursor, key)?)?,
                 None => text(""),
             },
             Variable::Model => text(context.model),
@@ -146,7 +146,7 @@ impl<'a> Evaluator<'a> {
 
     fn list_item(&mut self, list: &Operand<'a>, index: usize) -> Option<Operand<'a>> {
         let item = list.item(index)?;
-        self.fuel.take(item.steps()).map(|()| item)
+        self.fuel.take(item.fuel_cost()).map(|()| item)
     }
 
     fn binary(&mut self, op: Op, left: &Operand<'a>, right: &Operand<'a>) -> Option<Operand<'a>> {
@@ -187,7 +187,7 @@ impl<'a> Evaluator<'a> {
             (Op::Glob, ..) => {
                 let pattern = Pattern::parse(right.text()?).ok()?;
                 self.fuel
-                    .take(pattern.steps(left.text()?) + pattern.as_str().len())?;
+                    .take(pattern.fuel_cost(left.text()?) + pattern.as_str().len())?;
                 pattern.matches(left.text()?)
             }
             _ => return None,
@@ -203,7 +203,7 @@ impl<'a> Evaluator<'a> {
                 evaluator.equal(&one, &other)
             }),
             _ => {
-                self.fuel.take(left.steps())?;
+                self.fuel.take(left.fuel_cost())?;
                 left.equals(right).or_else(|| right.equals(left))
             }
         }

@@ -55,7 +55,7 @@ impl Decider for Caller {
     async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, String> {
         let key = format!("s/{:?}-{}", call.pool, call.session);
         let nonce = format!("n/{:?}-{}/{}", call.pool, call.session, call.nonce);
-        let digest = Digest::of(call.params.as_bytes());
+        let digest = Digest::sha256(call.params.as_bytes());
         let mut is_repeated = false;
         loop {
             let (session, revision) = match self.sessions.get(&key) {
@@ -86,7 +86,7 @@ impl Decider for Caller {
             let mut next = Session {
                 tripped: !allows,
                 records: session.records + 1,
-                head: Digest::of(record.as_bytes()).as_bytes().to_vec(),
+                head: Digest::sha256(record.as_bytes()).as_bytes().to_vec(),
                 ..session
             };
             let mut when = vec![Compare::of(&key, Target::ModRevision(revision))];

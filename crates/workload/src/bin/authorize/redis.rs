@@ -92,7 +92,7 @@ impl Decider for Connection {
     async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, String> {
         let session = format!("{:?}-{}", call.pool, call.session);
         let (nonces, nonce) = (format!("{session}-nonces"), call.nonce.to_string());
-        let digest = Digest::of(call.params.as_bytes()).to_string();
+        let digest = Digest::sha256(call.params.as_bytes()).to_string();
         let about = format!("{session}|{}|{}", call.number, call.tool);
         let script = self.script.clone();
         self.send(&[
