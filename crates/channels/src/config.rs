@@ -1,6 +1,6 @@
-//! `[[channel]]` of a node's settings.
+//! The `[[channel]]` sections of the node configuration, and the filters that they define.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,97 +9,121 @@ use decision::{NanoUsd, Pattern, Verdict};
 use outbound::HttpClient;
 use serde::Deserialize;
 
-use crate::slack::Decide;
-use crate::transport::{key, read};
+use crate::error::ChannelError;
+use crate::secret;
 
-/// Whom a node tells of held calls and of the kill switch, while it leads. The same on every node.
+/// A destination for notifications. Only the leader sends notifications, so every node should have
+/// the same channels.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChannelConfig {
-    /// By this name the cluster remembers how far it was told: letters, digits, `-` and `_`.
+    /// The name under which the cluster stores the channel's cursor. It consists of 1 to 64
+    /// letters, digits, `-` and `_`.
     pub name: String,
-    /// One of `to.webhook`, `to.slack`, `to.command`.
+    /// The transport: one of `to.webhook`, `to.slack` and `to.command`.
     pub to: Transport,
-    /// Calls of this organization, and its halts, alone. Default: of all.
+    /// Limits notifications to this organization and the halts that affect it. Default: all
+    /// organizations.
     #[serde(default)]
     organization: Option<String>,
-    /// Calls of these tools alone, such as `["pay*"]`. Default: of all.
+    /// Limits approval notifications to tools that match these patterns, such as `["pay*"]`.
+    /// Default: all tools.
     #[serde(default)]
     tools: Option<Vec<String>>,
-    /// Calls alone that would cost this much or more, such as `"100.00"`. Default: all.
+    /// Limits approval notifications to calls with at least this estimated cost, such as
+    /// `"100.00"`. Default: all calls.
     #[serde(default)]
     min_cost_usd: Option<String>,
-    /// Calls alone that nobody has answered for so many seconds. 0: at once.
+    /// Notifies only if an approval request is still open after this many seconds. Default: 0
+    /// (immediately).
     #[serde(default)]
     notify_after_seconds: u64,
-    /// Whether it hears of the kill switch. Default: yes.
+    /// Whether to notify about kill switch changes. Default: true.
     #[serde(default = "yes")]
     halts: bool,
-    /// Whether it hears that a meter has reached a threshold. Default: yes.
+    /// Whether to notify when a meter reaches an alert threshold. Default: true.
     #[serde(default = "yes")]
     budget_alert: bool,
-    /// Whether messages have the calls' arguments. Default: no; they may be secret, and a channel keeps what it hears.
+    /// Whether notifications include the call's arguments. Default: false, because arguments can
+    /// contain secrets and the receiver retains them.
     #[serde(default)]
     pub show_params: bool,
 }
 
-const fn yes() -> bool {
+const fn default_true() -> bool {
     true
 }
 
-/// How a message travels.
+/// The delivery method of a channel.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Transport {
-    /// A POST by Standard Webhooks 1.0.
+    /// An HTTP POST that follows Standard Webhooks 1.0.
     Webhook(Webhook),
-    /// A message by a Slack app.
+    /// A message that a Slack app posts.
     Slack(Slack),
-    /// A program of this machine, the message on its standard input.
+    /// A local program and its arguments. The program receives the notification on standard input.
     Command(Vec<String>),
 }
 
+/// The settings of a webhook channel.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Webhook {
+    /// The URL of the receiver.
     pub url: String,
-    /// Files of a secret each (`whsec_…`), read for each message. Several sign together while one takes another's place.
+    /// Files that each contain a signing secret (`whsec_…`). They are read for every notification.
+    /// Each secret adds an HMAC signature, which allows rotation without downtime.
     pub secrets: Vec<PathBuf>,
-    /// Authorities (PEM) of the receiver. Default: those that this machine trusts.
+    /// A PEM file with the CAs that issue the receiver's certificate. Default: the system trust
+    /// store.
     #[serde(default)]
     pub ca: Option<PathBuf>,
-    /// Whether the receiver is in a private network; `http://` may be asked, too, then.
+    /// Disables SSRF protection for a receiver in a private network, and allows `http://` URLs.
     #[serde(default)]
     pub allow_private_addresses: bool,
 }
 
+/// The settings of a Slack channel.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Slack {
-    /// File of the app's bot token (`xoxb-…`), which may `chat:write`.
+    /// A file that contains the app's bot token (`xoxb-…`). The token needs the `chat:write` scope.
     pub token: PathBuf,
-    /// Id of the conversation, such as `C0123456789`; the app has to be in it.
+    /// The ID of the Slack conversation, such as `C0123456789`. The app must be a member of it.
     pub channel: String,
-    /// Where Slack's methods are.
-    #[serde(default = "slack")]
+    /// The base URL of the Slack Web API.
+    #[serde(default = "default_slack_url")]
     pub url: String,
+    /// Disables SSRF protection and allows `http://` URLs.
     #[serde(default)]
     pub allow_private_addresses: bool,
-    /// Buttons that decide. Default: none; a message has a link alone.
+    /// Adds approve and reject buttons to messages. By default, a message has only a link to the
+    /// console.
     #[serde(default)]
     pub decide: Option<Decide>,
 }
 
-fn slack() -> String {
+/// The settings for deciding approval requests with buttons in Slack.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Decide {
+    /// A file that contains the app's signing secret.
+    pub signing_secret: PathBuf,
+    /// Maps Slack user IDs to Haltgate identities, such as `org/acme/approver/ada`.
+    pub users: BTreeMap<String, String>,
+}
+
+fn default_slack_url() -> String {
     "https://slack.com/api".to_owned()
 }
 
-fn is_address(url: &str, allow_private_addresses: bool) -> bool {
-    let may_be_asked = url.starts_with("https://") || (allow_private_addresses && url.starts_with("http://"));
-    may_be_asked && url.parse::<hyper::Uri>().is_ok()
+fn is_allowed_url(url: &str, allow_private_addresses: bool) -> bool {
+    let has_allowed_scheme = url.starts_with("https://") || (allow_private_addresses && url.starts_with("http://"));
+    has_allowed_scheme && url.parse::<hyper::Uri>().is_ok()
 }
 
-/// A channel that cannot be used; the message names it.
+/// An invalid `[[channel]]` section.
 #[derive(Debug, thiserror::Error)]
 #[error("{name}: {why}")]
 pub struct WrongChannel {
@@ -108,8 +132,8 @@ pub struct WrongChannel {
 }
 
 impl ChannelConfig {
-    /// Makes the files' paths relative to a folder.
-    pub fn place(&mut self, folder: &Path) {
+    /// Resolves relative file paths against `base_dir`.
+    pub fn resolve_paths(&mut self, base_dir: &Path) {
         let files: Vec<&mut PathBuf> = match &mut self.to {
             Transport::Webhook(webhook) => webhook.secrets.iter_mut().chain(&mut webhook.ca).collect(),
             Transport::Slack(slack) => {
@@ -119,44 +143,46 @@ impl ChannelConfig {
             Transport::Command(_) => Vec::new(),
         };
         for file in files {
-            *file = folder.join(&*file);
+            *file = base_dir.join(&*file);
         }
     }
 
+    /// Validates all channels, without reading any files.
+    ///
     /// # Errors
-    /// What one of them has wrong.
+    /// Returns the first problem that is found.
     pub fn check(all: &[Self]) -> Result<(), WrongChannel> {
         let mut names = BTreeSet::new();
         for setting in all {
             let name = setting.name.as_str();
-            let is_name = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            let prices = setting
+            let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+            let is_cost_valid = setting
                 .min_cost_usd
                 .as_ref()
                 .is_none_or(|usd| usd.parse::<NanoUsd>().is_ok());
             let mut tools = setting.tools.iter().flatten();
             let why = match &setting.to {
-                _ if name.is_empty() || name.len() > 64 || !name.chars().all(is_name) => {
+                _ if name.is_empty() || name.len() > 64 || !name.chars().all(is_name_char) => {
                     "name must be 1 to 64 letters, digits, `-` and `_`"
                 }
-                _ if !names.insert(name) => "two channels have this name",
-                _ if !prices => "min_cost_usd must be USD, such as \"100.00\"",
+                _ if !names.insert(name) => "another channel has the same name",
+                _ if !is_cost_valid => "min_cost_usd must be an amount in US dollars, such as \"100.00\"",
                 _ if !tools.all(|tool| Pattern::parse(tool).is_ok()) => {
-                    "tools must be names, in which * stands for anything"
+                    "tools must be a list of tool names, which may contain the wildcard *"
                 }
                 Transport::Webhook(webhook) if webhook.secrets.is_empty() => {
-                    "to.webhook.secrets must name a file: whoever gets messages has to know that they are yours"
+                    "to.webhook.secrets must list at least one file, so that the receiver can verify the HMAC signature"
                 }
                 Transport::Webhook(Webhook { url, allow_private_addresses, .. })
                 | Transport::Slack(Slack { url, allow_private_addresses, .. })
-                    if !is_address(url, *allow_private_addresses) =>
+                    if !is_allowed_url(url, *allow_private_addresses) =>
                 {
-                    "url must be https://HOST/PATH; http:// needs allow_private_addresses = true"
+                    "url must have the form https://HOST/PATH; to use http://, set allow_private_addresses = true"
                 }
                 Transport::Slack(slack) if slack.decide.is_some() && !setting.show_params => {
-                    "to.slack.decide needs show_params = true: nobody decides about what they are not shown"
+                    "to.slack.decide requires show_params = true, because approvers must see the arguments that they approve"
                 }
-                Transport::Command(words) if words.is_empty() => "to.command must name a program",
+                Transport::Command(command) if command.is_empty() => "to.command must name a program",
                 _ => continue,
             };
             return Err(WrongChannel {
@@ -167,22 +193,23 @@ impl ChannelConfig {
         Ok(())
     }
 
-    /// Reads its files once: whoever starts a node hears of a wrong one, and not whoever waits for a message.
+    /// Reads the channel's files once, so that a mistake is reported at startup and not at the
+    /// first notification.
     ///
     /// # Errors
-    /// Which of them cannot be used, and why.
-    pub fn check_files(&self) -> Result<(), String> {
+    /// Fails if a secret file or the CA file is unreadable or invalid.
+    pub fn check_files(&self) -> Result<(), ChannelError> {
         match &self.to {
             Transport::Webhook(webhook) => {
                 for file in &webhook.secrets {
-                    key(&read(file)?).map_err(|why| format!("{}: {why}", file.display()))?;
+                    secret::webhook_hmac(file)?;
                 }
-                HttpClient::new(webhook.ca.as_deref(), webhook.allow_private_addresses).map_err(|error| error.to_string())?;
+                HttpClient::new(webhook.ca.as_deref(), webhook.allow_private_addresses)?;
             }
             Transport::Slack(slack) => {
-                read(&slack.token)?;
+                secret::read(&slack.token)?;
                 if let Some(decide) = &slack.decide {
-                    read(&decide.signing_secret)?;
+                    secret::read(&decide.signing_secret)?;
                 }
             }
             Transport::Command(_) => {}
@@ -190,7 +217,8 @@ impl ChannelConfig {
         Ok(())
     }
 
-    /// After how long it wants to hear of what an entry says; none where it does not.
+    /// Returns how long to wait before notifying about an audit entry, or `None` if the channel's
+    /// filters exclude the entry.
     pub fn hears(&self, entry: &Entry) -> Option<Duration> {
         let is_about_call = match entry.kind {
             Kind::Verdict if entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty() => true,
@@ -198,37 +226,37 @@ impl ChannelConfig {
             Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired | Kind::BudgetAlert => false,
             _ => return None,
         };
-        let of_theirs = |own: &String| {
-            let scope = format!("org/{own}");
+        let matches_organization = |organization: &String| {
+            let scope = format!("org/{organization}");
             let halted = entry.detail.split(' ').next().unwrap_or_default();
-            entry.organization_id == *own
+            entry.organization_id == *organization
                 || !is_about_call
                     && (halted == "global" || halted == scope || halted.starts_with(&format!("{scope}/")))
         };
-        let is_theirs = self.organization.as_ref().is_none_or(of_theirs);
-        let is_wanted = match is_about_call {
+        let is_in_scope = self.organization.as_ref().is_none_or(matches_organization);
+        let passes_filters = match is_about_call {
             true => self.tools.as_ref().is_none_or(|tools| {
                 let mut tools = tools.iter().filter_map(|tool| Pattern::parse(tool).ok());
                 tools.any(|tool| tool.matches(&entry.tool_name))
             }),
             false if entry.kind == Kind::BudgetAlert => self.budget_alert,
-            // A drill stops nobody.
+            // Kill switch drills do not affect real agents, so they are not reported.
             false => self.halts && entry.organization_id != cluster::PROBE_ORGANIZATION,
         };
-        let waits = match entry.kind {
-            Kind::Verdict => Duration::from_secs(self.notify_after_seconds),
+        let delay = match entry.kind {
+            Kind::Verdict => self.notify_after(),
             _ => Duration::ZERO,
         };
-        (is_theirs && is_wanted).then_some(waits)
+        (is_in_scope && passes_filters).then_some(delay)
     }
 
-    /// Calls that cost less are not told.
+    /// Returns whether an estimated cost is at least `min_cost_usd`.
     pub fn is_dear(&self, estimate: NanoUsd) -> bool {
-        let from = self.min_cost_usd.as_ref().and_then(|usd| usd.parse().ok());
-        from.is_none_or(|from: NanoUsd| estimate >= from)
+        let min_cost = self.min_cost_usd.as_ref().and_then(|usd| usd.parse().ok());
+        min_cost.is_none_or(|min_cost: NanoUsd| estimate >= min_cost)
     }
 
-    /// How long a call must have waited for an answer.
+    /// Returns how long an approval request must stay open before the channel is notified.
     pub const fn patience(&self) -> Duration {
         Duration::from_secs(self.notify_after_seconds)
     }
@@ -247,9 +275,9 @@ mod tests {
     }
 
     #[test]
-    fn of_verdicts_a_channel_hears_those_alone_that_ask_people() {
+    fn only_verdicts_with_an_approval_request_are_notified() {
         let setting = channel(&json!({ "command": ["true"] }));
-        for (verdict, approval, is_heard) in [
+        for (verdict, approval, should_notify) in [
             (Verdict::Hitl, "apr_1", true),
             (Verdict::Hitl, "", false),
             (Verdict::Allow, "", false),
@@ -263,15 +291,15 @@ mod tests {
             };
             assert_eq!(
                 setting.hears(&entry).is_some(),
-                is_heard,
+                should_notify,
                 "{verdict:?} {approval}"
             );
         }
     }
 
     #[test]
-    fn what_could_never_be_sent_is_refused_at_the_start() {
-        for (url, allow_private_addresses, is_taken) in [
+    fn invalid_urls_and_empty_secrets_fail_validation() {
+        for (url, allow_private_addresses, is_valid) in [
             ("https://a.example/hook", false, true),
             ("http://a.example/hook", true, true),
             ("http://a.example/hook", false, false),
@@ -279,8 +307,8 @@ mod tests {
         ] {
             let setting =
                 channel(&json!({ "webhook": { "url": url, "allow_private_addresses": allow_private_addresses, "secrets": ["/dev/null"] } }));
-            assert_eq!(setting.check_files().unwrap_err(), "/dev/null: holds no secret");
-            assert_eq!(ChannelConfig::check(&[setting]).is_ok(), is_taken, "{url}");
+            assert!(matches!(setting.check_files(), Err(super::ChannelError::EmptySecret(_))));
+            assert_eq!(ChannelConfig::check(&[setting]).is_ok(), is_valid, "{url}");
         }
     }
 }

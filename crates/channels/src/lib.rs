@@ -1,72 +1,86 @@
-//! Approval channels: people hear of held calls and of the kill switch where they are, beside the console (docs/how-to/send-notifications.md).
+//! Sends notifications about approval requests, kill switch changes and budget alerts to webhooks,
+//! Slack and local commands (docs/how-to/send-notifications.md).
 //!
-//! What happened stands in the audit log already, so that is what is told: the leader reads it, sends what a channel wants to
-//! hear, and the cluster remembers how far each channel was told. Whoever leads next goes on from there, so each message
-//! arrives at least once, with one id.
+//! The audit log already records these events, so it serves as the outbox. The leader reads the log
+//! and delivers the entries that match each channel's filters. The cluster stores a cursor for each
+//! channel, and a new leader resumes from it. Delivery is therefore at least once. A notification
+//! has the same ID on every attempt, which lets receivers discard duplicates.
+
+#![deny(missing_docs)]
 
 mod config;
+mod error;
+mod http;
 mod message;
 mod retry_queue;
+mod secret;
 mod slack;
 mod transport;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use cluster::{Node, Priority};
 use machine::Command;
 use machine::command::AdvanceChannelCursor;
-use machine::row::Channel as Told;
+use machine::row::Channel as Cursor;
+use parking_lot::Mutex;
 
-pub use crate::config::{ChannelConfig, Slack, Transport, WrongChannel};
+pub use crate::config::{ChannelConfig, Decide, Slack, Transport, Webhook, WrongChannel};
+pub use crate::error::ChannelError;
 use crate::message::Message;
 use crate::retry_queue::Queue;
 pub use crate::slack::ButtonAction;
 
-/// How often the leader looks for news.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Audit entries that are read at once.
-const PAGE: usize = 1_000;
-/// How often it is written down how far a channel was told that nothing was sent to: a new leader reads less again.
-const NOTE_EVERY: Duration = Duration::from_secs(60);
-/// How long it may take to write that down. Where it fails, it is written with the next.
-const NOTE: Duration = Duration::from_secs(2);
+/// How often the leader checks for new audit entries.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of audit entries that are read at a time.
+const PAGE_SIZE: usize = 1_000;
+/// How often the cursor is saved when there is nothing to send. This limits how much of the log a
+/// new leader has to read again.
+const CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The timeout for saving the cursor. After a failure, the next save includes the progress.
+const CURSOR_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One channel, as this node tells it while it leads.
+/// The delivery state of one notification channel on this node.
 #[derive(Debug)]
 pub struct Channel {
     setting: ChannelConfig,
-    /// Where links to the console begin; none where there is no console.
+    /// The base URL for links to the console, or `None` if the console is disabled.
     console: Option<String>,
     failing: Mutex<Option<Failing>>,
-    taken: AtomicU64,
+    delivered: AtomicU64,
     failed: AtomicU64,
 }
 
-/// Since when the oldest message that waits has failed, and why one failed last.
+/// Describes a channel whose deliveries are failing.
 #[derive(Debug, Clone)]
 pub struct Failing {
+    /// The time of the earliest failure among the undelivered notifications.
     pub since: Instant,
+    /// The most recent error message.
     pub why: String,
 }
 
 impl Channel {
+    /// Creates a channel. `console` is the base URL for links to the console.
     pub fn new(setting: ChannelConfig, console: Option<String>) -> Self {
         Self {
             setting,
             console,
             failing: Mutex::default(),
-            taken: AtomicU64::new(0),
+            delivered: AtomicU64::new(0),
             failed: AtomicU64::new(0),
         }
     }
 
+    /// Returns the configured name of the channel.
     pub fn name(&self) -> &str {
         &self.setting.name
     }
 
-    /// Its Slack app, where it is told by one.
+    /// Returns the Slack settings if this is a Slack channel.
     pub const fn slack(&self) -> Option<&Slack> {
         match &self.setting.to {
             Transport::Slack(slack) => Some(slack),
@@ -74,139 +88,133 @@ impl Channel {
         }
     }
 
-    /// None where it hears everything, or another node leads.
+    /// Returns the current delivery failure, or `None` if deliveries succeed or this node is not
+    /// the leader.
     pub fn failing(&self) -> Option<Failing> {
-        self.failing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.failing.lock().clone()
     }
 
-    /// How many deliveries went which way since this was last asked.
+    /// Returns the number of delivery attempts for each outcome, and resets the counters.
     pub fn take_counts(&self) -> [(&'static str, u64); 2] {
         [
-            ("taken", self.taken.swap(0, Ordering::Relaxed)),
+            ("taken", self.delivered.swap(0, Ordering::Relaxed)),
             ("failed", self.failed.swap(0, Ordering::Relaxed)),
         ]
     }
 
-    fn is(&self, failing: Option<Failing>) {
-        *self.failing.lock().unwrap_or_else(PoisonError::into_inner) = failing;
-    }
-
-    /// Tells the channel whenever this node leads.
-    pub async fn tell(self: Arc<Self>, node: Node) {
-        // The newest entry from before it led: calls do not wait until a channel has begun.
-        let mut before = node.progress().head_sequence;
+    /// Delivers notifications whenever this node is the leader. This function never returns.
+    pub async fn run(self: Arc<Self>, node: Node) {
+        // This is the last audit entry from before this node became the leader. A new channel
+        // starts there, because calls are decided before the channel has saved its first cursor.
+        let mut start = node.progress().head_sequence;
         loop {
             let head = node.progress().head_sequence;
             if node.status().is_leader() {
-                self.lead(&node, before).await;
-                self.is(None);
+                self.run_as_leader(&node, start).await;
+                *self.failing.lock() = None;
             } else {
-                before = head;
+                start = head;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(LOG_POLL_INTERVAL).await;
         }
     }
 
-    /// Goes on from where it was told to, until another node leads.
-    async fn lead(&self, node: &Node, before: u64) {
-        let mut noted = match self.begin(node, before).await {
-            Ok(told_to) => told_to,
-            Err(why) => return tracing::debug!(channel = self.name(), why, "not told yet"),
+    /// Delivers notifications from the saved cursor until this node loses leadership.
+    async fn run_as_leader(&self, node: &Node, start: u64) {
+        let mut saved = match self.load_cursor(node, start).await {
+            Ok(Some(cursor)) => cursor,
+            Ok(None) => return tracing::debug!(channel = self.name(), "cannot create the channel's cursor yet"),
+            Err(error) => return tracing::debug!(channel = self.name(), %error, "cannot read the channel's cursor"),
         };
-        let (mut queue, mut noted_at) = (Queue::after(noted), Instant::now());
+        let (mut queue, mut saved_at) = (Queue::after(saved), Instant::now());
         while node.status().is_leader() {
-            let is_all = self.read(node, &mut queue);
+            let is_caught_up = self.read(node, &mut queue);
             let sent = self.send_one(node, &mut queue).await;
             let told_to = queue.told_to();
-            if told_to > noted && (sent || noted_at.elapsed() >= NOTE_EVERY) && self.note(node, told_to).await
+            if told_to > saved && (sent || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL) && self.save_cursor(node, told_to).await
             {
-                (noted, noted_at) = (told_to, Instant::now());
+                (saved, saved_at) = (told_to, Instant::now());
             }
-            if is_all && !sent {
-                tokio::time::sleep(LOOK_EVERY).await;
+            if is_caught_up && !sent {
+                tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
-            // A long log without news has nothing else to wait for.
+            // Scanning a long log without matching entries would otherwise never yield.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Where to go on. A channel that is new hears of what follows `head`.
-    async fn begin(&self, node: &Node, head: u64) -> Result<u64, String> {
-        let before = node.reader().row::<Told>(&self.setting.name);
-        if let Some(told) = before.map_err(|error| error.to_string())? {
-            return Ok(told.told_to);
+    /// Returns the saved cursor. For a new channel, it first saves `head` as the cursor. Returns
+    /// `None` if the cluster is not bootstrapped or the cursor could not be saved.
+    async fn load_cursor(&self, node: &Node, head: u64) -> Result<Option<u64>, ChannelError> {
+        if let Some(cursor) = node.reader().row::<Cursor>(&self.setting.name)? {
+            return Ok(Some(cursor.told_to));
         }
-        let chain = node.reader().chain().map_err(|error| error.to_string())?;
-        chain.ok_or("there is no cluster yet")?;
-        match self.note(node, head).await {
-            true => Ok(head),
-            false => Err("the cluster does not take it".to_owned()),
-        }
+        let is_bootstrapped = node.reader().chain()?.is_some();
+        Ok((is_bootstrapped && self.save_cursor(node, head).await).then_some(head))
     }
 
-    async fn note(&self, node: &Node, to: u64) -> bool {
-        let told = AdvanceChannelCursor {
+    /// Commits the cursor through Raft, and returns whether that succeeded.
+    async fn save_cursor(&self, node: &Node, to: u64) -> bool {
+        let command = AdvanceChannelCursor {
             channel: self.setting.name.clone(),
             to,
         };
-        let noted = node
-            .propose(Command::AdvanceChannelCursor(told), Priority::Urgent, NOTE)
+        let reply = node
+            .propose(Command::AdvanceChannelCursor(command), Priority::Urgent, CURSOR_SAVE_TIMEOUT)
             .await;
-        matches!(noted, Ok(machine::Reply::Done(_)))
+        matches!(reply, Ok(machine::Reply::Done(_)))
     }
 
-    /// Reads what happened since; says whether that was all.
+    /// Queues the next page of audit entries. Returns true if no more can be read now.
     fn read(&self, node: &Node, queue: &mut Queue) -> bool {
         if queue.is_full() || node.progress().head_sequence <= queue.read_to() {
             return true;
         }
-        match node.reader().entries(queue.read_to().saturating_add(1), PAGE) {
+        match node.reader().entries(queue.read_to().saturating_add(1), PAGE_SIZE) {
             Ok(entries) => {
                 for entry in &entries {
                     queue.read(entry, self.setting.hears(entry));
                 }
-                entries.len() < PAGE
+                entries.len() < PAGE_SIZE
             }
-            // This node may still have to fetch old entries from others.
+            // This node may still be fetching older entries from its peers.
             Err(error) => {
-                tracing::debug!(channel = self.name(), %error, "not read");
+                tracing::debug!(channel = self.name(), %error, "cannot read audit entries");
                 true
             }
         }
     }
 
-    /// Sends the message whose turn it is; says whether one is done with.
+    /// Sends the next notification that is due. Returns whether one left the queue, because it was
+    /// delivered, obsolete or abandoned.
     async fn send_one(&self, node: &Node, queue: &mut Queue) -> bool {
         let Some(entry) = queue.next(Instant::now()) else {
             return false;
         };
         let sequence = entry.sequence;
-        let said = match Message::of(&entry, &self.setting, self.console.as_deref(), node).await {
+        let result = match Message::for_entry(&entry, &self.setting, self.console.as_deref(), node).await {
             Ok(Some(message)) => self.setting.to.send(&message).await,
-            // Nobody needs to hear of it any more.
+            // The notification is obsolete or filtered out.
             Ok(None) => {
                 queue.done(sequence);
                 return true;
             }
-            Err(why) => Err(why),
+            Err(error) => Err(error),
         };
-        let (is_done, why) = match said {
+        let (is_done, why) = match result {
             Ok(()) => {
-                self.taken.fetch_add(1, Ordering::Relaxed);
+                self.delivered.fetch_add(1, Ordering::Relaxed);
                 queue.done(sequence);
                 (true, self.failing().map(|failing| failing.why))
             }
-            Err(why) => {
+            Err(error) => {
                 self.failed.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(channel = self.name(), why, "a message was not delivered");
-                (queue.failed(sequence, Instant::now()), Some(why))
+                tracing::warn!(channel = self.name(), %error, "failed to deliver a notification");
+                (queue.failed(sequence, Instant::now()), Some(error.to_string()))
             }
         };
         let since = queue.failing_since();
-        self.is(since.and_then(|since| Some(Failing { since, why: why? })));
+        *self.failing.lock() = since.and_then(|since| Some(Failing { since, why: why? }));
         is_done
     }
 }

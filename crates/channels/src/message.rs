@@ -1,104 +1,108 @@
-//! What a channel is told: the same words and fields on every way.
+//! Builds a notification from an audit entry. All transports use the same text and fields.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use audit::{Entry, Kind};
 use cluster::Node;
 use decision::{ApprovalId, Timestamp, hex, params};
 use machine::row::Approval;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use store::ParamsKind;
 use wire::validate::{escape, is_visible};
 
 use crate::config::ChannelConfig;
+use crate::error::ChannelError;
 
-/// A call's arguments are kept after its entry stands: so many milliseconds pass before each look for them.
-const LOOK_AFTER_MS: [u64; 4] = [0, 50, 250, 1_000];
+/// The delay before each attempt to fetch a call's arguments. The arguments are stored after the
+/// audit entry is committed, so the first attempt can be too early.
+const PARAMS_FETCH_DELAYS_MS: [u64; 4] = [0, 50, 250, 1_000];
 
+/// A notification that is ready to be sent.
 #[derive(Debug)]
 pub struct Message {
-    /// The same for each delivery, from whichever node.
+    /// The ID, which is the same for every delivery attempt from any node.
     pub id: String,
-    /// One line for people.
+    /// A one-line summary for human readers.
     pub line: String,
-    /// Where to decide, or to look.
+    /// A link to the relevant console page.
     pub url: Option<String>,
-    /// Of the call's arguments, where the channel may have them.
+    /// The call's arguments, if the channel has `show_params` enabled.
     pub params: Option<String>,
-    /// Which approval it asks about, and the digest of what its approvers are shown.
+    /// The ID and the `info_digest` of the approval request, if it is still open.
     pub question: Option<(String, String)>,
-    /// All of it for programs.
+    /// The JSON payload for webhooks and commands.
     pub body: Value,
 }
 
 impl Message {
-    /// What an entry comes to as things stand now; none where nobody needs to hear of it any more.
-    pub async fn of(
+    /// Builds the notification for an audit entry from the current state. Returns `None` if it is
+    /// obsolete or the channel's filters exclude it.
+    pub async fn for_entry(
         entry: &Entry,
         setting: &ChannelConfig,
         console: Option<&str>,
         node: &Node,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, ChannelError> {
         if entry.kind == Kind::BudgetAlert {
-            return Ok(Some(Self::of_alert(entry, console)));
+            return Ok(Some(Self::for_budget_alert(entry, console)));
         }
         if entry.approval_id.is_empty() {
-            return Ok(Some(Self::of_halt(entry, console)));
+            return Ok(Some(Self::for_halt(entry, console)));
         }
-        let id = ApprovalId::parse(&entry.approval_id).map_err(|error| error.to_string())?;
-        let found = node.reader().row::<Approval>(&id);
-        // An hour after it is over it is forgotten, and nobody waits for it.
-        let Some(approval) = found.map_err(|error| error.to_string())? else {
+        let id = ApprovalId::parse(&entry.approval_id).map_err(|error| ChannelError::ApprovalId(error.to_string()))?;
+        // An approval request is deleted an hour after it closes. By then the notification is
+        // obsolete.
+        let Some(approval) = node.reader().row::<Approval>(&id)? else {
             return Ok(None);
         };
-        let is_question = entry.kind == Kind::Verdict;
-        // Whoever asks again about the same call waits for the same answer.
-        let is_again = is_question
+        let is_request = entry.kind == Kind::Verdict;
+        // A retry of a pending call shares the original approval request, so it is not notified
+        // again.
+        let is_retry = is_request
             && (approval.opened_at != entry.timestamp
                 || approval.call_number != entry.call_number
                 || approval.session.as_str() != entry.session_id);
-        let asked_for = approval
+        let notify_at = approval
             .opened_at
             .plus(decision::DurationNs::from_secs(setting.patience().as_secs()));
-        let was_answered_soon = match is_question {
+        let closed_before_delay = match is_request {
             true => !approval.status.is_open() && setting.patience().as_secs() > 0,
-            false => entry.timestamp < asked_for,
+            false => entry.timestamp < notify_at,
         };
-        if is_again || was_answered_soon || !setting.is_dear(approval.estimate) {
+        if is_retry || closed_before_delay || !setting.is_dear(approval.estimate) {
             return Ok(None);
         }
-        let params = match setting.show_params && is_question && approval.status.is_open() {
-            true => arguments(node, &id, &approval).await,
+        let params = match setting.show_params && is_request && approval.status.is_open() {
+            true => fetch_params(node, &id, &approval).await,
             false => None,
         };
-        Ok(Some(Self::of_call(entry, &approval, console, params)))
+        Ok(Some(Self::for_approval(entry, &approval, console, params)))
     }
 
-    fn of_call(entry: &Entry, approval: &Approval, console: Option<&str>, params: Option<String>) -> Self {
+    fn for_approval(entry: &Entry, approval: &Approval, console: Option<&str>, params: Option<String>) -> Self {
         let url = console.map(|console| format!("{console}/console/approvals/{}", entry.approval_id));
         let (agent, tool) = (&approval.agent, &approval.tool);
-        let call = format!("{tool} of {agent} ({})", approval.organization);
+        let call = format!("{tool} by {agent} ({})", approval.organization);
         let (kind, line) = match entry.kind {
             Kind::ApprovalDecided => (
                 "approval.decided",
                 match entry.detail.as_str() {
-                    "" => format!("{}: {} {call}", entry.operator_id, entry.reason),
-                    note => format!("{}: {} {call}: {note}", entry.operator_id, entry.reason),
+                    "" => format!("{} decided on the call to {call}: {}", entry.operator_id, entry.reason),
+                    note => format!("{} decided on the call to {call}: {}. Note: {note}", entry.operator_id, entry.reason),
                 },
             ),
             Kind::ApprovalExpired => (
                 "approval.expired",
-                format!("The time of {call} is over: it does not run."),
+                format!("The approval request for {call} has expired. The call will not run."),
             ),
             _ => (
                 "approval.requested",
                 format!(
-                    "{agent} of {} waits for a person to decide about {tool}, {} USD, until {}: {}{}",
-                    approval.organization,
+                    "Approval required for {call}. Estimated cost: {} USD. Expires: {}. Reason: {}{}",
                     approval.estimate,
-                    time(approval.expires_at),
+                    format_time(approval.expires_at),
                     approval.why.code(),
-                    grounds(approval),
+                    approval_details(approval),
                 ),
             ),
         };
@@ -113,7 +117,7 @@ impl Message {
             "reason": approval.why.code(),
             "params_sha256": approval.digest.map(|digest| digest.to_string()),
             "requested_by": approval.requested_by,
-            "expires_at": time(approval.expires_at),
+            "expires_at": format_time(approval.expires_at),
             "status": approval.status.as_str(),
         });
         if let (Some(params), Some(data)) = (&params, data.as_object_mut()) {
@@ -123,31 +127,32 @@ impl Message {
             data.insert("decision".to_owned(), entry.reason.as_str().into());
             data.insert("note".to_owned(), entry.detail.as_str().into());
         }
-        let is_question = entry.kind == Kind::Verdict && approval.status.is_open();
+        let is_request = entry.kind == Kind::Verdict && approval.status.is_open();
         Self {
-            question: is_question.then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
+            question: is_request.then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
             params,
             ..Self::new(entry, kind, line, url, data)
         }
     }
 
-    fn of_halt(entry: &Entry, console: Option<&str>) -> Self {
+    fn for_halt(entry: &Entry, console: Option<&str>) -> Self {
         let scope = entry.detail.split(' ').next().unwrap_or_default();
         let mode = entry.detail.split(' ').nth(1).unwrap_or_default();
         let by = &entry.operator_id;
         let (kind, line) = match entry.kind {
-            // Not "stopped": the entry does not say which nodes have confirmed.
+            // The text avoids "stopped" because the entry does not record which nodes have
+            // confirmed the halt.
             Kind::HaltEngaged => (
                 "halt.engaged",
-                format!("{by} engaged a {mode} of {scope}: {}", entry.reason),
+                format!("{by} engaged the kill switch for {scope} (mode: {mode}): {}", entry.reason),
             ),
             Kind::HaltReleased => (
                 "halt.released",
-                format!("{by} released {scope}: {}", entry.reason),
+                format!("{by} released the kill switch for {scope}: {}", entry.reason),
             ),
             _ => (
                 "halt.expired",
-                format!("The time of the halt of {scope} is over."),
+                format!("The kill switch for {scope} has expired."),
             ),
         };
         let data = json!({ "scope": scope, "reason": entry.reason, "detail": entry.detail });
@@ -155,11 +160,11 @@ impl Message {
         Self::new(entry, kind, line, url, data)
     }
 
-    fn of_alert(entry: &Entry, console: Option<&str>) -> Self {
-        let (named, figures) = entry.detail.split_once(' ').unwrap_or_default();
-        let (scope, meter) = named.split_once('#').unwrap_or_default();
+    fn for_budget_alert(entry: &Entry, console: Option<&str>) -> Self {
+        let (meter_id, usage) = entry.detail.split_once(' ').unwrap_or_default();
+        let (scope, meter) = meter_id.split_once('#').unwrap_or_default();
         let line = format!(
-            "The meter {meter} of {scope} has reached {}: {figures}.",
+            "Budget alert: the meter {meter} of {scope} has reached {}: {usage}.",
             entry.reason
         );
         let percent = entry.reason.trim_end_matches('%').parse::<u8>().ok();
@@ -169,58 +174,55 @@ impl Message {
     }
 
     fn new(entry: &Entry, kind: &'static str, line: String, url: Option<String>, mut data: Value) -> Self {
-        let of_all = [
-            ("audit_sequence", Value::from(entry.sequence)),
-            ("operator_id", entry.operator_id.as_str().into()),
-            ("url", url.as_deref().into()),
-        ];
-        let fields = data.as_object_mut().into_iter();
-        fields.for_each(|fields| fields.extend(of_all.clone().map(|(name, value)| (name.to_owned(), value))));
-        let mut body = Map::new();
-        body.insert("type".to_owned(), kind.into());
-        body.insert("timestamp".to_owned(), time(entry.timestamp).into());
-        body.insert("data".to_owned(), data);
+        if let Some(fields) = data.as_object_mut() {
+            fields.insert("audit_sequence".to_owned(), entry.sequence.into());
+            fields.insert("operator_id".to_owned(), entry.operator_id.as_str().into());
+            fields.insert("url".to_owned(), url.as_deref().into());
+        }
         Self {
             id: format!("msg_{}", hex(&entry.entry_id)),
             line: visible(&line),
             url,
             params: None,
             question: None,
-            body: Value::Object(body),
+            body: json!({ "type": kind, "timestamp": time(entry.timestamp), "data": data }),
         }
     }
 }
 
-/// What else a button's digest is of: a sentence for each, behind a full stop.
-fn grounds(approval: &Approval) -> String {
-    let it = &approval.metering;
+/// Describes the remaining facts that `info_digest` covers, so that an approver in Slack sees
+/// everything that a button confirms. A nonempty result starts with a period.
+fn approval_details(approval: &Approval) -> String {
+    let metering = &approval.metering;
     let sentences = [
         approval.noticed.as_ref().map(ToString::to_string),
-        (!it.model.is_empty()).then(|| format!("It is for the model {}.", it.model)),
-        (it.tokens > 0).then(|| format!("It holds {} tokens.", it.tokens)),
-        (!it.exceeded_meter.is_empty()).then(|| format!("Too little is left: {}.", it.exceeded_meter)),
+        (!metering.model.is_empty()).then(|| format!("Model: {}.", metering.model)),
+        (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
+        (!metering.exceeded_meter.is_empty()).then(|| format!("Meter exceeded: {}.", metering.exceeded_meter)),
     ];
-    let said = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
-    if said.is_empty() {
-        said
+    let details = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
+    if details.is_empty() {
+        details
     } else {
-        format!(". {said}")
+        format!(". {details}")
     }
 }
 
-/// Exactly the bytes that would run, from whichever node has them.
-async fn arguments(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<String> {
+/// Fetches the call's arguments from any node that has them, and verifies them against the
+/// approval's digest.
+async fn fetch_params(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<String> {
     let age = node.progress().log_time.since(approval.opened_at);
-    for pause in LOOK_AFTER_MS {
-        tokio::time::sleep(Duration::from_millis(pause)).await;
-        if let Some(held) = node
+    for delay in PARAMS_FETCH_DELAYS_MS {
+        tokio::format_time::sleep(Duration::from_millis(delay)).await;
+        if let Some(bytes) = node
             .pending_params().get(&approval.organization, id, ParamsKind::Call)
             .await
         {
-            let is_whole = params::inspect(&held).digest == approval.digest;
-            return String::from_utf8(held).ok().filter(|_| is_whole);
+            let is_intact = params::inspect(&bytes).digest == approval.digest;
+            return String::from_utf8(bytes).ok().filter(|_| is_intact);
         }
-        // Those of an older call are lost, and other messages wait.
+        // If an older call's arguments are missing, they are lost. Retrying would only delay other
+        // notifications.
         if age.secs() > 1 {
             break;
         }
@@ -228,22 +230,22 @@ async fn arguments(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<
     None
 }
 
-/// Names, notes and reasons are other people's text: what would hide or turn the words around it is written out.
+/// Escapes invisible and bidirectional control characters. Names, notes and reasons are untrusted,
+/// and could otherwise hide or reorder the surrounding text.
 pub fn visible(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match is_visible(c) {
-            true => shown.push(c),
-            false => shown.push_str(&escape(c)),
+            true => escaped.push(c),
+            false => escaped.push_str(&escape(c)),
         }
     }
-    shown
+    escaped
 }
 
-/// RFC 3339, to the second.
-fn time(at: Timestamp) -> String {
-    let seconds = i64::try_from(at.nanos() / 1_000_000_000).unwrap_or(i64::MAX);
-    prost_types::Timestamp { seconds, nanos: 0 }.to_string()
+/// Formats a timestamp as RFC 3339 with a precision of one second.
+fn format_time(at: Timestamp) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.nanos())).to_string()
 }
 
 #[cfg(test)]
@@ -265,7 +267,7 @@ pub mod tests {
                 Timestamp::from_nanos(1_700_000_000_123_456_789),
             )
         };
-        Message::of_halt(&entry, Some("https://h:8443"))
+        Message::for_halt(&entry, Some("https://h:8443"))
     }
 
     pub fn asked(params: Option<String>) -> Message {
@@ -277,12 +279,12 @@ pub mod tests {
     }
 
     #[test]
-    fn a_message_has_its_fields_and_hides_nothing() {
+    fn halt_message_has_all_fields_and_escapes_invisible_characters() {
         let message = stopped();
         assert_eq!(message.id, "msg_01010101010101010101010101010101");
         assert_eq!(
             message.line,
-            "org/acme/operator/olga engaged a halt of org/acme: it \\u202espends <!channel>"
+            "org/acme/operator/olga engaged the kill switch for org/acme (mode: halt): it \\u202espends <!channel>"
         );
         assert_eq!(
             message.body,

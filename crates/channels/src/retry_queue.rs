@@ -1,39 +1,45 @@
-//! What a channel has still to be told, and when it is tried again.
+//! The undelivered notifications of one channel, with exponential backoff for retries.
+//!
+//! The queue exists only in the leader's memory. The saved cursor never passes a queued entry, so a
+//! new leader rebuilds the queue from the audit log.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use audit::Entry;
 
-/// Messages that wait, or that failed: beyond them nothing is read until one is done with.
-const WAITING_MAX: usize = 1_000;
-/// The pause after a first failure; it doubles, up to the longest: a question is open for some minutes only.
-const FIRST_PAUSE: Duration = Duration::from_secs(2);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// A message that nobody took for so long is given up.
-const GIVEN_UP: Duration = Duration::from_secs(24 * 3_600);
+/// When this many notifications are queued, the channel stops reading the audit log (backpressure).
+const QUEUED_MAX: usize = 1_000;
+/// The delay after the first failure. It doubles up to `BACKOFF_MAX`, which is short because an
+/// approval request stays open for only a few minutes.
+const BACKOFF_INITIAL: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// A notification is abandoned after failing for this long.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Debug)]
 pub struct Queue {
+    /// The sequence number of the last audit entry that was read.
     read_to: u64,
-    /// By sequence.
-    waiting: BTreeMap<u64, Waiting>,
+    /// The queued notifications, keyed by audit sequence number.
+    pending: BTreeMap<u64, Delivery>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct Delivery {
     entry: Entry,
-    /// When it is tried.
-    at: Instant,
-    pause: Duration,
+    /// The time of the next delivery attempt.
+    due_at: Instant,
+    backoff: Duration,
     failing_since: Option<Instant>,
 }
 
 impl Queue {
+    /// Creates an empty queue that starts after the given audit sequence number.
     pub const fn after(sequence: u64) -> Self {
         Self {
             read_to: sequence,
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
         }
     }
 
@@ -42,68 +48,71 @@ impl Queue {
     }
 
     pub fn is_full(&self) -> bool {
-        self.waiting.len() >= WAITING_MAX
+        self.pending.len() >= QUEUED_MAX
     }
 
-    /// Everything up to here is done with.
+    /// Returns the sequence number up to which every entry has been handled.
     pub fn told_to(&self) -> u64 {
-        self.waiting
+        self.pending
             .first_key_value()
             .map_or(self.read_to, |(sequence, _)| sequence.saturating_sub(1))
     }
 
-    /// Takes an entry in that the channel wants to hear of so long after it happened; passes over one that it does not.
-    pub fn read(&mut self, entry: &Entry, after: Option<Duration>) {
+    /// Marks an entry as read. If `delay` is set, it also queues the entry for delivery after that
+    /// delay.
+    pub fn read(&mut self, entry: &Entry, delay: Option<Duration>) {
         self.read_to = self.read_to.max(entry.sequence);
-        if let Some(after) = after {
-            let waiting = Waiting {
+        if let Some(delay) = delay {
+            let pending = Delivery {
                 entry: entry.clone(),
-                at: Instant::now().checked_add(after).unwrap_or_else(Instant::now),
-                pause: FIRST_PAUSE,
+                due_at: Instant::now().checked_add(delay).unwrap_or_else(Instant::now),
+                backoff: BACKOFF_INITIAL,
                 failing_since: None,
             };
-            self.waiting.insert(entry.sequence, waiting);
+            self.pending.insert(entry.sequence, pending);
         }
     }
 
-    /// The one whose turn has come: what was never tried goes first, so that one that always fails holds up no other.
+    /// Returns the next entry that is due. First attempts precede retries, so a notification that
+    /// always fails does not block the others.
     pub fn next(&self, now: Instant) -> Option<Entry> {
-        let due = self.waiting.values().filter(|waiting| waiting.at <= now);
-        let next = due.min_by_key(|waiting| {
+        let due = self.pending.values().filter(|pending| pending.due_at <= now);
+        let next = due.min_by_key(|pending| {
             (
-                waiting.failing_since.is_some(),
-                waiting.at,
-                waiting.entry.sequence,
+                pending.failing_since.is_some(),
+                pending.due_at,
+                pending.entry.sequence,
             )
         });
-        next.map(|waiting| waiting.entry.clone())
+        next.map(|pending| pending.entry.clone())
     }
 
     pub fn done(&mut self, sequence: u64) {
-        self.waiting.remove(&sequence);
+        self.pending.remove(&sequence);
     }
 
-    /// Puts it off; says whether it is given up.
+    /// Records a failure and schedules a retry. Returns true if the notification is abandoned
+    /// instead.
     pub fn failed(&mut self, sequence: u64, now: Instant) -> bool {
-        let Some(waiting) = self.waiting.get_mut(&sequence) else {
+        let Some(pending) = self.pending.get_mut(&sequence) else {
             return false;
         };
-        let since = *waiting.failing_since.get_or_insert(now);
-        waiting.at = now.checked_add(waiting.pause).unwrap_or(now);
-        waiting.pause = waiting.pause.saturating_mul(2).min(LONGEST_PAUSE);
-        let given_up = now.duration_since(since) >= GIVEN_UP;
-        if given_up {
-            tracing::error!(sequence, "a message was given up: nobody took it for a day");
-            self.waiting.remove(&sequence);
+        let since = *pending.failing_since.get_or_insert(now);
+        pending.due_at = now.checked_add(pending.backoff).unwrap_or(now);
+        pending.backoff = pending.backoff.saturating_mul(2).min(BACKOFF_MAX);
+        let is_abandoned = now.duration_since(since) >= DELIVERY_TIMEOUT;
+        if is_abandoned {
+            tracing::error!(sequence, "abandoned a notification after 24 hours of failed deliveries");
+            self.pending.remove(&sequence);
         }
-        given_up
+        is_abandoned
     }
 
-    /// Since when the one fails that has failed longest.
+    /// Returns the time of the earliest failure among the queued notifications.
     pub fn failing_since(&self) -> Option<Instant> {
-        self.waiting
+        self.pending
             .values()
-            .filter_map(|waiting| waiting.failing_since)
+            .filter_map(|pending| pending.failing_since)
             .min()
     }
 }
@@ -115,7 +124,7 @@ mod tests {
     use audit::{Entry, Kind};
     use decision::Timestamp;
 
-    use super::{GIVEN_UP, LONGEST_PAUSE, Queue, WAITING_MAX};
+    use super::{DELIVERY_TIMEOUT, BACKOFF_MAX, Queue, QUEUED_MAX};
 
     fn entry(sequence: u64) -> Entry {
         Entry {
@@ -125,44 +134,44 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_is_tried_again_and_holds_up_nobody() {
+    fn failed_delivery_is_retried_without_blocking_others() {
         let mut queue = Queue::after(10);
         queue.read(&entry(11), None);
         queue.read(&entry(12), Some(Duration::ZERO));
         queue.read(&entry(13), Some(Duration::ZERO));
         queue.read(&entry(14), None);
-        let begun = Instant::now();
+        let start = Instant::now();
         assert_eq!((queue.read_to(), queue.told_to()), (14, 11));
-        assert_eq!(queue.next(begun).unwrap().sequence, 12);
-        assert!(!queue.failed(12, begun));
-        assert_eq!(queue.next(begun).unwrap().sequence, 13);
+        assert_eq!(queue.next(start).unwrap().sequence, 12);
+        assert!(!queue.failed(12, start));
+        assert_eq!(queue.next(start).unwrap().sequence, 13);
         queue.done(13);
-        // Whoever leads next begins with the one that is open.
-        assert_eq!((queue.next(begun), queue.told_to()), (None, 11));
-        assert_eq!(queue.failing_since(), Some(begun));
-        let later = begun + Duration::from_secs(3);
+        // The cursor stays before the failed entry, so a new leader would retry it.
+        assert_eq!((queue.next(start), queue.told_to()), (None, 11));
+        assert_eq!(queue.failing_since(), Some(start));
+        let later = start + Duration::from_secs(3);
         assert_eq!(queue.next(later).unwrap().sequence, 12);
         queue.done(12);
         assert_eq!((queue.told_to(), queue.failing_since()), (14, None));
     }
 
     #[test]
-    fn pauses_grow_and_end_with_the_day() {
+    fn delivery_backs_off_and_is_abandoned_after_a_day() {
         let mut queue = Queue::after(0);
         queue.read(&entry(1), Some(Duration::ZERO));
-        let (begun, mut now, mut tries) = (Instant::now(), Instant::now(), 0);
+        let (start, mut now, mut tries) = (Instant::now(), Instant::now(), 0);
         while !queue.failed(1, now) {
             tries += 1;
             assert!(queue.next(now).is_none());
-            now += LONGEST_PAUSE;
+            now += BACKOFF_MAX;
             assert!(queue.next(now).is_some());
         }
-        assert!(now - begun >= GIVEN_UP && tries > 100);
+        assert!(now - start >= DELIVERY_TIMEOUT && tries > 100);
         assert_eq!(queue.told_to(), 1);
     }
 
     #[test]
-    fn a_channel_that_nobody_hears_takes_so_much_memory_and_no_more() {
+    fn queue_size_is_bounded() {
         let mut queue = Queue::after(0);
         for sequence in 1.. {
             if queue.is_full() {
@@ -170,7 +179,7 @@ mod tests {
             }
             queue.read(&entry(sequence), Some(Duration::from_secs(60)));
         }
-        assert_eq!(queue.waiting.len(), WAITING_MAX);
+        assert_eq!(queue.pending.len(), QUEUED_MAX);
         assert!(queue.next(Instant::now()).is_none());
     }
 }

@@ -1,41 +1,46 @@
-//! Messages of a Slack app, and the buttons in them. Whoever presses one decides as in the console: Slack says who it was, and
-//! the settings say which person that is.
-
-use std::collections::BTreeMap;
+//! Posts notifications to Slack and verifies clicks on their approve and reject buttons.
+//!
+//! Slack authenticates each click with an HMAC signature over a timestamp and the request body. The
+//! channel configuration maps the Slack user to a Haltgate identity, and the server then submits
+//! the decision through the same RPC as the console.
 
 use decision::{hex, unhex};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::Request;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use outbound::HttpClient;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::config::Slack;
+use crate::error::ChannelError;
 use crate::message::{Message, visible};
-use crate::transport::{AGENT, read};
+use crate::{http, secret};
 
-/// Slack refuses longer texts.
+/// The maximum length of a text block. Slack rejects blocks that are much longer.
 const CHARS_MAX: usize = 2_900;
-/// How old a press may be, seconds: Slack's own rule against ones that somebody kept.
-const OLD: u64 = 300;
+/// The maximum age of a signed request. Slack recommends this window to prevent replay attacks.
+const REPLAY_WINDOW_SECS: u64 = 300;
 
-/// What somebody pressed.
+/// A button click whose signature has been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ButtonAction {
-    /// Their user id, for whom no person is set where `person` is none.
+    /// The Slack user ID.
     pub user: String,
+    /// The Haltgate identity that `decide.users` maps the user to, if any.
     pub person: Option<String>,
     /// `approve` or `reject`.
     pub decision: String,
+    /// The ID of the approval request.
     pub approval: String,
-    /// Digest of what the message showed.
+    /// The digest of the information that the message displayed.
     pub shown: Vec<u8>,
-    /// The same where Slack sends it again.
+    /// An idempotency key, which stays the same if Slack redelivers the click.
     pub request: String,
-    /// Where the message is rewritten, and what it says.
-    answer_to: String,
+    /// The URL for updating the original message.
+    response_url: String,
+    /// The text of the original message.
     message: String,
 }
 
@@ -45,11 +50,11 @@ struct Payload {
     actions: Vec<Action>,
     response_url: String,
     #[serde(default)]
-    message: Original,
+    message: OriginalMessage,
 }
 
 #[derive(Deserialize, Default)]
-struct Original {
+struct OriginalMessage {
     text: String,
 }
 
@@ -65,58 +70,51 @@ struct Action {
 }
 
 impl Slack {
-    pub(crate) async fn send(&self, message: &Message) -> Result<(), String> {
+    pub(crate) async fn send(&self, message: &Message) -> Result<(), ChannelError> {
         let request = Request::post(format!("{}/chat.postMessage", self.url))
-            .header(AUTHORIZATION, format!("Bearer {}", read(&self.token)?));
-        let answer = self.post(request, &self.written(message)).await?;
-        // Slack says 200 and, in the body, whether it took it.
-        match answer.get("ok").and_then(Value::as_bool) {
-            Some(true) => Ok(()),
-            _ => {
-                let why = answer.get("error").and_then(Value::as_str);
-                Err(format!("Slack says {}", why.unwrap_or("nothing that we know")))
-            }
+            .header(AUTHORIZATION, format!("Bearer {}", secret::read(&self.token)?));
+        let response = self.post(request, &self.render(message)).await?;
+        // Slack returns status 200 even on failure, and reports the result in the body.
+        if response.get("ok").and_then(Value::as_bool) == Some(true) {
+            return Ok(());
         }
+        let code = response.get("error").and_then(Value::as_str);
+        Err(ChannelError::Slack(code.unwrap_or("unknown error").to_owned()))
     }
 
-    async fn post(&self, request: hyper::http::request::Builder, body: &Value) -> Result<Value, String> {
-        let request = request
-            .header(CONTENT_TYPE, "application/json; charset=utf-8")
-            .header(USER_AGENT, AGENT)
-            .body(body.to_string().into_bytes());
-        let outbound = HttpClient::new(None, self.allow_private_addresses).map_err(|error| error.to_string())?;
-        let answer = outbound.send(request.map_err(|error| error.to_string())?).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        match answer.status().is_success() {
-            true => Ok(serde_json::from_slice(answer.body()).unwrap_or_default()),
-            false => Err(format!("Slack answered {}", answer.status())),
-        }
+    async fn post(&self, request: hyper::http::request::Builder, body: &Value) -> Result<Value, ChannelError> {
+        let client = HttpClient::new(None, self.allow_private_addresses)?;
+        let request = request.header(CONTENT_TYPE, "application/json; charset=utf-8");
+        let response = http::send(&client, request, body.to_string()).await?;
+        Ok(serde_json::from_slice(&response).unwrap_or_default())
     }
 
-    /// Other people's text is plain: in `mrkdwn` it could name a conversation, or hide a link behind another.
-    fn written(&self, message: &Message) -> Value {
-        let plain = |text: &str| json!({ "type": "section", "text": { "type": "plain_text", "text": cut(text), "emoji": false } });
+    /// Builds the `chat.postMessage` payload. Untrusted text goes into `plain_text` blocks, because
+    /// in `mrkdwn` it could mention a channel or disguise a link.
+    fn render(&self, message: &Message) -> Value {
+        let plain = |text: &str| json!({ "type": "section", "text": { "type": "plain_text", "text": truncate(text), "emoji": false } });
         let link = message.url.as_ref().map(|url| {
             json!({ "type": "section", "text": { "type": "mrkdwn", "text": format!("<{url}|Open in the console>") } })
         });
-        let params = arguments(message).as_deref().map(plain);
+        let params = display_params(message).as_deref().map(plain);
         let blocks = [Some(plain(&message.line)), params, self.buttons(message), link];
         let blocks: Vec<Value> = blocks.into_iter().flatten().collect();
-        json!({ "channel": self.channel, "text": markup(&message.line), "blocks": blocks, "unfurl_links": false })
+        json!({ "channel": self.channel, "text": escape_mrkdwn(&message.line), "blocks": blocks, "unfurl_links": false })
     }
 
-    /// Nobody approves what the message does not show whole.
+    /// Builds the decision buttons. The approve button appears only if the message displays the
+    /// complete arguments.
     fn buttons(&self, message: &Message) -> Option<Value> {
         let (approval, digest) = message.question.as_ref().filter(|_| self.decide.is_some())?;
-        let params = arguments(message).unwrap_or_default();
-        let is_whole = !params.is_empty() && params.chars().count() <= CHARS_MAX;
+        let params = display_params(message).unwrap_or_default();
+        let shows_all_params = !params.is_empty() && params.chars().count() <= CHARS_MAX;
         let button = |decision: &str, label: &str, style: &str| {
             json!({
                 "type": "button", "style": style, "value": format!("{decision} {approval} {digest}"), "action_id": decision,
                 "text": { "type": "plain_text", "text": label },
             })
         };
-        let approve = is_whole.then(|| button("approve", "Approve this call", "primary"));
+        let approve = shows_all_params.then(|| button("approve", "Approve this call", "primary"));
         let buttons: Vec<Value> = [approve, Some(button("reject", "Reject", "danger"))]
             .into_iter()
             .flatten()
@@ -124,12 +122,16 @@ impl Slack {
         Some(json!({ "type": "actions", "elements": buttons }))
     }
 
-    /// Reads what Slack posts when somebody presses a button; none where this app's secret does not vouch for it now.
-    pub fn pressed(&self, timestamp: &str, signature: &str, body: &[u8], now: u64) -> Option<ButtonAction> {
+    /// Verifies and parses the request that Slack sends for a button click. `now` is the Unix time
+    /// in seconds.
+    ///
+    /// Returns `None` if the HMAC signature is invalid, the timestamp is outside the replay window,
+    /// or the payload is malformed.
+    pub fn verify_click(&self, timestamp: &str, signature: &str, body: &[u8], now: u64) -> Option<ButtonAction> {
         let decide = self.decide.as_ref()?;
         let signed_at: u64 = timestamp.parse().ok()?;
-        let secret = read(&decide.signing_secret)
-            .inspect_err(|why| tracing::warn!(why, "a button in Slack does nothing"));
+        let secret = secret::read(&decide.signing_secret)
+            .inspect_err(|error| tracing::warn!(%error, "cannot verify a Slack button click"));
         let mut mac = Hmac::<Sha256>::new_from_slice(secret.ok()?.as_bytes()).ok()?;
         mac.update(format!("v0:{timestamp}:").as_bytes());
         mac.update(body);
@@ -137,44 +139,42 @@ impl Slack {
         let (_, payload) = form_urlencoded::parse(body).find(|(name, _)| name == "payload")?;
         let payload: Payload = serde_json::from_str(&payload).ok()?;
         let action = payload.actions.into_iter().next()?;
-        let mut words = action.value.split(' ').map(str::to_owned);
-        let (decision, approval, shown) = (words.next()?, words.next()?, words.next()?);
+        let mut parts = action.value.split(' ').map(str::to_owned);
+        let (decision, approval, shown) = (parts.next()?, parts.next()?, parts.next()?);
         let request = Sha256::digest(format!(
             "{} {} {}",
             payload.user.id, action.action_ts, action.value
         ));
-        (now.abs_diff(signed_at) <= OLD).then(|| ButtonAction {
+        (now.abs_diff(signed_at) <= REPLAY_WINDOW_SECS).then(|| ButtonAction {
             person: decide.users.get(&payload.user.id).cloned(),
             user: payload.user.id,
             decision,
             approval,
             shown: unhex(&shown).unwrap_or_default(),
             request: hex(&request),
-            answer_to: payload.response_url,
+            response_url: payload.response_url,
             message: payload.message.text,
         })
     }
 
-    /// Writes what came of it: in the place of the message where it is decided, else for whoever pressed alone.
-    pub async fn answer(&self, pressed: &ButtonAction, said: &str, is_decided: bool) {
+    /// Reports the result of a click in Slack. A successful decision updates the original message.
+    /// A failure is shown only to the user who clicked.
+    pub async fn respond(&self, action: &ButtonAction, text: &str, is_decided: bool) {
         let body = match is_decided {
             true => {
-                json!({ "replace_original": true, "text": format!("{}\n{}", pressed.message, markup(said)) })
+                json!({ "replace_original": true, "text": format!("{}\n{}", action.message, escape_mrkdwn(text)) })
             }
-            false => json!({ "replace_original": false, "response_type": "ephemeral", "text": markup(said) }),
+            false => json!({ "replace_original": false, "response_type": "ephemeral", "text": escape_mrkdwn(text) }),
         };
-        if let Err(why) = self.post(Request::post(&pressed.answer_to), &body).await {
-            tracing::warn!(
-                why,
-                approval = pressed.approval,
-                "what came of a button in Slack is not said there"
-            );
+        if let Err(error) = self.post(Request::post(&action.response_url), &body).await {
+            tracing::warn!(%error, approval = action.approval, "failed to report the result of a button click to Slack");
         }
     }
 }
 
-/// The arguments for people: what would not show, or would as another character, is written as JSON escapes it.
-fn arguments(message: &Message) -> Option<String> {
+/// Formats the arguments for display. Invisible characters, and sequences that Slack would decode
+/// as HTML entities, are written as JSON escapes.
+fn display_params(message: &Message) -> Option<String> {
     let mut shown = visible(message.params.as_deref()?);
     for entity in ["amp;", "lt;", "gt;"] {
         shown = shown.replace(&format!("&{entity}"), &format!("\\u0026{entity}"));
@@ -182,27 +182,17 @@ fn arguments(message: &Message) -> Option<String> {
     Some(shown)
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     let more = text.chars().nth(CHARS_MAX).map(|_| '…');
     text.chars().take(CHARS_MAX).chain(more).collect()
 }
 
-/// Text that is read as `mrkdwn`, and is none.
-fn markup(text: &str) -> String {
-    cut(text)
+/// Truncates and escapes text for a field that Slack parses as `mrkdwn`.
+fn escape_mrkdwn(text: &str) -> String {
+    truncate(text)
         .replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")
-}
-
-/// Who decides by buttons.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Decide {
-    /// File of the app's signing secret.
-    pub signing_secret: std::path::PathBuf,
-    /// Slack's user ids, and which person each is: `org/acme/approver/ada`.
-    pub users: BTreeMap<String, String>,
 }
 
 #[cfg(test)]
@@ -210,16 +200,14 @@ mod tests {
     use hmac::{Hmac, KeyInit as _, Mac as _};
     use sha2::Sha256;
 
-    use super::{ButtonAction, Decide};
-    use crate::config::Slack;
+    use crate::config::{Decide, Slack};
     use crate::message::tests::{asked, stopped};
 
-    /// Slack's own example (docs.slack.dev, "Verifying requests from Slack").
+    /// The example secret from Slack's guide "Verifying requests from Slack".
     const SECRET: &str = "8f742231b10e8888abcd99yyyzzz85a5";
 
     fn slack() -> Slack {
-        let file = std::env::temp_dir().join(format!("haltgate-slack-{}", std::process::id()));
-        std::fs::write(&file, SECRET).unwrap();
+        let file = std::path::PathBuf::new();
         Slack {
             token: file.clone(),
             channel: "C1".to_owned(),
@@ -232,15 +220,15 @@ mod tests {
         }
     }
 
-    fn signed(timestamp: &str, body: &str) -> String {
+    fn sign(timestamp: &str, body: &str) -> String {
         let mut mac = Hmac::<Sha256>::new_from_slice(SECRET.as_bytes()).unwrap();
         mac.update(format!("v0:{timestamp}:{body}").as_bytes());
         format!("v0={}", decision::hex(&mac.finalize().into_bytes()))
     }
 
     #[test]
-    fn nobody_writes_markup_into_slack() {
-        let post = slack().written(&stopped());
+    fn untrusted_text_is_not_rendered_as_markup() {
+        let post = slack().render(&stopped());
         assert!(!post["text"].as_str().unwrap().contains("<!channel>"), "{post}");
         assert_eq!(post["blocks"][0]["text"]["type"], "plain_text");
         assert_eq!(
@@ -250,9 +238,9 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_shown_whole_has_a_button_that_approves() {
+    fn approve_button_requires_complete_params() {
         let buttons = |params: Option<String>| -> Vec<String> {
-            let post = slack().written(&asked(params));
+            let post = slack().render(&asked(params));
             let actions = post["blocks"]
                 .as_array()
                 .unwrap()
@@ -272,8 +260,8 @@ mod tests {
     }
 
     #[test]
-    fn arguments_hide_nothing_from_whoever_approves_them() {
-        let post = slack().written(&asked(Some("[\"\u{202e}009\",\"a&b&lt;\"]".to_owned())));
+    fn params_escape_invisible_characters_and_entities() {
+        let post = slack().render(&asked(Some("[\"\u{202e}009\",\"a&b&lt;\"]".to_owned())));
         assert_eq!(
             post["blocks"][1]["text"]["text"],
             r#"["\u202e009","a&b\u0026lt;"]"#
@@ -281,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_press_counts_where_slack_vouches_for_it_now() {
+    fn click_requires_a_valid_signature_within_the_replay_window() {
         let body = |user: &str| {
             let payload = serde_json::json!({
                 "type": "block_actions", "user": { "id": user, "team_id": "T1" }, "response_url": "https://hooks.slack.com/a",
@@ -290,15 +278,18 @@ mod tests {
             let encoded = form_urlencoded::Serializer::new(String::new())
                 .append_pair("payload", &payload.to_string())
                 .finish();
-            (signed("1531420618", &encoded), encoded)
+            (sign("1531420618", &encoded), encoded)
         };
-        let slack = slack();
+        let secret_file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&secret_file, SECRET).unwrap();
+        let mut slack = slack();
+        slack.decide.as_mut().unwrap().signing_secret = secret_file.path().to_owned();
         let now = 1_531_420_620;
         let (signature, posted) = body("U1");
         let pressed = slack
             .pressed("1531420618", &signature, posted.as_bytes(), now)
             .unwrap();
-        let ButtonAction {
+        let super::ButtonAction {
             decision,
             approval,
             shown,
@@ -310,48 +301,48 @@ mod tests {
             ("approve", "apr_1", &[1, 1][..])
         );
         assert_eq!(person.as_deref(), Some("org/acme/approver/ada"));
-        let again = slack
+        let redelivered = slack
             .pressed("1531420618", &signature, posted.as_bytes(), now + 9)
             .unwrap();
-        assert_eq!(again, pressed, "Slack sends it again");
+        assert_eq!(redelivered, pressed, "a redelivered click must parse to the same action");
 
-        let (others, stranger) = body("U2");
+        let (unmapped_signature, unmapped_body) = body("U2");
         assert_eq!(
             slack
-                .pressed("1531420618", &others, stranger.as_bytes(), now)
+                .pressed("1531420618", &unmapped_signature, unmapped_body.as_bytes(), now)
                 .unwrap()
                 .person,
             None
         );
-        for (what, timestamp, signature, body, now) in [
+        for (case, timestamp, signature, body, now) in [
             (
-                "six minutes old",
+                "outside the replay window",
                 "1531420618",
                 signature.as_str(),
                 posted.as_str(),
                 now + 360,
             ),
-            ("another time", "1531420619", &signature, &posted, now),
-            ("another body", "1531420618", &signature, &stranger, now),
-            ("another signature", "1531420618", "v0=00", &posted, now),
-            ("none", "1531420618", "", &posted, now),
+            ("wrong timestamp", "1531420619", &signature, &posted, now),
+            ("wrong body", "1531420618", &signature, &unmapped_body, now),
+            ("wrong signature", "1531420618", "v0=00", &posted, now),
+            ("missing signature", "1531420618", "", &posted, now),
         ] {
             assert_eq!(
                 slack.pressed(timestamp, signature, body.as_bytes(), now),
                 None,
-                "{what}"
+                "{case}"
             );
         }
     }
 
-    /// The body and signature that Slack publishes for those who write this.
+    /// Checks the signing helper against the test vector in Slack's documentation.
     #[test]
-    fn slacks_own_example_is_signed_as_we_read_it() {
+    fn signature_matches_the_slack_test_vector() {
         let body = "token=xyzz0WbapA4vBCDEFasx0q6G&team_id=T1DC2JH3J&team_domain=testteamnow&channel_id=G8PSS9T3V&channel_name=foobar\
                     &user_id=U2CERLKJA&user_name=roadrunner&command=%2Fwebhook-collect&text=\
                     &response_url=https%3A%2F%2Fhooks.slack.com%2Fcommands%2FT1DC2JH3J%2F397700885554%2F96rGlfmibIGlgcZRskXaIFfN\
                     &trigger_id=398738663015.47445629121.803a0bc887a14d10d2c447fce8b6703c";
         let signature = "v0=a2114d57b48eac39b9ad189dd8316235a7b4a8d21a10bd27519666489c69b503";
-        assert_eq!(signed("1531420618", body), signature);
+        assert_eq!(sign("1531420618", body), signature);
     }
 }

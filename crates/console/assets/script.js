@@ -1,179 +1,185 @@
-// Keeps a page current. The server says that something changed; this fetches the page again and replaces its live region.
-// Without it every page works the same, after a reload.
+// Keeps the page up to date. When the server signals a change, this script fetches the page again
+// and replaces its live region. Every page also works without JavaScript, but must then be reloaded
+// manually.
 "use strict";
 
-const BEATS_MISSED = 4500; // The server speaks every 2 s: after twice that nothing is known.
+const HEARTBEAT_TIMEOUT_MS = 4500; // The server sends an event at least every 2 seconds.
 const FIELDS = "input:not([type=hidden]), textarea, select";
 
 const live = document.getElementById("live");
-const said = document.getElementById("said");
+const announcer = document.getElementById("announcer");
 const region = () => document.getElementById("live-region");
 
-// --- the live region -------------------------------------------------------------------------------
+// Updating the live region
 
-// What the server wrote, without what differs each time.
-function written(within) {
-  const copy = within.cloneNode(true);
-  for (const one of copy.querySelectorAll("[name=request_id], [data-left]")) one.remove();
+// Returns the markup without the parts that change on every request, for comparison.
+function stableMarkup(container) {
+  const copy = container.cloneNode(true);
+  for (const node of copy.querySelectorAll("[name=request_id], [data-left]")) node.remove();
   return copy.innerHTML;
 }
 
-const wordsOf = (within) => [...within.querySelectorAll("[data-said]")].map((one) => one.dataset.said).join(". ");
+const announcements = (container) => [...container.querySelectorAll("[data-said]")].map((node) => node.dataset.said).join(". ");
 
-// A field is known by its form and name, everything else by where it leads or what it says. Forms that lead to one place are
-// told apart by what their buttons do: one that is named itself changes its words.
-function nameOf(element) {
+// Returns a key that identifies an element across updates. Fields are identified by form and name,
+// and other elements by link target or text. Forms with the same action are distinguished by their
+// button text. Buttons with an ID are skipped because their text changes.
+function elementKey(element) {
   if (element.id) return element.id;
   const button = element.form && element.form.querySelector("button:not([id])");
-  const does = button ? button.textContent : "";
-  const form = element.form && element.form.getAttribute("action") + element.form.parentElement.tagName + does;
-  const words = element.matches("button, summary") ? element.textContent : "";
-  return [element.tagName, form, element.name, element.getAttribute("href"), words].join(" ");
+  const buttonText = button ? button.textContent : "";
+  const form = element.form && element.form.getAttribute("action") + element.form.parentElement.tagName + buttonText;
+  const text = element.matches("button, summary") ? element.textContent : "";
+  return [element.tagName, form, element.name, element.getAttribute("href"), text].join(" ");
 }
 
-function isTouched(field) {
+function isEdited(field) {
   if ("kept" in field.dataset) return true;
   if (field.type === "checkbox") return field.checked !== field.defaultChecked;
   if (field.tagName === "SELECT") return field.selectedIndex > 0;
   return field.value !== field.defaultValue;
 }
 
-// What was refused is in its fields still, and nobody has typed it on this page.
+// After a failed submission, the server fills in the submitted values. Preserve them as if the user
+// had typed them.
 if (document.querySelector("main > [role=alert]") && region()) {
   for (const field of region().querySelectorAll(FIELDS)) field.dataset.kept = "";
 }
 
-let last = region() && written(region());
+let last = region() && stableMarkup(region());
 
-// Puts the new region in the place of the old one. What people typed, opened and focused stays.
-function replace(next) {
+// Replaces the live region, and preserves typed values, expanded sections, focus and scroll
+// position.
+function replaceRegion(next) {
   const old = region();
-  const now = written(next);
+  const now = stableMarkup(next);
   if (now === last) return;
   last = now;
   const focused = old.contains(document.activeElement) && document.activeElement;
-  const name = focused && nameOf(focused);
+  const name = focused && elementKey(focused);
   const selection = focused && focused.matches("textarea, [type=text]") && [focused.selectionStart, focused.selectionEnd];
-  const touched = new Map([...old.querySelectorAll(FIELDS)].filter(isTouched).map((field) => [nameOf(field), field]));
-  const open = new Map([...old.querySelectorAll("summary")].map((one) => [one.textContent, one.parentElement.open]));
+  const edited = new Map([...old.querySelectorAll(FIELDS)].filter(isEdited).map((field) => [elementKey(field), field]));
+  const open = new Map([...old.querySelectorAll("summary")].map((node) => [node.textContent, node.parentElement.open]));
   for (const field of next.querySelectorAll(FIELDS)) {
-    const before = touched.get(nameOf(field));
+    const before = edited.get(elementKey(field));
     if (before && field.type === "checkbox") field.checked = before.checked;
     else if (before) field.value = before.value;
   }
   for (const summary of next.querySelectorAll("summary")) {
     if (open.has(summary.textContent)) summary.parentElement.open = open.get(summary.textContent);
   }
-  const [top, words] = [window.scrollY, wordsOf(old)];
+  const [top, text] = [window.scrollY, announcements(old)];
   old.replaceWith(document.adoptNode(next));
-  nameTheStop();
-  const again = name && [...next.querySelectorAll("a, button, summary, " + FIELDS)].find((one) => nameOf(one) === name);
-  if (again) {
-    again.focus({ preventScroll: true });
-    if (selection) again.setSelectionRange(...selection);
+  updateStopButton();
+  const refocus = name && [...next.querySelectorAll("a, button, summary, " + FIELDS)].find((node) => elementKey(node) === name);
+  if (refocus) {
+    refocus.focus({ preventScroll: true });
+    if (selection) refocus.setSelectionRange(...selection);
   }
   window.scrollTo({ top, behavior: "instant" });
-  if (wordsOf(next) !== words) said.textContent = wordsOf(next);
+  if (announcements(next) !== text) said.textContent = announcements(next);
 }
 
-let looking = false;
-let isSeen = true;
-let asked = false;
+let isRefreshing = false;
+let isCurrent = true;
+let isRefreshQueued = false;
 
-async function look() {
-  asked = looking;
-  if (looking) return;
-  looking = true;
+async function refresh() {
+  isRefreshQueued = isRefreshing;
+  if (isRefreshing) return;
+  isRefreshing = true;
   try {
-    const answer = await fetch(location.href, { cache: "no-store", headers: { "X-Haltgate-Poll": "1" } });
-    // Signed out meanwhile: the page says how to come back.
-    if (answer.status === 401) return location.reload();
-    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+    const response = await fetch(location.href, { cache: "no-store", headers: { "X-Haltgate-Poll": "1" } });
+    // The session has ended. Reloading shows the sign-in page.
+    if (response.status === 401) return location.reload();
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
     const next = page.getElementById("live-region");
-    isSeen = answer.ok && next !== null;
-    if (isSeen) replace(next);
+    isCurrent = response.ok && next !== null;
+    if (isCurrent) replaceRegion(next);
   } catch {
-    isSeen = false;
+    isCurrent = false;
   } finally {
-    looking = false;
-    show(isSeen ? "on" : "lost");
-    if (asked) look();
+    isRefreshing = false;
+    showStatus(isCurrent ? "on" : "lost");
+    if (isRefreshQueued) refresh();
   }
 }
 
-// --- whether it is current -------------------------------------------------------------------------
+// Connection status
 
-let heard = 0;
-let tried = Date.now();
+let lastEventAt = 0;
+let lastConnectAt = Date.now();
 
-function show(state) {
+function showStatus(state) {
   live.dataset.state = state;
-  const words = state === "on" ? "Live" : "Not live: trying again";
-  if (live.textContent !== words) live.textContent = words;
+  const text = state === "on" ? "Live" : "Disconnected, retrying";
+  if (live.textContent !== text) live.textContent = text;
 }
 
-function hear(name) {
-  heard = Date.now();
-  if (isSeen) show("on");
-  // What changed while nobody listened is looked up, and what could not be read.
-  if (!isSeen || name === "ready" || name === region().dataset.on) look();
+function handleEvent(name) {
+  lastEventAt = Date.now();
+  if (isCurrent) showStatus("on");
+  // Also refresh after reconnecting and after a failed refresh, because changes may have been
+  // missed.
+  if (!isCurrent || name === "ready" || name === region().dataset.on) refresh();
 }
 
-function listen(tell) {
+function listen(broadcast) {
   const stream = new EventSource("/console/events");
   for (const name of ["ready", "approvals", "beat"]) {
     stream.addEventListener(name, () => {
-      tell(name);
-      hear(name);
+      broadcast(name);
+      handleEvent(name);
     });
   }
   stream.onerror = () => {
     stream.close();
-    heard = 0;
-    show("lost");
+    lastEventAt = 0;
+    showStatus("lost");
   };
   return stream;
 }
 
 const tabs = new BroadcastChannel("console");
-tabs.onmessage = (told) => hear(told.data);
+tabs.onmessage = (message) => handleEvent(message.data);
 
-// A browser has six connections to one host, so one tab listens for all: the one that has the lock. It has it until it goes, or
-// until another hears nothing of it and takes it away.
-function lead(how) {
+// Browsers allow only six connections per host, so the tab that holds this lock opens one event
+// stream and broadcasts to the others. It keeps the lock until it closes, or until another tab
+// stops receiving events and steals the lock.
+function requestStreamLock(lockOptions) {
   let stream = null;
-  tried = Date.now();
-  const leads = () => {
+  lastConnectAt = Date.now();
+  const holdLock = () => {
     stream = listen((name) => tabs.postMessage(name));
     return new Promise(() => {});
   };
-  navigator.locks.request("console", how, leads).catch(() => stream && stream.close());
+  navigator.locks.request("console", lockOptions, holdLock).catch(() => stream && stream.close());
 }
 
 let seconds = 0;
 
 function everySecond() {
   for (const left of document.querySelectorAll("[data-left]")) {
-    const rest = Math.max(0, left.dataset.left - 1);
-    left.dataset.left = rest;
-    const minutes = rest >= 60 ? Math.floor(rest / 60) + " min " : "";
-    left.textContent = rest ? minutes + String(rest % 60).padStart(minutes ? 2 : 1, "0") + " s" : "over";
+    const remaining = Math.max(0, left.dataset.left - 1);
+    left.dataset.left = remaining;
+    const minutes = remaining >= 60 ? Math.floor(remaining / 60) + " min " : "";
+    left.textContent = rest ? minutes + String(rest % 60).padStart(minutes ? 2 : 1, "0") + " s" : "expired";
   }
   if (!live) return;
   const now = Date.now();
-  if (now - heard > BEATS_MISSED) {
-    if (heard) show("lost");
-    if (now - tried > BEATS_MISSED) lead({ steal: true });
+  if (now - lastEventAt > HEARTBEAT_TIMEOUT_MS) {
+    if (lastEventAt) showStatus("lost");
+    if (now - lastConnectAt > HEARTBEAT_TIMEOUT_MS) requestStreamLock({ steal: true });
   }
   seconds += 1;
   const every = Number(region().dataset.every);
-  if (every && seconds % every === 0) look();
+  if (every && seconds % every === 0) refresh();
 }
 
-// --- what follows the person -----------------------------------------------------------------------
+// User input
 
-// The button says what it stops.
-function nameTheStop() {
+// Shows the current scope on the stop button.
+function updateStopButton() {
   const scope = document.getElementById("scope");
   if (!scope) return;
   const name = scope.value.trim();
@@ -183,16 +189,17 @@ function nameTheStop() {
 }
 
 document.addEventListener("input", (event) => {
-  if (event.target.id === "scope") nameTheStop();
+  if (event.target.id === "scope") updateStopButton();
 });
 
-// What it would cover is the server's to say.
+// Ask the server how many sessions the new scope covers.
 document.addEventListener("change", (event) => {
   if (event.target.id !== "scope") return;
   history.replaceState(null, "", "?scope=" + encodeURIComponent(event.target.value.trim()));
-  look();
+  refresh();
 });
 
+// The j and k keys move the focus to the next and previous row.
 document.addEventListener("keydown", (event) => {
   const step = { j: 1, k: -1 }[event.key];
   if (!step || event.ctrlKey || event.metaKey || event.altKey || event.target.matches(FIELDS)) return;
@@ -201,6 +208,6 @@ document.addEventListener("keydown", (event) => {
   if (next) next.focus();
 });
 
-nameTheStop();
-if (live) lead({});
+updateStopButton();
+if (live) requestStreamLock({});
 setInterval(everySecond, 1000);

@@ -1,4 +1,8 @@
-//! Who looks at a page, and the token that its forms carry.
+//! The current user, the console's cookies, and CSRF tokens.
+//!
+//! A user authenticates with either a session cookie or a client certificate. Browsers send both
+//! automatically, so every form also needs a CSRF token. The token is a hash of an `HttpOnly`
+//! cookie, and any node can verify it without shared state.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -14,90 +18,100 @@ use decision::{Digest, hex};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
-/// What a browser's session is known by. `__Host-`: from this very host, over TLS, for all of it.
-const SESSION: &str = "__Host-haltgate";
-/// What the forms of a person are bound to who shows a certificate: it says nothing of who they are.
-const FORMS: &str = "__Host-haltgate-forms";
+/// The session cookie. The `__Host-` prefix makes browsers accept it only from this exact host,
+/// over TLS, and for the path `/`.
+const SESSION_COOKIE: &str = "__Host-haltgate";
+/// The cookie from which the CSRF token is derived for users with a client certificate. It does not
+/// authenticate the user.
+const CSRF_COOKIE: &str = "__Host-haltgate-forms";
 
-/// What a sign-in is known by while its browser is at a provider's.
-const SIGN_IN: &str = "__Host-haltgate-signin";
-/// Seconds that somebody may take there.
-const SIGN_IN_SECONDS: u32 = 600;
-/// How long a sign-in is good for deciding and releasing: a browser that was left open may be in other hands.
-const LATELY: Duration = Duration::from_secs(15 * 60);
+/// The cookie that identifies an OIDC login while the browser is at the identity provider.
+const LOGIN_COOKIE: &str = "__Host-haltgate-signin";
+/// The time that a user has to complete an OIDC login.
+const LOGIN_TIMEOUT_SECS: u32 = 600;
+/// Deciding an approval or releasing a halt requires a login within this time, because another
+/// person could be using an unattended browser.
+const RECENT_LOGIN_MAX_AGE: Duration = Duration::from_secs(15 * 60);
 
-/// Whom a page is for. Whoever serves the paths puts it into the request's extensions.
+/// The user who made a request. The server authenticates the user and stores this in the request's
+/// extensions as an `Arc`.
 #[derive(Debug)]
 pub struct AuthenticatedUser {
-    /// As certificates have it: `org/acme/approver/ada`.
+    /// The user's identity, such as `org/acme/approver/ada`.
     pub name: String,
+    /// The user's organization, or `None` for a user with cluster-wide scope.
     pub organization: Option<String>,
-    /// What the role has. Pages offer nothing else; the RPCs refuse it whatever a page offers.
+    /// The RPCs that the user's role permits. Pages use this only to hide controls; the RPCs
+    /// enforce authorization themselves.
     pub may: BTreeSet<Rpc>,
+    /// How the user authenticated.
     pub login: Login,
-    /// How long ago they showed who they are. A certificate is shown each time.
+    /// The time since the user authenticated. A client certificate authenticates every request.
     pub signed_in_ago: Duration,
 }
 
+/// The method by which a console user authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Login {
+    /// A TLS client certificate.
     Certificate,
-    /// By a link that was opened here.
+    /// A session cookie, obtained by opening a sign-in link in this browser.
     Browser,
 }
 
-/// What a browser's session is known by, where a request has it.
+/// Returns the value of the session cookie, if the request has one.
 pub fn cookie(headers: &HeaderMap) -> Option<&str> {
-    named(headers, SESSION)
+    find_cookie(headers, SESSION_COOKIE)
 }
 
-/// What a sign-in is known by that began in this browser.
+/// Returns the value of the OIDC login cookie, if a login is in progress in this browser.
 pub fn sign_in_under_way(headers: &HeaderMap) -> Option<&str> {
-    named(headers, SIGN_IN)
+    find_cookie(headers, LOGIN_COOKIE)
 }
 
-fn named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    let all = headers.get_all(header::COOKIE).iter();
-    let mut pairs = all
+fn find_cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    let values = headers.get_all(header::COOKIE).iter();
+    let mut pairs = values
         .filter_map(|line| line.to_str().ok())
         .flat_map(|line| line.split(';'));
     pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-/// The visitor, as pages and forms need it.
+/// The current user and their CSRF token. Handlers use it to render pages and forms.
 #[derive(Debug, Clone)]
 pub struct PageContext {
-    visitor: Arc<AuthenticatedUser>,
-    /// What every form has to say: a page of another origin cannot know it.
-    pub token: Arc<str>,
+    user: Arc<AuthenticatedUser>,
+    /// The CSRF token that every form must submit. It is derived from an `HttpOnly` cookie, so
+    /// pages on other origins cannot compute it.
+    pub csrf_token: Arc<str>,
 }
 
 impl PageContext {
     pub fn may(&self, rpc: Rpc) -> bool {
-        self.visitor.may.contains(&rpc)
+        self.user.may.contains(&rpc)
     }
 
     pub fn name(&self) -> &str {
-        &self.visitor.name
+        &self.user.name
     }
 
     pub fn organization(&self) -> Option<&str> {
-        self.visitor.organization.as_deref()
+        self.user.organization.as_deref()
     }
 
     pub fn login(&self) -> Login {
-        self.visitor.login
+        self.user.login
     }
 
-    /// Refuses whoever has to sign in again before deciding or releasing.
+    /// Fails if the user must sign in again before deciding an approval or releasing a halt.
     pub fn require_recent_login(&self) -> Result<(), RpcError> {
-        if self.visitor.signed_in_ago <= LATELY {
+        if self.user.signed_in_ago <= RECENT_LOGIN_MAX_AGE {
             return Ok(());
         }
-        let minutes = LATELY.as_secs() / 60;
-        let why =
-            format!("you signed in more than {minutes} minutes ago: sign out, sign in again, and repeat it");
-        Err(RpcError::new(Code::PermissionDenied, why))
+        let minutes = RECENT_LOGIN_MAX_AGE.as_secs() / 60;
+        let message =
+            format!("this action requires a sign-in within the last {minutes} minutes; sign out, sign in again, and retry");
+        Err(RpcError::new(Code::PermissionDenied, message))
     }
 }
 
@@ -105,88 +119,91 @@ impl<S: Sync> FromRequestParts<S> for PageContext {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(parts.extensions.get::<Self>().cloned().unwrap_or_else(nobody))
+        Ok(parts.extensions.get::<Self>().cloned().unwrap_or_else(anonymous))
     }
 }
 
-/// Only where the paths are served without a visitor: it may do nothing, and no form of it is taken.
-fn nobody() -> PageContext {
+/// Returns the context for a request without an authenticated user. It has no permissions, and its
+/// random CSRF token matches no form.
+fn anonymous() -> PageContext {
     PageContext {
-        visitor: Arc::new(AuthenticatedUser {
+        user: Arc::new(AuthenticatedUser {
             name: String::new(),
             organization: None,
             may: BTreeSet::new(),
             login: Login::Certificate,
             signed_in_ago: Duration::MAX,
         }),
-        token: random().into(),
+        csrf_token: random().into(),
     }
 }
 
-/// Binds the forms of a page to a cookie: the session's own, or one that is given for nothing else.
+/// Middleware that derives the CSRF token and stores the [`PageContext`] in the request. It sets
+/// the CSRF cookie if a user with a client certificate does not have one yet.
 pub async fn csrf_layer(mut request: Request, next: Next) -> Response {
-    let Some(visitor) = request.extensions().get::<Arc<AuthenticatedUser>>().cloned() else {
+    let Some(user) = request.extensions().get::<Arc<AuthenticatedUser>>().cloned() else {
         return next.run(request).await;
     };
-    let name = match visitor.login {
-        Login::Browser => SESSION,
-        Login::Certificate => FORMS,
+    let name = match user.login {
+        Login::Browser => SESSION_COOKIE,
+        Login::Certificate => CSRF_COOKIE,
     };
-    let had = named(request.headers(), name).filter(|text| text.len() >= 32);
-    let given = had.is_none().then(random);
-    let text = had.or(given.as_deref()).unwrap_or_default();
-    let token = Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes());
-    let token = token.to_string().into();
-    request.extensions_mut().insert(PageContext { visitor, token });
+    let existing = find_cookie(request.headers(), name).filter(|text| text.len() >= 32);
+    let generated = existing.is_none().then(random);
+    let text = existing.or(generated.as_deref()).unwrap_or_default();
+    let csrf_token = Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes());
+    let csrf_token = csrf_token.to_string().into();
+    request.extensions_mut().insert(PageContext { user, csrf_token });
     let mut response = next.run(request).await;
-    if let Some(given) = given.filter(|_| name == FORMS) {
-        give(&mut response, FORMS, &given);
+    if let Some(generated) = generated.filter(|_| name == CSRF_COOKIE) {
+        set_strict_cookie(&mut response, CSRF_COOKIE, &generated);
     }
     response
 }
 
-/// Opens a session in this browser.
+/// Sets the session cookie.
 pub fn sign_in(response: &mut Response, secret: &str) {
-    give(response, SESSION, secret);
+    set_strict_cookie(response, SESSION_COOKIE, secret);
 }
 
-/// Forgets it.
+/// Deletes the session cookie.
 pub fn sign_out(response: &mut Response) {
-    set(
+    append_cookie(
         response,
-        format!("{SESSION}=; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age=0"),
+        format!("{SESSION_COOKIE}=; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age=0"),
     );
 }
 
-/// Has the browser keep what its sign-in is known by; none: forget it. Lax, because the browser comes back from elsewhere.
+/// Sets the OIDC login cookie, or deletes it if `secret` is `None`. It uses `SameSite=Lax` because
+/// the browser returns from the identity provider's site.
 pub fn keep_sign_in(response: &mut Response, secret: Option<&str>) {
-    let (secret, seconds) = secret.map_or(("", 0), |secret| (secret, SIGN_IN_SECONDS));
-    set(
+    let (secret, seconds) = secret.map_or(("", 0), |secret| (secret, LOGIN_TIMEOUT_SECS));
+    append_cookie(
         response,
-        format!("{SIGN_IN}={secret}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={seconds}"),
+        format!("{LOGIN_COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={seconds}"),
     );
 }
 
-fn give(response: &mut Response, name: &str, value: &str) {
-    set(
+fn set_strict_cookie(response: &mut Response, name: &str, value: &str) {
+    append_cookie(
         response,
         format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Strict"),
     );
 }
 
-fn set(response: &mut Response, cookie: String) {
+fn append_cookie(response: &mut Response, cookie: String) {
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         response.headers_mut().append(header::SET_COOKIE, cookie);
     }
 }
 
-/// 256 random bits.
+/// Returns 256 random bits in hexadecimal.
 #[expect(
     clippy::expect_used,
-    reason = "without randomness no form and no request can be told from another"
+    reason = "CSRF protection is not safe without a random source"
 )]
-pub fn random() -> String {
-    let mut drawn = [0; 32];
-    getrandom::fill(&mut drawn).expect("the operating system's random source");
-    hex(&drawn)
+fn random() -> String {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).expect("the operating system's random source is unavailable");
+    hex(&bytes)
 }

@@ -1,4 +1,5 @@
-//! Tells a page that something changed, never what: the page looks again.
+//! The server-sent event stream that tells pages when to refresh. Events carry no data; the page
+//! fetches itself again.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,19 +12,21 @@ use gateway::{Problem, RequestMeta, RpcClient};
 use tokio::time::timeout;
 use wire::proto::haltgate::admin::v1 as admin;
 
-/// How often a page hears that it is still told. One that hears nothing for twice as long says that it is not live.
-const BEAT: Duration = Duration::from_secs(2);
+/// The interval between heartbeat events. A page that misses two of them shows that it is
+/// disconnected.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// `ready`, where nothing is missed from here on; `approvals`, where one changed; `beat`. The end of the RPC's stream ends this
-/// one, and the browser opens another.
+/// Streams `ready` once the subscription is established, `approvals` when an approval request
+/// changes, and `beat` when idle. The stream ends with the underlying RPC, and the browser then
+/// reconnects.
 pub async fn follow(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
-    let told = cluster.follow(&asked, admin::ApprovalsWatchRequest {}).await?;
-    let events = unfold((told, false), async |(mut told, mut is_ready)| {
+    let changes = cluster.follow(&asked, admin::ApprovalsWatchRequest {}).await?;
+    let events = unfold((changes, false), async |(mut changes, mut is_ready)| {
         loop {
-            let name = match timeout(BEAT, told.next()).await {
+            let name = match timeout(HEARTBEAT_INTERVAL, changes.next()).await {
                 Err(_elapsed) => "beat",
                 Ok(Some(Ok(change))) => match (change.approval, is_ready) {
                     (None, _) => {
@@ -31,12 +34,12 @@ pub async fn follow(
                         "ready"
                     }
                     (Some(_), true) => "approvals",
-                    // What was open already is on the page.
+                    // The page already shows the requests that were open before `ready`.
                     (Some(_), false) => continue,
                 },
                 Ok(Some(Err(_)) | None) => return None,
             };
-            return Some((Ok(Event::default().event(name).data("-")), (told, is_ready)));
+            return Some((Ok(Event::default().event(name).data("-")), (changes, is_ready)));
         }
     });
     Ok(Sse::new(events))

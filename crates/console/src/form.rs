@@ -1,7 +1,10 @@
-//! What a form says. It is read here alone, and only where the request comes from a page of ours: nothing else changes anything.
+//! Reads query parameters and submitted forms.
+//!
+//! Every handler that accepts a form uses [`CsrfForm`], which checks the request's origin and its
+//! CSRF token before it exposes any field.
 
 use axum::Form;
-use axum::extract::{FromRequest, FromRequestParts as _, Request};
+use axum::extract::{FromRequest, FromRequestParts as _, Query, Request};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use decision::NanoUsd;
@@ -10,26 +13,40 @@ use wire::{Code, RpcError, ValidationError};
 use crate::auth::PageContext;
 use crate::layout::{Notice, Refresh};
 
+/// The query parameters of a page. Unknown parameters are ignored.
+pub type Wanted = Query<Vec<(String, String)>>;
+
+/// Returns the trimmed value of a query parameter, or an empty string if it is absent.
+pub fn wanted(Query(pairs): &Wanted, name: &str) -> String {
+    find_value(pairs, name)
+}
+
+fn find_value(pairs: &[(String, String)], name: &str) -> String {
+    let found = pairs.iter().find(|(key, _)| key == name);
+    found.map_or(String::new(), |(_, value)| value.trim().to_owned())
+}
+
+/// The fields of a submitted form that has passed the CSRF checks.
 #[derive(Debug)]
 pub struct CsrfForm(Vec<(String, String)>);
 
 impl CsrfForm {
-    /// A field's text; empty where it is missing.
+    /// Returns the trimmed value of a field, or an empty string if it is absent.
     pub fn text(&self, name: &str) -> String {
-        let found = self.0.iter().find(|(known, _)| known == name);
-        found.map_or(String::new(), |(_, text)| text.trim().to_owned())
+        find_value(&self.0, name)
     }
 
-    /// Says whether a box was ticked.
+    /// Returns whether a field is present. For a checkbox, this means that it is checked.
     pub fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|(known, _)| known == name)
+        self.0.iter().any(|(key, _)| key == name)
     }
 
+    /// Returns the form's idempotency key.
     pub fn request_id(&self) -> String {
         self.text("request_id")
     }
 
-    /// Dollars, as people write them.
+    /// Parses a dollar amount, with an optional `$`, into billionths of a dollar.
     pub fn nanos(&self, name: &'static str) -> Result<i64, RpcError> {
         let text = self.text(name);
         let amount = text.trim_start_matches('$').parse::<NanoUsd>();
@@ -44,36 +61,37 @@ impl<S: Send + Sync> FromRequest<S> for CsrfForm {
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
         let (mut parts, body) = request.into_parts();
         let Ok(guest) = PageContext::from_request_parts(&mut parts, state).await;
-        let refused = |failure: &RpcError| {
-            let notice = Notice::failed("Nothing was done.", failure);
-            guest.page("Refused", Refresh::Still, Some(notice), Ok("".into()))
+        let reject = |failure: &RpcError| {
+            let notice = Notice::failed("The request was rejected.", failure);
+            guest.page("Request rejected", Refresh::Still, Some(notice), Ok("".into()))
         };
-        if is_from_elsewhere(&parts.headers) {
-            let why = "this order came from a page that is not the console's";
-            return Err(refused(&RpcError::new(Code::PermissionDenied, why)));
+        if is_cross_origin(&parts.headers) {
+            let message = "CSRF check failed: the form was submitted from another site";
+            return Err(reject(&RpcError::new(Code::PermissionDenied, message)));
         }
         let form = Form::<Vec<(String, String)>>::from_request(Request::from_parts(parts, body), state).await;
-        let Form(fields) = form.map_err(|why| {
-            let status = why.into_response().status();
+        let Form(fields) = form.map_err(|rejection| {
+            let status = rejection.into_response().status();
             let failure = match status.as_u16() {
                 413 => RpcError::new(Code::MessageTooLarge, "the form is too large"),
-                _ => RpcError::new(Code::InvalidRequest, "this is no form of the console"),
+                _ => RpcError::new(Code::InvalidRequest, "the request body is not a valid form"),
             };
-            refused(&failure)
+            reject(&failure)
         })?;
         let posted = Self(fields);
-        if posted.text("form") != *guest.token {
-            let why = "this form is of an earlier sign-in: load the page again, and repeat it";
-            return Err(refused(&RpcError::new(Code::PermissionDenied, why)));
+        if posted.text("form") != *guest.csrf_token {
+            let message = "invalid CSRF token: the form may be from an earlier sign-in; reload the page and try again";
+            return Err(reject(&RpcError::new(Code::PermissionDenied, message)));
         }
         Ok(posted)
     }
 }
 
-/// What browsers say of where a request comes from. One that says nothing has the token to show.
-fn is_from_elsewhere(headers: &HeaderMap) -> bool {
-    let is = |name: &str, expected: &str| headers.get(name).is_none_or(|value| value == expected);
+/// Detects a cross-origin request from its `Sec-Fetch-Site` and `Origin` headers. A request without
+/// these headers passes, but it still needs the CSRF token.
+fn is_cross_origin(headers: &HeaderMap) -> bool {
+    let absent_or_equal = |name: &str, expected: &str| headers.get(name).is_none_or(|value| value == expected);
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let own = format!("https://{}", host.unwrap_or_default());
-    !is("sec-fetch-site", "same-origin") || !is(header::ORIGIN.as_str(), &own)
+    let own_origin = format!("https://{}", host.unwrap_or_default());
+    !absent_or_equal("sec-fetch-site", "same-origin") || !absent_or_equal(header::ORIGIN.as_str(), &own_origin)
 }

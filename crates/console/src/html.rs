@@ -1,11 +1,17 @@
-//! Pages as they are written. Names, notes and arguments come from agents and other people: each text is escaped, and what a
-//! reader would not see is made visible, because nothing here writes a text otherwise.
+//! A small HTML builder that prevents cross-site scripting (XSS).
+//!
+//! Names, notes and arguments come from agents and other users, and are untrusted. A string can
+//! become [`Html`] only through escaping, and tag and attribute names must be static. Invisible and
+//! bidirectional control characters are displayed as escapes, so that they cannot mislead an
+//! approver.
 
-use std::fmt::Write as _;
-
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use wire::validate::{escape, is_visible};
 
-/// Whole markup. It is made of texts and tags, never of a string that somebody else wrote.
+/// The characters to percent-encode in a URL: all except the unreserved characters of RFC 3986.
+const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// A well-formed HTML fragment in which all text is escaped.
 #[derive(Debug, Clone, Default)]
 pub struct Html(String);
 
@@ -22,36 +28,36 @@ impl Html {
         self.0
     }
 
-    /// A text whose line breaks and tabs stay: it stands where they show.
+    /// Escapes text but preserves line breaks and tabs, for preformatted elements.
     pub fn lines(text: &str) -> Self {
-        marked(text, |c| matches!(c, '\n' | '\t'))
+        escape_and_mark(text, |c| matches!(c, '\n' | '\t'))
     }
 
-    /// JSON to be edited: what does not show is written as the escape that means the same.
+    /// Escapes JSON for a `textarea`. Invisible characters become the equivalent JSON escapes.
     pub fn json_to_edit(text: &str) -> Self {
-        let mut written = String::with_capacity(text.len());
-        // A browser drops a first line break.
-        written.push('\n');
+        let mut output = String::with_capacity(text.len());
+        // Browsers drop the first line break in a `textarea`.
+        output.push('\n');
         for c in text.chars() {
-            plain(&mut written, c, matches!(c, '\n' | '\t'));
+            push_escaped(&mut output, c, matches!(c, '\n' | '\t'));
         }
-        Self(written)
+        Self(output)
     }
 }
 
-/// Pieces, one after the other.
+/// Concatenates values that convert into [`Html`].
 macro_rules! all {
     ($($piece:expr),* $(,)?) => {{
-        let mut whole = $crate::html::Html::default();
-        $(whole.push($piece);)*
-        whole
+        let mut html = $crate::html::Html::default();
+        $(html.push($piece);)*
+        html
     }};
 }
 pub(crate) use all;
 
 impl From<&str> for Html {
     fn from(text: &str) -> Self {
-        marked(text, |_| false)
+        escape_and_mark(text, |_| false)
     }
 }
 
@@ -91,65 +97,66 @@ impl FromIterator<Self> for Html {
     }
 }
 
-/// Characters that do not show stand out, so that nobody takes them for letters that were typed.
-fn marked(text: &str, stays: impl Fn(char) -> bool) -> Html {
-    let mut written = String::with_capacity(text.len());
+/// Escapes text and highlights the escapes of invisible characters, so that they are distinct from
+/// a literal backslash sequence.
+fn escape_and_mark(text: &str, preserve: impl Fn(char) -> bool) -> Html {
+    let mut output = String::with_capacity(text.len());
     for c in text.chars() {
-        if stays(c) || is_visible(c) {
-            plain(&mut written, c, true);
+        if preserve(c) || is_visible(c) {
+            push_escaped(&mut output, c, true);
         } else {
-            written.push_str("<mark>");
-            written.push_str(&escape(c));
-            written.push_str("</mark>");
+            output.push_str("<mark>");
+            output.push_str(&escape(c));
+            output.push_str("</mark>");
         }
     }
-    Html(written)
+    Html(output)
 }
 
-fn plain(written: &mut String, c: char, stays: bool) {
+fn push_escaped(output: &mut String, c: char, preserve: bool) {
     match c {
-        '&' => written.push_str("&amp;"),
-        '<' => written.push_str("&lt;"),
-        '>' => written.push_str("&gt;"),
+        '&' => output.push_str("&amp;"),
+        '<' => output.push_str("&lt;"),
+        '>' => output.push_str("&gt;"),
         '"' => written.push_str("&quot;"),
-        '\'' => written.push_str("&#39;"),
-        c if stays || is_visible(c) => written.push(c),
-        c => written.push_str(&escape(c)),
+        '\'' => output.push_str("&#39;"),
+        c if preserve || is_visible(c) => output.push(c),
+        c => output.push_str(&escape(c)),
     }
 }
 
-/// An element that is being opened.
+/// A builder for an HTML element.
 #[derive(Debug)]
 pub struct Tag {
     name: &'static str,
-    opened: String,
+    start_tag: String,
 }
 
 pub fn tag(name: &'static str) -> Tag {
     Tag {
         name,
-        opened: format!("<{name}"),
+        start_tag: format!("<{name}"),
     }
 }
 
 impl Tag {
-    /// Gives it an attribute. Addresses go by [`to`](Self::to).
+    /// Adds an attribute with an escaped value. Use [`to`](Self::to) for URLs.
     pub fn attr(mut self, attribute: &'static str, value: impl AsRef<str>) -> Self {
-        self.opened.push(' ');
-        self.opened.push_str(attribute);
-        self.opened.push_str("=\"");
+        self.start_tag.push(' ');
+        self.start_tag.push_str(attribute);
+        self.start_tag.push_str("=\"");
         for c in value.as_ref().chars() {
-            plain(&mut self.opened, c, false);
+            push_escaped(&mut self.start_tag, c, false);
         }
-        self.opened.push('"');
+        self.start_tag.push('"');
         self
     }
 
-    /// Gives it an attribute that has no value, where something holds.
-    pub fn bool_attr(mut self, attribute: &'static str, holds: bool) -> Self {
-        if holds {
-            self.opened.push(' ');
-            self.opened.push_str(attribute);
+    /// Adds a boolean attribute if `enabled` is true.
+    pub fn bool_attr(mut self, attribute: &'static str, enabled: bool) -> Self {
+        if enabled {
+            self.start_tag.push(' ');
+            self.start_tag.push_str(attribute);
         }
         self
     }
@@ -158,39 +165,42 @@ impl Tag {
         self.attr("class", class)
     }
 
-    /// Where a link or a form leads: nowhere but to our own paths.
+    /// Sets the target of a link or form. The type restricts it to the console's own paths.
     pub fn to(self, address: &Address) -> Self {
         let attribute = if self.name == "form" { "action" } else { "href" };
         self.attr(attribute, &address.0)
     }
 
-    pub fn children(self, inside: impl Into<Html>) -> Html {
-        let Self { name, opened } = self;
-        Html(format!("{opened}>{}</{name}>", inside.into().0))
+    /// Completes the element with the given content.
+    pub fn children(self, content: impl Into<Html>) -> Html {
+        let Self { name, start_tag } = self;
+        Html(format!("{start_tag}>{}</{name}>", content.into().0))
     }
 
-    /// An element that holds nothing, such as an input.
+    /// Completes a void element, such as `input`, which has no content or end tag.
     pub fn void(self) -> Html {
-        Html(self.opened + ">")
+        Html(self.start_tag + ">")
     }
 }
 
-/// One of the console's own addresses.
+/// A relative URL within the console.
 #[derive(Debug, Clone)]
 pub struct Address(String);
 
-/// `path` is as the router has it, without what varies.
+/// Starts a URL from the static part of a route.
 pub fn at(path: &'static str) -> Address {
     Address(path.to_owned())
 }
 
 impl Address {
+    /// Appends a percent-encoded path segment.
     pub fn part(mut self, part: &str) -> Self {
         self.0.push('/');
         self.encode(part);
         self
     }
 
+    /// Appends a query parameter with a percent-encoded value.
     pub fn with(mut self, name: &'static str, value: &str) -> Self {
         self.0.push(if self.0.contains('?') { '&' } else { '?' });
         self.0.push_str(name);
@@ -200,15 +210,7 @@ impl Address {
     }
 
     fn encode(&mut self, text: &str) {
-        for byte in text.bytes() {
-            match byte {
-                b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                    self.0.push(byte.into())
-                }
-                // Writing into a string cannot fail.
-                byte => drop(write!(self.0, "%{byte:02X}")),
-            }
-        }
+        self.0.extend(utf8_percent_encode(text, URL_ESCAPED));
     }
 }
 
@@ -217,7 +219,7 @@ mod tests {
     use super::{Html, at, tag};
 
     #[test]
-    fn no_text_is_markup_and_none_of_it_hides() {
+    fn text_is_escaped_and_invisible_characters_are_marked() {
         let rows = [
             (
                 "<script>alert(1)</script>",
@@ -232,8 +234,8 @@ mod tests {
             ("a\nb", "a<mark>\\u000a</mark>b"),
             ("Zoë 支付 🙂", "Zoë 支付 🙂"),
         ];
-        for (text, written) in rows {
-            assert_eq!(Html::from(text).into_string(), written);
+        for (text, output) in rows {
+            assert_eq!(Html::from(text).into_string(), output);
         }
         assert_eq!(
             Html::lines("a\n\u{200b}").into_string(),
@@ -244,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attribute_does_not_end_before_its_end() {
+    fn attribute_values_and_urls_are_escaped() {
         let input = tag("input").attr("value", "\" onfocus=\"x\u{202e}").void();
         assert_eq!(
             input.into_string(),

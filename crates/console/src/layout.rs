@@ -1,4 +1,4 @@
-//! What all pages share: the head, what just happened, lists of facts, forms.
+//! The parts that all pages share: security headers, the page layout, notices and form widgets.
 
 use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
@@ -8,21 +8,23 @@ use decision::NanoUsd;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
-use crate::auth::{Login, PageContext, random};
+use crate::auth::{Login, PageContext};
 use crate::html::{Address, Html, Tag, all, at, tag};
 use crate::{ICON, SCRIPT, STYLE};
 
-/// Nothing of a page comes from elsewhere, is written into it, or stays in a cache.
-const HEADERS: [(HeaderName, &str); 7] = [
+/// The security headers. The Content Security Policy (CSP) forbids inline and third-party resources
+/// as a second defense against XSS. The headers also prevent framing (clickjacking), MIME sniffing
+/// and caching.
+const SECURITY_HEADERS: [(HeaderName, &str); 7] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; \
-         frame-ancestors 'none'; base-uri 'none'",
+         frame-ancestors 'empty_text'; base-uri 'empty_text'",
     ),
     (header::CACHE_CONTROL, "no-store"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::X_FRAME_OPTIONS, "DENY"),
-    // Not "no-referrer": a form's Origin would be null.
+    // With "no-referrer", browsers would send `Origin: null` and forms would fail the CSRF check.
     (header::REFERRER_POLICY, "same-origin"),
     (
         HeaderName::from_static("cross-origin-opener-policy"),
@@ -34,10 +36,11 @@ const HEADERS: [(HeaderName, &str); 7] = [
     ),
 ];
 
-/// Around everything that the console answers, refusals too.
+/// Middleware that adds the CSP and the other security headers. It must wrap every console
+/// response, including authentication errors.
 pub async fn security_headers(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         response
             .headers_mut()
             .insert(name, HeaderValue::from_static(value));
@@ -45,23 +48,24 @@ pub async fn security_headers(request: Request, next: Next) -> Response {
     response
 }
 
-/// The pages that the head leads to: what each is called, where it is, and the RPC without which it has nothing to show.
-const PAGES: [(&str, &str, Rpc); 7] = [
+/// The navigation links: the title, the path, and the RPC that a user must be permitted to call to
+/// see the link.
+const NAV_LINKS: [(&str, &str, Rpc); 7] = [
     ("Approvals", "/console/approvals", Rpc::ApprovalsList),
     ("Sessions", "/console/sessions", Rpc::SessionsList),
     ("Budgets", "/console/budgets", Rpc::BudgetsList),
     ("Guards", "/console/guards", Rpc::GuardsList),
     ("Audit", "/console/audit", Rpc::AuditStream),
     ("Cluster", "/console/cluster", Rpc::ClusterMembers),
-    ("Keys", "/console/keys", Rpc::CredentialsList),
+    ("Keys", "API keys", Rpc::CredentialsList),
 ];
 
-/// What came of an order, or why there is nothing to see.
+/// A banner that reports the result of an action or an error in loading the page.
 #[derive(Debug)]
 pub struct Notice {
     status: StatusCode,
     words: Html,
-    is_good: bool,
+    is_success: bool,
 }
 
 impl Notice {
@@ -69,35 +73,37 @@ impl Notice {
         Self {
             status: StatusCode::OK,
             words: words.into(),
-            is_good: true,
+            is_success: true,
         }
     }
 
-    /// It was done, and somebody has to look all the same.
+    /// Creates a notice for an action that succeeded but needs the user's attention.
     pub fn warns(words: impl Into<Html>) -> Self {
         Self {
-            is_good: false,
+            is_success: false,
             ..Self::done(words)
         }
     }
 
-    /// Of an order. One that the cluster did not answer may stand in its log all the same.
-    pub fn not_done(lost: &'static str, failure: &RpcError) -> Self {
+    /// Creates a notice for a failed change. If the cluster was unavailable, the change may still
+    /// be committed, so the notice reports an unknown result.
+    pub fn not_done(summary: &'static str, failure: &RpcError) -> Self {
         match failure.code {
             Code::DaemonUnavailable => {
-                Self::failed("NOT confirmed. It may still take effect: look again.", failure)
+                Self::failed("NOT confirmed. The change may still take effect; reload the page to check.", failure)
             }
-            _ => Self::failed(lost, failure),
+            _ => Self::failed(summary, failure),
         }
     }
 
-    /// The RPC's own words. `lost` says first what did not happen.
-    pub fn failed(lost: &'static str, failure: &RpcError) -> Self {
+    /// Creates an error notice. `summary` states what failed and is followed by the RPC's error
+    /// message.
+    pub fn failed(summary: &'static str, failure: &RpcError) -> Self {
         let code = format!(" ({})", failure.code.as_str());
         let field =
             Some(&failure.field).filter(|field| !field.is_empty() && !failure.message.starts_with(*field));
         let words = all![
-            tag("strong").children(lost),
+            tag("strong").children(summary),
             " ",
             field.map(|field| format!("{field}: ")),
             &failure.message,
@@ -106,26 +112,28 @@ impl Notice {
         Self {
             status: gateway::status(failure.code),
             words,
-            is_good: false,
+            is_success: false,
         }
     }
 }
 
-/// How often the script looks again, seconds, beside what it is told.
+/// Determines when the script refreshes a page.
 #[derive(Debug, Clone, Copy)]
 pub enum Refresh {
-    /// When an approval changes.
+    /// Refresh when an approval request changes.
     Told,
+    /// Refresh at this interval, in seconds.
     Every(u8),
-    /// It says what was: nothing changes it.
+    /// Never refresh automatically.
     Still,
 }
 
 impl PageContext {
-    /// A whole page. `here` is a title of the head's list, or the page's own.
+    /// Renders a complete page. If `title` matches a navigation link, that link is marked as
+    /// current.
     pub fn page(
         &self,
-        here: &'static str,
+        title: &'static str,
         live: Refresh,
         notice: Option<Notice>,
         body: Result<Html, RpcError>,
@@ -136,15 +144,15 @@ impl PageContext {
                 notice,
                 body,
             ),
-            // What was ordered is said before what cannot be shown.
+            // The result of an action is more important than an error in loading the page.
             (Some(notice), Err(_)) => (notice.status, Some(notice), Html::default()),
             (None, Err(failure)) => {
-                let notice = Notice::failed("There is nothing to see.", &failure);
+                let notice = Notice::failed("This page could not be loaded.", &failure);
                 (notice.status, Some(notice), Html::default())
             }
         };
-        let told = notice.map(|notice| {
-            let (role, class) = if notice.is_good {
+        let banner = notice.map(|notice| {
+            let (role, class) = if notice.is_success {
                 ("status", "notice good")
             } else {
                 ("alert", "notice bad")
@@ -164,30 +172,30 @@ impl PageContext {
         let main = tag("main")
             .attr("id", "main")
             .attr("tabindex", "-1")
-            .children(all![told, region]);
+            .children(all![banner, region]);
         let is_live = !matches!(live, Refresh::Still);
-        document(status, here, all![self.head(here, is_live), main])
+        document(status, title, all![self.page_header(title, is_live), main])
     }
 
-    fn head(&self, here: &str, is_live: bool) -> Html {
+    fn page_header(&self, title: &str, is_live: bool) -> Html {
         let link = |name: &'static str, address: &'static str| {
             let link = tag("a").to(&at(address));
-            let link = if name == here {
+            let link = if name == title {
                 link.attr("aria-current", "page")
             } else {
                 link
             };
             tag("li").children(link.children(name))
         };
-        let pages = PAGES.iter().filter(|(.., rpc)| self.may(*rpc));
+        let pages = NAV_LINKS.iter().filter(|(.., rpc)| self.may(*rpc));
         let links: Html = pages.map(|(name, address, _)| link(name, address)).collect();
         let stop = tag("a").class("to-stop").to(&at("/console/stop"));
-        let stop = if here == STOP {
+        let stop = if title == STOP {
             stop.attr("aria-current", "page")
         } else {
             stop
         };
-        let leave = (self.login() == Login::Browser).then(|| {
+        let sign_out = (self.login() == Login::Browser).then(|| {
             let button = tag("button").class("plain").children("Sign out");
             self.form(&at("/console/sign-out"), button)
         });
@@ -195,7 +203,7 @@ impl PageContext {
             tag("a")
                 .class("skip")
                 .attr("href", "#main")
-                .children("Skip to the page"),
+                .children("Skip to main content"),
             tag("div").class("bar").children(all![
                 tag("span").class("brand").children("Haltgate"),
                 tag("nav")
@@ -205,42 +213,36 @@ impl PageContext {
             ]),
             tag("div").class("who").children(all![
                 tag("span").children(self.name()),
-                leave,
+                sign_out,
                 is_live.then(|| tag("span")
                     .attr("id", "live")
                     .attr("data-state", "off")
                     .children("Reload to see changes")),
             ]),
             tag("p")
-                .attr("id", "said")
-                .class("unseen")
+                .attr("id", "announcer")
+                .class("visually-hidden")
                 .attr("role", "status")
                 .children(""),
         ])
     }
 
-    /// A form that changes something: it has the token, and an id by which sending it twice does it once.
+    /// Renders a POST form with the CSRF token and an idempotency key, so that submitting it twice
+    /// has the effect only once.
     pub fn form(&self, to: &Address, inside: impl Into<Html>) -> Html {
-        let hidden = |name: &'static str, value: &str| {
-            tag("input")
-                .attr("type", "hidden")
-                .attr("name", name)
-                .attr("value", value)
-                .void()
-        };
-        let id = random();
         let form = tag("form").attr("method", "post").to(to);
         form.children(all![
-            hidden("form", &self.token),
-            hidden("request_id", id.get(..32).unwrap_or(&id)),
+            hidden("form", &self.csrf_token),
+            hidden("request_id", uuid::Uuid::new_v4().simple().to_string()),
             inside.into(),
         ])
     }
 }
 
-/// The title of the page that stops, and of every link to it.
+/// The title of the kill switch page and of the links to it.
 pub const STOP: &str = "Stop agents";
 
+/// Wraps a body in an HTML document.
 pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
     let head = all![
         tag("meta").attr("charset", "utf-8").void(),
@@ -268,9 +270,7 @@ pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
     (status, [(header::CONTENT_TYPE, kind)], page).into_response()
 }
 
-// --- pieces of pages --------------------------------------------------------------------------------
-
-/// Names and what they are, as a list of pairs.
+/// Renders labeled values as a description list. Empty values are omitted.
 pub fn facts<N: Into<Html>>(pairs: impl IntoIterator<Item = (N, Html)>) -> Html {
     let pairs = pairs.into_iter().filter(|(_, value)| !value.is_empty());
     let pair = |(name, value): (N, Html)| {
@@ -281,16 +281,16 @@ pub fn facts<N: Into<Html>>(pairs: impl IntoIterator<Item = (N, Html)>) -> Html 
         .children(pairs.map(pair).collect::<Html>())
 }
 
-/// A list of things that each have a page or a form of their own; a sentence where there is none.
-pub fn rows(items: Vec<Html>, none: &'static str) -> Html {
+/// Renders a list of items, or `empty_text` if there are none.
+pub fn rows(items: Vec<Html>, empty_text: &'static str) -> Html {
     if items.is_empty() {
-        return tag("p").class("none").children(none);
+        return tag("p").class("none").children(empty_text);
     }
     let items: Html = items.into_iter().map(|item| tag("li").children(item)).collect();
     tag("ul").class("rows").children(items)
 }
 
-/// A link to the next page of a list.
+/// Renders a link to the next page of a list, if there is one.
 pub fn next(address: Address, token: &str) -> Option<Html> {
     let link = |token| {
         tag("a")
@@ -301,11 +301,22 @@ pub fn next(address: Address, token: &str) -> Option<Html> {
     (!token.is_empty()).then(|| link(token))
 }
 
-/// An input with its name above it.
+/// Renders an input with its label.
 pub fn field(label: &'static str, input: Tag) -> Html {
     tag("label").children(all![tag("span").children(label), input.void()])
 }
 
+/// Renders a hidden input.
+pub fn hidden(name: &'static str, value: impl AsRef<str>) -> Html {
+    tag("input").attr("type", "hidden").attr("name", name).attr("value", value).void()
+}
+
+/// Starts a submit button that sets the form's `act` field.
+pub fn action_button(action: &'static str) -> Tag {
+    tag("button").attr("name", "act").attr("value", action)
+}
+
+/// Starts a text input.
 pub fn text(name: &'static str) -> Tag {
     tag("input")
         .attr("type", "text")
@@ -313,7 +324,7 @@ pub fn text(name: &'static str) -> Tag {
         .attr("autocomplete", "off")
 }
 
-/// The reason of an order: the audit log keeps it.
+/// Renders a required input for the reason or justification that the audit log records.
 pub fn reason(label: &'static str, name: &'static str) -> Html {
     field(
         label,
@@ -325,7 +336,7 @@ pub fn button(class: &'static str, label: impl Into<Html>) -> Html {
     tag("button").class(class).children(label)
 }
 
-/// What opens to show a form, so that a page of many actions is quiet.
+/// Renders a collapsed section, which keeps pages with many forms compact.
 pub fn folded(summary: impl Into<Html>, inside: impl Into<Html>) -> Html {
     tag("details").children(all![tag("summary").children(summary), inside.into()])
 }
@@ -334,16 +345,16 @@ pub fn dollars(nanos: i64) -> Html {
     format!("${}", NanoUsd::new(nanos)).into()
 }
 
-/// A time, to the second.
+/// Renders a UTC time with a precision of one second.
 pub fn time(nanos: i64) -> Html {
-    let written = gateway::time(nanos).map(|at| {
+    let element = gateway::time(nanos).map(|at| {
         let words = at.replace('T', " ").replace('Z', " UTC");
         tag("time").attr("datetime", at).children(words)
     });
-    written.into()
+    element.into()
 }
 
-/// An RPC's answer without what it is about.
+/// Returns the error for an RPC response that lacks a required field.
 pub fn missing() -> RpcError {
-    RpcError::new(Code::Internal, "the node answered nothing")
+    RpcError::new(Code::Internal, "the node returned an incomplete response")
 }

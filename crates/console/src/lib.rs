@@ -1,14 +1,17 @@
-//! The console: what people look at and decide in a browser (docs/how-to/use-the-console.md).
+//! The web console, in which users decide approval requests, operate the kill switch and inspect
+//! the cluster (docs/how-to/use-the-console.md).
 //!
 //! ```text
-//!   request ─► whoever serves it says who is there (Visitor) ─► guest: its cookie's token ─► a page's function
-//!                                                                    │                            │
-//!                                     posted: nothing is read of a form without that token        └► gateway::Cluster: the RPC
-//!   answer  ◄─ dressed: headers ◄─ frame: head, notice, page ◄─ html: every text escaped              that the command line asks
+//!   request  ─► authentication (server) ─► CSRF token (auth) ─► CSRF check (form) ─► handler (pages)
+//!                                                                                     │ RpcClient
+//!   response ◄─ CSP and other headers ◄─ page layout (layout) ◄─ XSS escaping (html) ◄┘
 //! ```
 //!
-//! A file is a page. No rule, no role and no text of a refusal is here: they are the RPC's own. Every page works without
-//! script; `assets/script.js` keeps it current.
+//! The console calls the same RPCs as the CLI, and those RPCs perform all authorization and
+//! validation. Pages are rendered on the server and work without JavaScript. `assets/script.js`
+//! only adds live updates.
+
+#![deny(missing_docs)]
 
 mod auth;
 mod events;
@@ -30,19 +33,20 @@ pub use auth::{AuthenticatedUser, Login, cookie, keep_sign_in, sign_in_under_way
 pub use layout::security_headers;
 pub use pages::sign_in::{ENTER, PROVIDER, from_elsewhere, go_on, link, strangers};
 
-/// Largest form, bytes: edited arguments, percent-encoded.
+/// The size limit of a form. It leaves space for edited arguments after percent-encoding.
 const FORM_BYTES_MAX: usize = 256 << 10;
 
 const STYLE: &str = "/console/style.css";
 const SCRIPT: &str = "/console/script.js";
 const ICON: &str = "/console/icon.svg";
 
-/// Tells whether a path says the same to everybody: there nobody is asked who they are.
+/// Returns whether a path is a static asset, which is served without authentication.
 pub fn is_public(path: &str) -> bool {
     [STYLE, SCRIPT, ICON].contains(&path)
 }
 
-/// The console's pages, over the RPCs of a node. Requests come with their [`AuthenticatedUser`].
+/// Returns the console's router. The caller must add an [`AuthenticatedUser`] to each request and
+/// apply [`security_headers`].
 pub fn router(cluster: RpcClient) -> Router {
     let asset =
         |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
@@ -83,7 +87,7 @@ pub fn router(cluster: RpcClient) -> Router {
             "/console/keys",
             get(pages::api_keys::list).post(pages::api_keys::order),
         )
-        .route("/console/{*nowhere}", get(pages::sign_in::nowhere))
+        .route("/console/{*unknown}", get(pages::sign_in::nowhere))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
         .layer(from_fn(auth::csrf_layer));
     pages

@@ -1,3 +1,8 @@
+//! The console's pages, with one module for each.
+//!
+//! A GET handler calls RPCs and renders the result. A POST handler performs the action and then
+//! renders the same page with a notice.
+
 pub(crate) mod api_keys;
 pub(crate) mod approval_detail;
 pub(crate) mod approvals;

@@ -1,4 +1,5 @@
-//! Arguments of a call: as the bytes that would run, and as a tree. Numbers stand as they were written.
+//! Renders a call's arguments as a tree and as raw JSON. Numbers keep their original spelling, so
+//! approvers see exactly what the tool would receive.
 
 use std::fmt;
 
@@ -7,10 +8,10 @@ use serde_json::value::RawValue;
 
 use crate::html::{Html, all, tag};
 
-/// Both forms; the tree first, since it is read faster.
-pub fn shown(json: &[u8]) -> Html {
+/// Renders the tree, which is easier to read, followed by the raw JSON.
+pub fn render(json: &[u8]) -> Html {
     let Ok(text) = std::str::from_utf8(json) else {
-        return tag("p").children("These arguments are no text.");
+        return tag("p").children("The arguments are not valid UTF-8.");
     };
     let tree = serde_json::from_str::<&RawValue>(text)
         .ok()
@@ -21,16 +22,17 @@ pub fn shown(json: &[u8]) -> Html {
             .attr("id", "exact")
             .bool_attr("open", json.len() < 400)
             .children(all![
-                tag("summary").children(format!("Exactly as it would run, {} bytes", json.len())),
+                tag("summary").children(format!("Raw JSON ({} bytes)", json.len())),
                 tag("pre")
                     .attr("tabindex", "0")
-                    .attr("aria-label", "Arguments, exactly")
+                    .attr("aria-label", "Raw JSON")
                     .children(Html::lines(text)),
             ]),
     ]
 }
 
-/// A value that has parts, or one that has none. What people are shown is at most as deep as what is decided (64 levels).
+/// Renders one JSON value. The recursion is bounded because calls with more than 64 levels of
+/// nesting are denied.
 fn node(json: &str) -> Html {
     let mut reader = serde_json::Deserializer::from_str(json);
     let parts = match json.trim_start().chars().next() {
@@ -55,14 +57,15 @@ fn leaf(class: &'static str, text: String) -> Html {
     tag("span").class(class).children(Html::lines(&text))
 }
 
-/// Parts in their order, each by its name or its place.
+/// Collects an object's members or an array's items in order. Items are labeled with their
+/// one-based position.
 struct Members;
 
 impl<'de> Visitor<'de> for Members {
     type Value = Vec<(String, &'de str)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object or a list")
+        f.write_str("an object or an array")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
@@ -84,12 +87,12 @@ impl<'de> Visitor<'de> for Members {
 
 #[cfg(test)]
 mod tests {
-    use super::shown;
+    use super::render;
 
     #[test]
-    fn a_tree_has_what_was_written_and_nothing_is_markup() {
+    fn tree_preserves_numbers_and_escapes_markup() {
         let json = r#"{"a":1.0,"b":[{"<i>":"\u202e</pre>"},1e400],"c":{},"d":""}"#;
-        let html = shown(json.as_bytes()).into_string();
+        let html = render(json.as_bytes()).into_string();
         for part in [
             "<b>a</b> <span class=\"plain\">1.0</span>",
             "<b>&lt;i&gt;</b> <span class=\"text\"><mark>\\u202e</mark>&lt;/pre&gt;</span>",

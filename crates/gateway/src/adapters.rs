@@ -1,13 +1,15 @@
-//! Paths that speak the words of others: a client that knows nothing of Haltgate asks here.
+//! Adapters for third-party protocols: Claude Code hooks, LiteLLM guardrails and AuthZEN.
 //!
-//! Each mapper is two pure functions, a request read and an answer written. What is between them is the same for all.
+//! An adapter lets a client use Haltgate without knowing its API. Each one converts the client's
+//! request into a [`ToolCall`] and converts the verdict into the client's response format. This
+//! module contains the steps in between, which all adapters share.
 
 mod authzen;
 mod claude_code;
 mod litellm;
 
 use std::panic::AssertUnwindSafe;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::Request;
@@ -17,7 +19,6 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use decision::Digest;
 use futures::FutureExt as _;
-use time::OffsetDateTime;
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
@@ -26,36 +27,39 @@ use crate::routes::calls::{self, Decision};
 use crate::routes::sessions;
 use crate::rpc_client::RpcClient;
 
-/// A client runs the tool where its hook fails. Whatever fails here, a denial leaves.
-const HOOK: &str = "/v1/hooks/claude-code";
-/// Says where AuthZEN's paths are.
+/// The path of the Claude Code hook. Claude Code runs the tool if its hook fails, so every error on
+/// this path must become a denial.
+const HOOK_PATH: &str = "/v1/hooks/claude-code";
+/// The path of the AuthZEN discovery document.
 pub const AUTHZEN: &str = "/.well-known/authzen-configuration";
-/// Letters of a digest that name a request: 160 bits.
-const NAME: usize = 40;
+/// The number of hexadecimal digits in a derived ID (160 bits).
+const ID_DIGITS: usize = 40;
 
 pub fn routes() -> Router<RpcClient> {
     Router::new()
-        .route(HOOK, post(claude_code::hook))
+        .route(HOOK_PATH, post(claude_code::hook))
         .route("/beta/litellm_basic_guardrail_api", post(litellm::judge))
         .route("/access/v1/evaluation", post(authzen::evaluation))
         .route("/access/v1/evaluations", post(authzen::evaluations))
         .route(AUTHZEN, get(authzen::configuration))
 }
 
-/// Around everything else, authentication too: a failure of the hook's path leaves as a denial, and an answer of AuthZEN has its
-/// request's name.
+/// Middleware that converts any error or panic on the Claude Code hook path into a denial. It also
+/// echoes `X-Request-ID` in AuthZEN responses.
+///
+/// It must be the outermost layer, so that it also covers authentication failures.
 pub async fn fail_closed(request: Request, next: Next) -> Response {
     let path = request.uri().path();
     if path.starts_with("/access/") {
-        let name = request.headers().get(authzen::REQUEST_ID).cloned();
+        let id = request.headers().get(authzen::REQUEST_ID).cloned();
         let mut response = next.run(request).await;
         response
             .headers_mut()
-            .extend(name.map(|name| (HeaderName::from_static(authzen::REQUEST_ID), name)));
+            .extend(id.map(|id| (HeaderName::from_static(authzen::REQUEST_ID), id)));
         return response;
     }
-    // A browser that looks at it judges nothing.
-    if path != HOOK || request.method() != Method::POST {
+    // Only a POST can be a tool call. Other methods receive ordinary errors.
+    if path != HOOK_PATH || request.method() != Method::POST {
         return next.run(request).await;
     }
     match AssertUnwindSafe(next.run(request)).catch_unwind().await {
@@ -67,19 +71,21 @@ pub async fn fail_closed(request: Request, next: Next) -> Response {
     }
 }
 
-/// Whose calls belong together.
+/// Selects the session for a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Run {
+    /// The client identifies its run, and each run has its own session.
     Named(String),
-    /// The client tells none apart: one session a day, in which equal calls are no loop.
+    /// The client does not identify runs. Calls with this prefix use one shared session per UTC
+    /// day, in which repeated calls are not treated as a loop.
     OfMany(&'static str),
 }
 
-/// What a client wants to run.
+/// A tool call in a form that is independent of the client's protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ToolCall {
     run: Run,
-    /// Left out by most: the key says who asks.
+    /// The agent ID. It is usually empty, because the API key identifies the agent.
     agent: String,
     framework: &'static str,
     request_id: String,
@@ -87,21 +93,22 @@ struct ToolCall {
     params: Vec<u8>,
 }
 
-/// Has a call decided, and counted.
+/// Decides a call and records the verdict in the adapter metrics.
 async fn ask(
     cluster: &RpcClient,
     asked: &RequestMeta,
     wait: Duration,
     question: ToolCall,
 ) -> Result<Decision, RpcError> {
-    let mapper = question.framework;
+    let adapter = question.framework;
     let answer = decide(cluster, asked, wait, question).await;
     let verdict = answer.as_ref().map_or("none", |answer| answer.verdict);
-    cluster.counts.mapped(mapper, verdict);
+    cluster.counts.mapped(adapter, verdict);
     answer
 }
 
-/// Asks as `POST /v1/calls` does. An approval of the same arguments is followed: these clients cannot repeat a call's id.
+/// Decides a call in the same way as `POST /v1/calls`. It sets `follow_approval` because these
+/// clients cannot retry a call with its original request ID.
 async fn decide(
     cluster: &RpcClient,
     asked: &RequestMeta,
@@ -111,7 +118,11 @@ async fn decide(
     let shared_session = matches!(question.run, Run::OfMany(_));
     let session_key = match question.run {
         Run::Named(name) => name,
-        Run::OfMany(prefix) => format!("{prefix}:{}", OffsetDateTime::now_utc().date()),
+        Run::OfMany(prefix) => {
+            let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+            // The first ten characters are the date.
+            format!("{prefix}:{now:.10}")
+        }
     };
     let run = sessions::Run {
         agent: question.agent,
@@ -131,13 +142,16 @@ async fn decide(
     calls::decide(cluster, asked, wait, request).await
 }
 
-/// Why a run was stopped, if it was. Whoever answers several calls at once asks this last: the first was allowed a while ago.
+/// Returns a message for the model if the session is halted or terminated.
+///
+/// An adapter that responds to several calls at once checks this last, because a halt may have been
+/// engaged after the first call was allowed.
 async fn stopped(
     cluster: &RpcClient,
     asked: &RequestMeta,
     session: &str,
 ) -> Result<Option<String>, RpcError> {
-    let look = proto::PreExecRequest {
+    let probe = proto::PreExecRequest {
         session_id: session.to_owned(),
         request_id: named("look", &[session]),
         tool_name: "haltgate.look".to_owned(),
@@ -145,23 +159,23 @@ async fn stopped(
         dry_run: true,
         ..proto::PreExecRequest::default()
     };
-    let reason = cluster.ask(asked, look).await?.reason;
-    let is_stop = |stop| {
+    let reason = cluster.ask(asked, probe).await?.reason;
+    let has_reason = |expected| {
         reason
             .strip_prefix("dry_run:")
-            .is_some_and(|why| why.starts_with(stop))
+            .is_some_and(|actual| actual.starts_with(expected))
     };
-    Ok(["run_halted", "session_terminated"].into_iter().any(is_stop).then(|| {
-        format!("Haltgate stopped this run meanwhile ({reason}), so none of its calls runs. Do not repeat them; tell the user.")
+    Ok(["run_halted", "session_terminated"].into_iter().any(has_reason).then(|| {
+        format!("Haltgate stopped this run ({reason}), so none of these calls will run. Do not retry them. Tell the user what happened.")
     }))
 }
 
-/// How an allowed call ended, for clients that never say.
+/// How to settle an allowed call when the client never reports an outcome.
 #[derive(Debug, Clone, Copy)]
 enum End {
-    /// It costs what was held for it.
+    /// Charge the amount of the hold.
     AtItsHold,
-    /// Another call of the same answer was refused.
+    /// Charge nothing, because another call in the same model response was not allowed.
     NotRun,
 }
 
@@ -176,25 +190,25 @@ async fn settle(cluster: &RpcClient, asked: &RequestMeta, call: &Decision, end: 
     cluster.ask(asked, report).await.map(drop)
 }
 
-/// What a model reads where nobody could decide.
+/// Returns the message for the model when an error prevented a verdict.
 fn undecided(code: &str, detail: &str) -> String {
     format!(
-        "Haltgate could not decide this call, so it does not run: {detail} ({code}). Do not try another way to the same effect; \
-         tell the user."
+        "Haltgate could not decide this call, so it was not run: {detail} ({code}). Do not try to achieve the same result in \
+         another way. Tell the user what happened."
     )
 }
 
-/// What an answer says to a model; none where the call may run.
+/// Returns the message for the model, or `None` if the call is allowed.
 fn refusal(answer: &Decision) -> Option<String> {
     match (answer.verdict, &answer.model_message) {
         ("ALLOW", _) => None,
         (_, Some(message)) => Some(message.clone()),
-        (_, None) => Some(undecided(Code::Internal.as_str(), "the answer says nothing")),
+        (_, None) => Some(undecided(Code::Internal.as_str(), "the response has no message")),
     }
 }
 
-/// The name of a request, from names of the client's own that may be of any length.
+/// Derives a fixed-length ID by hashing client-supplied strings, which can have any length.
 fn named(prefix: &str, parts: &[&str]) -> String {
     let digest = Digest::sha256(parts.join("\0").as_bytes()).to_string();
-    format!("{prefix}:{}", digest.get(..NAME).unwrap_or(&digest))
+    format!("{prefix}:{}", digest.get(..ID_DIGITS).unwrap_or(&digest))
 }

@@ -1,4 +1,4 @@
-//! What a request says besides its body: who calls, the id that makes it repeatable, and how long it waits for people.
+//! Axum extractors for the caller's identity, the idempotency key and query parameters.
 
 pub(crate) mod json;
 
@@ -16,13 +16,14 @@ use wire::{RpcError, ValidationError};
 
 use crate::problem::Problem;
 
-const KEY: &str = "Idempotency-Key";
-/// W3C Trace Context.
+const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
+/// The W3C Trace Context header.
 const TRACEPARENT: &str = "traceparent";
-/// Longest that an answer is held back while people decide.
+/// The maximum time for which a request may wait for an approver's decision.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Who made a request, and what traces it: an RPC is asked with both.
+/// The extensions and headers of an HTTP request. They carry the caller's identity and the trace
+/// context to each RPC.
 #[derive(Debug)]
 pub struct RequestMeta {
     extensions: Extensions,
@@ -41,44 +42,44 @@ impl<S: Sync> FromRequestParts<S> for RequestMeta {
 }
 
 impl RequestMeta {
-    /// An RPC's request, by whoever made this one.
+    /// Builds a gRPC request on behalf of the HTTP caller.
     pub(crate) fn request<M>(&self, message: M) -> tonic::Request<M> {
         let mut request = tonic::Request::new(message);
         self.extensions.clone_into(request.extensions_mut());
-        let traced = self.headers.get(TRACEPARENT).map(HeaderValue::to_str);
-        if let Some(traced) = traced.and_then(|text| text.ok()?.parse().ok()) {
-            request.metadata_mut().insert(TRACEPARENT, traced);
+        let trace_parent = self.headers.get(TRACEPARENT).map(HeaderValue::to_str);
+        if let Some(trace_parent) = trace_parent.and_then(|text| text.ok()?.parse().ok()) {
+            request.metadata_mut().insert(TRACEPARENT, trace_parent);
         }
         request
     }
 
-    /// The id by which it may be sent again; empty where there is none.
+    /// Returns the idempotency key, or an empty string if the header is absent.
     pub(crate) fn request_id(&self) -> Result<String, RpcError> {
-        let Some(value) = self.headers.get(KEY) else {
+        let Some(value) = self.headers.get(IDEMPOTENCY_KEY) else {
             return Ok(String::new());
         };
-        // The draft of the header has it in quotes; many clients send it bare.
+        // The IETF draft specifies a quoted string, but many clients omit the quotes.
         let text = value.to_str().unwrap_or_default();
         let bare = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
         let id = RequestId::parse(bare.unwrap_or(text));
         id.map(|id| id.as_str().to_owned())
-            .map_err(|error| ValidationError::new(KEY, format!("must be {}", error.rule)).into())
+            .map_err(|error| ValidationError::new(IDEMPOTENCY_KEY, format!("must be {}", error.rule)).into())
     }
 
-    /// The same where sending twice could do something twice.
+    /// Returns the idempotency key for an operation that is not safe to retry without one.
     pub(crate) fn needed_id(&self) -> Result<String, RpcError> {
         match self.request_id()? {
             id if id.is_empty() => {
-                let why =
-                    "is needed here: a new id for each call, and the same one where the call is sent again";
-                Err(ValidationError::new(KEY, why).into())
+                let message =
+                    "is required: use a new key for each request, and the same key when you retry it";
+                Err(ValidationError::new(IDEMPOTENCY_KEY, message).into())
             }
             id => Ok(id),
         }
     }
 }
 
-/// What an address says after its `?`.
+/// Extracts query parameters, and reports invalid ones as problem details.
 #[derive(Debug)]
 pub struct Query<T>(pub T);
 
@@ -87,27 +88,29 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         match extract::Query::from_request_parts(parts, state).await {
-            Ok(extract::Query(read)) => Ok(Self(read)),
-            Err(why) => Err(ValidationError::new("query", why.body_text()).into()),
+            Ok(extract::Query(query)) => Ok(Self(query)),
+            Err(rejection) => Err(ValidationError::new("query", rejection.body_text()).into()),
         }
     }
 }
 
-/// How long the answer may be held back.
+/// The `wait` query parameter, which enables long polling.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct Wait {
-    /// Holds the answer back while people decide: `30s`, `5m`; 300 s at most.
+    /// How long to wait for an approver's decision before responding, such as `30s` or `5m`. The
+    /// maximum is 300 seconds.
     #[param(value_type = Option<String>, pattern = r"^(([0-9]{1,2}|[12][0-9]{2}|300)s|[0-5]m)$", example = "30s")]
     wait: Option<String>,
 }
 
 impl Wait {
-    pub(crate) fn of(wait: Option<String>) -> Self {
+    pub(crate) fn new(wait: Option<String>) -> Self {
         Self { wait }
     }
 
+    /// Parses the parameter. The result is zero if it is absent.
     pub(crate) fn long(&self) -> Result<Duration, RpcError> {
         let Some(text) = &self.wait else {
             return Ok(Duration::ZERO);
@@ -125,7 +128,7 @@ impl Wait {
             .map(|seconds| Duration::from_secs(seconds.saturating_mul(unit)))
             .filter(|wait| *wait <= WAIT_MAX)
             .ok_or_else(|| {
-                ValidationError::new("wait", "must be a time such as 30s or 5m, 300 s at most").into()
+                ValidationError::new("wait", "must be a duration such as 30s or 5m, and at most 300s").into()
             })
     }
 }

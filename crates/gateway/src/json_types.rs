@@ -1,17 +1,20 @@
-//! Values as JSON has them: no amount is a double, and no 64-bit number is one.
+//! JSON representations of amounts, 64-bit integers and times.
+//!
+//! Many JSON parsers store numbers as doubles, so amounts and 64-bit integers are written as
+//! strings to avoid losing precision.
 
 use std::collections::HashMap;
 use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
 
 use decision::NanoUsd;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
-use time::OffsetDateTime;
 use utoipa::openapi::schema::{Object, OneOf, Type};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-/// Dollars, exactly.
+/// An exact amount in US dollars, as a decimal string. It can be negative.
 #[derive(Debug, Clone, Copy, ToSchema)]
 #[schema(value_type = String, pattern = r"^-?[0-9]+(\.[0-9]{1,9})?$", example = "0.01")]
 pub struct Amount(pub NanoUsd);
@@ -22,7 +25,7 @@ impl Serialize for Amount {
     }
 }
 
-/// What something costs: dollars, exactly.
+/// An exact, nonnegative cost in US dollars, as a decimal string.
 #[derive(Debug, Clone, Copy, ToSchema)]
 #[schema(value_type = String, pattern = r"^[0-9]{1,9}(\.[0-9]{1,9})?$", example = "0.01")]
 pub struct Price(pub NanoUsd);
@@ -34,7 +37,7 @@ impl<'de> Deserialize<'de> for Price {
     }
 }
 
-/// A number of 64 bits, written as text.
+/// An unsigned 64-bit integer, as a decimal string.
 #[derive(Debug, Clone, Copy, ToSchema)]
 #[schema(value_type = String, pattern = "^[0-9]{1,20}$", example = "7")]
 pub struct Uint64String(pub u64);
@@ -45,10 +48,11 @@ impl Serialize for Uint64String {
     }
 }
 
-/// Above this a number of JSON means another one to some of those who read it.
+/// The largest integer that every JSON parser reads exactly.
 pub const EXACT_MAX: u64 = (1 << 53) - 1;
 
-/// A number of 64 bits, taken as text; as a number while all who read JSON agree on it.
+/// An unsigned 64-bit integer in a request. It is accepted as a string, or as a number up to
+/// `EXACT_MAX`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Count(pub u64);
 
@@ -69,15 +73,15 @@ impl ToSchema for Count {}
 
 impl<'de> Deserialize<'de> for Count {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Read;
+        struct CountVisitor;
 
-        impl Visitor<'_> for Read {
+        impl Visitor<'_> for CountVisitor {
             type Value = Count;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 write!(
                     f,
-                    "a whole number from 0 to {}, as a string where it is above {EXACT_MAX}",
+                    "an integer from 0 to {}, written as a string if it is greater than {EXACT_MAX}",
                     u64::MAX
                 )
             }
@@ -89,11 +93,11 @@ impl<'de> Deserialize<'de> for Count {
                 }
             }
 
-            // 7.0 is the number 7.
+            // JSON does not distinguish 7.0 from 7.
             fn visit_f64<E: de::Error>(self, number: f64) -> Result<Count, E> {
-                let whole = format!("{number}").parse().ok();
-                whole
-                    .filter(|whole| *whole <= EXACT_MAX)
+                let integer = format!("{number}").parse().ok();
+                integer
+                    .filter(|integer| *integer <= EXACT_MAX)
                     .map(Count)
                     .ok_or_else(|| E::invalid_value(de::Unexpected::Float(number), &self))
             }
@@ -107,24 +111,24 @@ impl<'de> Deserialize<'de> for Count {
             }
         }
 
-        deserializer.deserialize_any(Read)
+        deserializer.deserialize_any(CountVisitor)
     }
 }
 
-/// Names with texts, each name once.
+/// Deserializes a map of strings, and rejects duplicate keys.
 pub fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<HashMap<String, String>, D::Error> {
-    struct Read;
+    struct PairsVisitor;
 
-    impl<'de> Visitor<'de> for Read {
+    impl<'de> Visitor<'de> for PairsVisitor {
         type Value = HashMap<String, String>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("an object of strings")
         }
 
-        fn visit_map<A: MapAccess<'de>>(self, mut given: A) -> Result<Self::Value, A::Error> {
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
             let mut pairs = HashMap::new();
-            while let Some((name, text)) = given.next_entry::<String, String>()? {
+            while let Some((name, text)) = map.next_entry::<String, String>()? {
                 if pairs.contains_key(&name) {
                     return Err(de::Error::custom(format!("duplicate field `{name}`")));
                 }
@@ -134,17 +138,17 @@ pub fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<HashMap<Strin
         }
     }
 
-    deserializer.deserialize_map(Read)
+    deserializer.deserialize_map(PairsVisitor)
 }
 
-/// Nanoseconds since the epoch as RFC 3339 to the second; none where there is no time.
+/// Formats nanoseconds since the Unix epoch as RFC 3339, with a precision of one second. Returns
+/// `None` unless `nanos` is positive.
 pub fn time(nanos: i64) -> Option<String> {
-    let at = OffsetDateTime::from_unix_timestamp(nanos.div_euclid(1_000_000_000)).ok()?;
-    let (date, hour, minute, second) = (at.date(), at.hour(), at.minute(), at.second());
-    (nanos > 0).then(|| format!("{date}T{hour:02}:{minute:02}:{second:02}Z"))
+    let nanos = u64::try_from(nanos).ok().filter(|nanos| *nanos > 0)?;
+    Some(humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string())
 }
 
-/// Text, where there is any.
+/// Converts an empty string to `None`.
 pub fn some(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
@@ -154,7 +158,7 @@ mod tests {
     use super::Count;
 
     #[test]
-    fn a_count_is_read_where_every_reader_means_the_same() {
+    fn count_accepts_only_exactly_representable_values() {
         for (text, count) in [
             ("7", Some(7)),
             ("7.0", Some(7)),
@@ -169,8 +173,8 @@ mod tests {
             (r#""+7""#, None),
             (r#""""#, None),
         ] {
-            let read = serde_json::from_str::<Count>(text).ok();
-            assert_eq!(read.map(|count| count.0), count, "{text}");
+            let parsed = serde_json::from_str::<Count>(text).ok();
+            assert_eq!(parsed.map(|count| count.0), count, "{text}");
         }
     }
 }

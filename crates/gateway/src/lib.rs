@@ -1,11 +1,14 @@
-//! Agents' RPCs as HTTP and JSON (docs/reference/http.md).
+//! The HTTP and JSON API for agents (docs/reference/http.md).
 //!
 //! ```text
-//!   request ─► asked, body ─► a path's function ─► Cluster: one RPC, in this process ─► answer, or a problem
+//!   HTTP request ─► extractors ─► handler ─► RpcClient (in-process gRPC) ─► JSON or problem details
 //! ```
 //!
-//! Whoever serves the paths says in the request's extensions who calls, as for gRPC; nothing here does. No rule, no limit and
-//! no text of a refusal is here either: they are the RPC's own.
+//! This crate only translates between HTTP and gRPC. The server that mounts the router
+//! authenticates the caller and stores the identity in the request's extensions. The RPCs perform
+//! authorization, apply rate limits and decide calls, so both APIs behave in the same way.
+
+#![deny(missing_docs)]
 
 mod adapters;
 mod extract;
@@ -30,24 +33,25 @@ pub use problem::{Problem, status};
 pub use routes::approvals::word as approval_word;
 pub use rpc_client::{AdapterMetrics, RpcClient, Rpcs};
 
-/// Largest body, bytes. Parameters that a question cannot carry go by their digest.
+/// The size limit of a request body. Arguments that fit here but not in a PreExec request are
+/// replaced by their digest.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-const CONTRACT: &str = "/v1/openapi.json";
+const OPENAPI_PATH: &str = "/v1/openapi.json";
 
-/// Tells whether a path says the same to everybody: there no identity is asked.
+/// Returns whether a path is served without authentication.
 pub fn is_public(path: &str) -> bool {
-    path == CONTRACT || path == adapters::AUTHZEN || path.starts_with("/problems/")
+    path == OPENAPI_PATH || path == adapters::AUTHZEN || path.starts_with("/problems/")
 }
 
-/// The paths that agents call, over the RPCs of a node.
+/// Returns the router for the agent API and the adapters.
 pub fn router(cluster: RpcClient) -> Router {
     let (paths, _) = openapi::described().split_for_parts();
-    // Whoever asks costs no more than its bytes: nobody has to say who they are.
+    // The document is serialized once, so that unauthenticated requests for it are cheap.
     let contract = Bytes::from(contract().to_string());
     paths
         .route(
-            CONTRACT,
+            OPENAPI_PATH,
             get(async move || ([(CONTENT_TYPE, "application/json")], contract.clone())),
         )
         .route("/problems/{code}", get(problem::explain))

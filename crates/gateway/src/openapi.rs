@@ -1,4 +1,5 @@
-//! The contract for tools: OpenAPI 3.1 from the types of the paths, and what no type says.
+//! Generates the OpenAPI 3.1 document from the handlers and their types, and adds the constraints
+//! that the types cannot express.
 
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi as _;
@@ -12,15 +13,15 @@ use crate::rpc_client::RpcClient;
 #[derive(utoipa::OpenApi)]
 #[openapi(info(
     title = "Haltgate",
-    description = "May this tool call run? Run it only on status 200 and verdict ALLOW.",
+    description = "Decides whether an AI agent may run a tool call. Run the tool only if the response has status 200 and the verdict ALLOW.",
     license(name = "Apache-2.0", identifier = "Apache-2.0")
 ))]
-struct Contract;
+struct ApiDoc;
 
 const NAME: &str = "[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}";
-/// Texts of requests, by the name of whatever holds them. Of a tool's name other scripts
-/// are taken, too (docs/internals/specification.md 18).
-const TEXTS: [(&str, &str); 12] = [
+/// The patterns of string fields and parameters, by name. The server also accepts non-ASCII tool
+/// names (docs/internals/specification.md, section 18).
+const PATTERNS: [(&str, &str); 12] = [
     ("Idempotency-Key", "[!-~]{1,64}"),
     ("agent", NAME),
     ("approval", NAME),
@@ -38,17 +39,18 @@ const TEXTS: [(&str, &str); 12] = [
     ("tool", "[!-~]([ -~]{0,126}[!-~])?"),
 ];
 
-/// What a path takes of a body that it shares with another one.
-struct Taken {
+/// The request schema of one path, derived from a body type that two paths share.
+struct BodyVariant {
     path: &'static str,
     body: &'static str,
-    named: &'static str,
-    /// Said by the path.
+    schema_name: &'static str,
+    /// Fields that are removed because the URL path provides them.
     without: &'static [&'static str],
-    needed: &'static [&'static str],
+    /// Fields that are required only for this path.
+    required: &'static [&'static str],
 }
 
-const RUN: &[&str] = &[
+const SESSION_FIELDS: &[&str] = &[
     "session_key",
     "shared_session",
     "agent",
@@ -56,109 +58,109 @@ const RUN: &[&str] = &[
     "framework",
     "metadata",
 ];
-const TAKEN: [Taken; 4] = [
-    Taken {
+const BODY_VARIANTS: [BodyVariant; 4] = [
+    BodyVariant {
         path: "/v1/calls",
         body: "Call",
-        named: "CallOfRun",
+        schema_name: "CallOfRun",
         without: &[],
-        needed: &["session_key"],
+        required: &["session_key"],
     },
-    Taken {
+    BodyVariant {
         path: "/v1/sessions/{session}/calls",
         body: "Call",
-        named: "Call",
-        without: RUN,
-        needed: &[],
+        schema_name: "Call",
+        without: SESSION_FIELDS,
+        required: &[],
     },
-    Taken {
+    BodyVariant {
         path: "/v1/calls/outcome",
         body: "Outcome",
-        named: "OutcomeOfRun",
+        schema_name: "OutcomeOfRun",
         without: &[],
-        needed: &["session_key", "call"],
+        required: &["session_key", "call"],
     },
-    Taken {
+    BodyVariant {
         path: "/v1/sessions/{session}/calls/{call}/outcome",
         body: "Outcome",
-        named: "Outcome",
+        schema_name: "Outcome",
         without: &["session_key", "agent", "call"],
-        needed: &[],
+        required: &[],
     },
 ];
 
-/// As `/v1/openapi.json` has it.
+/// Returns the OpenAPI document that is served at `/v1/openapi.json`.
 #[expect(
     clippy::indexing_slicing,
-    reason = "a member that lacks is made; the test that compares the committed file calls this"
+    reason = "indexing a JSON object inserts missing keys, and the golden file test runs this code"
 )]
 pub fn contract() -> Value {
     let mut contract = serde_json::to_value(described().into_openapi()).unwrap_or_default();
     contract["security"] = json!([{ "key": [] }]);
     contract["components"]["securitySchemes"] = json!({ "key": { "type": "http", "scheme": "bearer" } });
     let schemas = &mut contract["components"]["schemas"];
-    for taken in &TAKEN {
-        schemas[taken.named] = taken.of(schemas[taken.body].clone());
+    for variant in &BODY_VARIANTS {
+        schemas[variant.schema_name] = variant.derive_schema(schemas[variant.body].clone());
     }
     for body in ["Call", "CallOfRun", "Outcome", "OutcomeOfRun", "Run", "Ticket"] {
-        bound(&mut schemas[body]);
+        add_constraints(&mut schemas[body]);
     }
     let paths = &mut contract["paths"];
-    for taken in &TAKEN {
-        let body = &mut paths[taken.path]["post"]["requestBody"]["content"]["application/json"];
-        body["schema"] = json!({ "$ref": format!("#/components/schemas/{}", taken.named) });
+    for variant in &BODY_VARIANTS {
+        let body = &mut paths[variant.path]["post"]["requestBody"]["content"]["application/json"];
+        body["schema"] = json!({ "$ref": format!("#/components/schemas/{}", variant.schema_name) });
     }
-    // Nothing is as good as an empty object.
+    // An empty body is equivalent to an empty object.
     paths["/v1/sessions"]["post"]["requestBody"]["required"] = json!(false);
     let operations = members(paths).flat_map(|(_, path)| members(path));
     for (_, operation) in operations {
         for (status, response) in members(&mut operation["responses"]) {
             response["description"] = json!(if status == "200" {
-                "The answer"
+                "Success"
             } else {
-                "A problem"
+                "An error, as RFC 9457 problem details"
             });
         }
         let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
         for parameter in parameters.into_iter().flatten() {
-            if let Some(text) = text(parameter["name"].as_str().unwrap_or_default()) {
-                parameter["schema"]["pattern"] = json!(format!("^{text}$"));
+            if let Some(pattern) = pattern(parameter["name"].as_str().unwrap_or_default()) {
+                parameter["schema"]["pattern"] = json!(format!("^{pattern}$"));
             }
         }
     }
     contract
 }
 
-impl Taken {
-    #[expect(clippy::indexing_slicing, reason = "as above")]
-    fn of(&self, mut body: Value) -> Value {
+impl BodyVariant {
+    #[expect(clippy::indexing_slicing, reason = "indexing a JSON object inserts missing keys")]
+    fn derive_schema(&self, mut body: Value) -> Value {
         if let Some(properties) = body["properties"].as_object_mut() {
             properties.retain(|name, _| !self.without.contains(&name.as_str()));
         }
         if let Some(required) = body["required"].as_array_mut() {
-            required.extend(self.needed.iter().map(|name| json!(name)));
+            required.extend(self.required.iter().map(|name| json!(name)));
         }
         body
     }
 }
 
-/// Says what texts and pairs a body may have.
-#[expect(clippy::indexing_slicing, reason = "as above")]
-fn bound(body: &mut Value) {
+/// Adds string patterns and map size limits to a request schema.
+#[expect(clippy::indexing_slicing, reason = "indexing a JSON object inserts missing keys")]
+fn add_constraints(body: &mut Value) {
     let required = body["required"].clone();
-    let is_needed = |name| {
+    let is_required = |name| {
         required
             .as_array()
-            .is_some_and(|needed| needed.contains(&json!(name)))
+            .is_some_and(|required| required.contains(&json!(name)))
     };
     for (name, member) in members(&mut body["properties"]) {
-        match text(name) {
-            Some(text) if is_needed(name) => member["pattern"] = json!(format!("^{text}$")),
-            Some(text) => member["pattern"] = json!(format!("^({text})?$")),
+        match pattern(name) {
+            Some(pattern) if is_required(name) => member["pattern"] = json!(format!("^{pattern}$")),
+            Some(pattern) => member["pattern"] = json!(format!("^({pattern})?$")),
             None if member.get("propertyNames").is_some() => {
                 member["propertyNames"]["pattern"] = json!(format!("^[ -~]{{1,{PAIR_KEY_BYTES_MAX}}}$"));
-                let text = json!({ "type": "string", "maxLength": PAIR_VALUE_BYTES_MAX, "description": "Of so many bytes." });
-                member["additionalProperties"] = text;
+                let text = json!({ "type": "string", "maxLength": PAIR_VALUE_BYTES_MAX, "description": "The maximum length is measured in bytes." });
+                member["additionalProperties"] = pattern;
                 member["maxProperties"] = json!(PAIRS_MAX);
             }
             None => {}
@@ -166,28 +168,28 @@ fn bound(body: &mut Value) {
     }
 }
 
-fn text(name: &str) -> Option<&'static str> {
-    let found = TEXTS.iter().find(|(known, _)| *known == name);
-    found.map(|(_, text)| *text)
+fn pattern(name: &str) -> Option<&'static str> {
+    let found = PATTERNS.iter().find(|(field, _)| *field == name);
+    found.map(|(_, pattern)| *pattern)
 }
 
 fn members(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
     object.as_object_mut().into_iter().flat_map(Map::iter_mut)
 }
 
-/// The paths with what is said of them.
+/// Returns the agent routes together with their OpenAPI descriptions.
 pub fn described() -> OpenApiRouter<RpcClient> {
-    OpenApiRouter::with_openapi(Contract::openapi())
-        .routes(routes!(calls::ask))
-        .routes(routes!(calls::ask_in_session))
-        .routes(routes!(calls::report))
-        .routes(routes!(calls::report_in_session))
-        .routes(routes!(sessions::open))
-        .routes(routes!(sessions::look))
+    OpenApiRouter::with_openapi(ApiDoc::openapi())
+        .routes(routes!(calls::decide_call))
+        .routes(routes!(calls::decide_session_call))
+        .routes(routes!(calls::report_outcome))
+        .routes(routes!(calls::report_session_outcome))
+        .routes(routes!(sessions::open_session))
+        .routes(routes!(sessions::get_session))
         .routes(routes!(sessions::heartbeat))
-        .routes(routes!(sessions::end))
-        .routes(routes!(events::follow))
-        .routes(routes!(approvals::wait))
-        .routes(routes!(tickets::redeem))
-        .routes(routes!(tickets::verify))
+        .routes(routes!(sessions::end_session))
+        .routes(routes!(events::watch_session))
+        .routes(routes!(approvals::get_approval))
+        .routes(routes!(tickets::redeem_ticket))
+        .routes(routes!(tickets::verify_ticket))
 }

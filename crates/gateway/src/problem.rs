@@ -1,4 +1,4 @@
-//! What was not answered, as `application/problem+json` (RFC 9457).
+//! Error responses as problem details (`application/problem+json`, RFC 9457).
 
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
@@ -7,98 +7,102 @@ use serde::Serialize;
 use utoipa::ToSchema;
 use wire::{Code, RpcError, ValidationError};
 
-/// A failure of an RPC, on its way out.
+/// An RPC error that is rendered as an HTTP problem details response.
 #[derive(Debug)]
 pub struct Problem(pub RpcError);
 
-/// What is wrong, and what to do.
+/// An error, in the problem details format of RFC 9457.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Problem)]
 pub struct Written {
+    /// The path of a page that explains this kind of error.
     #[serde(rename = "type")]
     kind: String,
+    /// A short summary of this kind of error.
     title: &'static str,
+    /// The HTTP status code.
     status: u16,
-    /// What is wrong, where, and what to do.
+    /// A description of this occurrence of the error. Its wording may change.
     detail: String,
+    /// A stable, machine-readable error code.
     code: &'static str,
-    /// The member or header that is wrong.
+    /// The name of the invalid field or header.
     #[serde(skip_serializing_if = "String::is_empty")]
     field: String,
-    /// When a repetition can succeed.
+    /// The number of milliseconds to wait before retrying.
     #[serde(skip_serializing_if = "is_zero")]
     retry_after_ms: u64,
 }
 
-/// One row a code: its status, its title, and what whoever meets it can do.
-const fn row(code: Code) -> (StatusCode, &'static str, &'static str) {
+/// Returns the HTTP status, the title and the help text for an error code.
+const fn describe(code: Code) -> (StatusCode, &'static str, &'static str) {
     match code {
         Code::InvalidRequest => (
             StatusCode::BAD_REQUEST,
-            "The request is not well-formed",
-            "`field` names what is wrong and `detail` what it has to be. Sent again as it is, it is refused again.",
+            "Invalid request",
+            "`field` names the invalid field, and `detail` describes the expected value. Correct the request before you retry it.",
         ),
         Code::ProtocolVersionMismatch => (
             StatusCode::BAD_REQUEST,
-            "This node speaks another protocol",
-            "Use a client of the same major version.",
+            "Unsupported protocol version",
+            "Use a client with the same major protocol version as the server.",
         ),
         Code::Unauthenticated => (
             StatusCode::UNAUTHORIZED,
-            "Nobody is known by this key or certificate",
-            "Send `Authorization: Bearer hg_…` with a key that holds (`haltgate api-key issue`), or show a client certificate.",
+            "Authentication required",
+            "Send `Authorization: Bearer hg_…` with a valid API key (see `haltgate api-key issue`), or present a client certificate.",
         ),
         Code::PermissionDenied => (
             StatusCode::FORBIDDEN,
-            "This identity may not do this",
-            "A key speaks for the agent that it was issued to. Issue one to the agent that asks.",
+            "Permission denied",
+            "An API key can act only as the agent that it was issued for. Issue a key for the agent that makes the request.",
         ),
         Code::SessionNotFound => (
             StatusCode::NOT_FOUND,
-            "There is no such session",
-            "Open another one. With a `session_key` that happens by itself.",
+            "Session not found",
+            "Open a new session. If you send a `session_key`, a new session is opened automatically.",
         ),
         Code::NotFound => (
             StatusCode::NOT_FOUND,
-            "There is nothing here",
-            "Look at the path and at the id in it.",
+            "Not found",
+            "Check the path and any IDs in it.",
         ),
         Code::RequestConflict => (
             StatusCode::CONFLICT,
-            "This id was used for another request",
-            "Give each request an `Idempotency-Key` of its own, and send it again unchanged.",
+            "Conflicting request",
+            "Use a unique `Idempotency-Key` for each request, and do not change a request when you retry it.",
         ),
         Code::FailedPrecondition => (
             StatusCode::CONFLICT,
-            "Something else has to happen first",
-            "`detail` says what.",
+            "Precondition failed",
+            "The current state does not allow this request. `detail` explains why.",
         ),
         Code::MessageTooLarge => (
             StatusCode::PAYLOAD_TOO_LARGE,
-            "The request is too large",
-            "A body may have 1 MiB.",
+            "Request too large",
+            "The maximum size of a request body is 1 MiB.",
         ),
         Code::RateLimited => (
             StatusCode::TOO_MANY_REQUESTS,
             "Too many requests",
-            "Send it again after the time in `Retry-After`.",
+            "Retry after the number of seconds in the `Retry-After` header.",
         ),
         Code::DaemonUnavailable => (
             StatusCode::SERVICE_UNAVAILABLE,
-            "The cluster cannot decide now",
-            "Nothing was allowed. Send the same request again, with the same `Idempotency-Key`, also to another node.",
+            "Cluster unavailable",
+            "Do not run the tool. Retry the request with the same `Idempotency-Key`, on this node or another one.",
         ),
         Code::Internal => (
             StatusCode::INTERNAL_SERVER_ERROR,
-            "A fault of this node",
-            "Nothing was allowed. Its log says more.",
+            "Internal server error",
+            "Do not run the tool. See the node's log for details.",
         ),
     }
 }
 
-/// The HTTP status of a code.
+/// Returns the HTTP status for an error code.
 pub const fn status(code: Code) -> StatusCode {
-    row(code).0
+    describe(code).0
 }
 
 impl From<RpcError> for Problem {
@@ -122,8 +126,8 @@ impl IntoResponse for Problem {
             retry_after_ms,
             ..
         } = self.0;
-        let (status, title, _) = row(code);
-        let written = Written {
+        let (status, title, _) = describe(code);
+        let details = Written {
             kind: format!("/problems/{}", code.as_str()),
             title,
             status: status.as_u16(),
@@ -132,7 +136,7 @@ impl IntoResponse for Problem {
             field,
             retry_after_ms,
         };
-        let mut response = (status, axum::Json(written)).into_response();
+        let mut response = (status, axum::Json(details)).into_response();
         let headers = response.headers_mut();
         let json = HeaderValue::from_static("application/problem+json");
         headers.insert(header::CONTENT_TYPE, json);
@@ -146,17 +150,17 @@ impl IntoResponse for Problem {
     }
 }
 
-/// `GET /problems/{code}`: what a code means, for people.
+/// Handles `GET /problems/{code}`, which explains an error code in plain text.
 pub async fn explain(Path(word): Path<String>) -> Result<String, Problem> {
-    let named = Code::ALL.into_iter().filter(|code| code.as_str() == word);
-    let pages: Vec<String> = named
+    let matching = Code::ALL.into_iter().filter(|code| code.as_str() == word);
+    let pages: Vec<String> = matching
         .map(|code| {
-            let (status, title, help) = row(code);
+            let (status, title, help) = describe(code);
             format!("{word} ({})\n\n{title}. {help}\n", status.as_u16())
         })
         .collect();
     match pages.is_empty() {
-        true => Err(RpcError::new(Code::NotFound, format!("no code {word}")).into()),
+        true => Err(RpcError::new(Code::NotFound, format!("unknown error code {word}")).into()),
         false => Ok(pages.join("\n")),
     }
 }
@@ -164,12 +168,12 @@ pub async fn explain(Path(word): Path<String>) -> Result<String, Problem> {
 pub async fn nowhere(uri: Uri) -> Problem {
     RpcError::new(
         Code::NotFound,
-        format!("no path {}: /v1/openapi.json has them all", uri.path()),
+        format!("unknown path {}; see /v1/openapi.json for the available paths", uri.path()),
     )
     .into()
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands out references")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
 const fn is_zero(number: &u64) -> bool {
     *number == 0
 }

@@ -1,4 +1,5 @@
-//! The RPCs behind the paths.
+//! An in-process gRPC client. HTTP handlers use it so that their requests pass through the same
+//! authorization, limits and metrics as gRPC requests.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -16,26 +17,26 @@ use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use crate::extract::RequestMeta;
 
-/// A node's gRPC services, limits and metrics included.
+/// A node's gRPC services, including their middleware.
 pub type Rpcs = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
-/// Whoever counts what no RPC and no HTTP status tells.
+/// Records adapter verdicts, which the RPC and HTTP status metrics do not show.
 pub trait AdapterMetrics: fmt::Debug + Send + Sync {
-    /// A call that came by a mapper has its verdict, or `none`.
-    fn mapped(&self, mapper: &str, answer: &str);
+    /// Counts one call through an adapter. `verdict` is `none` if an error prevented a verdict.
+    fn record_verdict(&self, adapter: &str, verdict: &str);
 }
 
-/// Asks them as a client does, without a network between.
+/// Calls a node's gRPC services without using the network.
 #[derive(Debug, Clone)]
 pub struct RpcClient {
     rpcs: Rpcs,
-    /// Largest question about a call, bytes.
+    /// The size limit of a PreExec request.
     pub(crate) question_bytes: usize,
     pub(crate) counts: Arc<dyn AdapterMetrics>,
 }
 
 impl RpcClient {
-    /// `question_bytes` is what the RPCs take of a question about a call (`limits.pre_exec_bytes`).
+    /// Creates a client. `pre_exec_bytes` is the value of `limits.pre_exec_bytes`.
     pub fn new(rpcs: Rpcs, question_bytes: usize, counts: Arc<dyn AdapterMetrics>) -> Self {
         Self {
             rpcs,
@@ -44,9 +45,11 @@ impl RpcClient {
         }
     }
 
+    /// Calls a unary RPC on behalf of the HTTP caller.
+    ///
     /// # Errors
-    /// Those of the RPC.
-    pub async fn ask<M: Unary>(&self, asked: &RequestMeta, message: M) -> Result<M::Reply, RpcError> {
+    /// Returns the RPC's error.
+    pub async fn call<M: Unary>(&self, asked: &RequestMeta, message: M) -> Result<M::Reply, RpcError> {
         let mut grpc = self.ready().await?;
         let codec = ProstCodec::<M, M::Reply>::default();
         let answer = grpc.unary(asked.request(message), path(M::RPC), codec).await;
@@ -55,19 +58,21 @@ impl RpcClient {
             .map_err(|status| RpcError::from_status(&status))
     }
 
+    /// Calls a server-streaming RPC on behalf of the HTTP caller.
+    ///
     /// # Errors
-    /// Those of the RPC, before its first answer.
-    pub async fn follow<M: ServerStreaming>(
+    /// Returns the RPC's error if it fails before the stream starts.
+    pub async fn subscribe<M: ServerStreaming>(
         &self,
         asked: &RequestMeta,
         message: M,
     ) -> Result<Streaming<M::Reply>, RpcError> {
         let mut grpc = self.ready().await?;
         let codec = ProstCodec::<M, M::Reply>::default();
-        let answers = grpc
+        let response = grpc
             .server_streaming(asked.request(message), path(M::RPC), codec)
             .await;
-        answers
+        response
             .map(tonic::Response::into_inner)
             .map_err(|status| RpcError::from_status(&status))
     }

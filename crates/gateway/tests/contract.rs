@@ -1,9 +1,10 @@
-//! docs/openapi.json is what the paths' types say. `UPDATE_GOLDENFILES=1 cargo nextest run -p gateway` writes it anew.
+//! Checks that docs/openapi.json matches the generated document. To regenerate the file, run
+//! `UPDATE_GOLDENFILES=1 cargo nextest run -p haltgate-http-api`.
 
 use std::path::Path;
 
 #[test]
-fn the_committed_contract_is_the_served_one() {
+fn committed_openapi_document_is_up_to_date() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/openapi.json");
     let contract = format!("{:#}\n", gateway::contract());
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -12,6 +13,6 @@ fn the_committed_contract_is_the_served_one() {
     let committed = std::fs::read_to_string(&file).unwrap_or_default();
     assert!(
         committed == contract,
-        "docs/openapi.json is behind the types: write it anew, and read the difference"
+        "docs/openapi.json is out of date; run this test with UPDATE_GOLDENFILES=1 and review the diff"
     );
 }

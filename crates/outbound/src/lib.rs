@@ -1,6 +1,11 @@
-//! Requests that a node makes to others than nodes: approval channels, and whoever signs people in. Each goes where its
-//! address says and nowhere else: no redirect is followed, no proxy is asked, and what a name leads to is looked at before
-//! anything is sent, so that a name cannot lead into the network that the node stands in.
+//! An HTTP client with protection against server-side request forgery (SSRF).
+//!
+//! Haltgate uses it for requests that leave the cluster, such as those to notification channels,
+//! the OIDC identity provider and audit witnesses. The client follows no redirects and uses no
+//! proxy. It resolves the host name once, discards private addresses, and connects to the addresses
+//! that it checked, which also prevents DNS rebinding.
+
+#![deny(missing_docs)]
 
 mod ssrf;
 
@@ -25,78 +30,86 @@ use tokio_rustls::TlsConnector;
 
 pub use crate::ssrf::is_public;
 
-/// From the first look at the name to the last byte of the answer.
+/// The timeout for a complete request, from DNS resolution to the last byte of the response.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Largest answer. What comes back is a word or two, or a provider's keys.
+/// The size limit of a response body. The largest expected response is an identity provider's key
+/// set.
 const ANSWER_BYTES_MAX: usize = 256 * 1024;
 
-/// A way out.
+/// An HTTP/1.1 client that opens a new connection for each request.
 #[derive(Clone)]
 pub struct HttpClient {
     tls: TlsConnector,
-    /// Private addresses may be asked, too, and without TLS.
+    /// Disables SSRF protection and allows `http://` URLs.
     allow_private_addresses: bool,
 }
 
-/// Why there is no answer.
+/// The reason why a request produced no response.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    #[error("{0} is no address to ask: https://HOST/PATH is")]
-    Address(String),
-    #[error("{0} leads to a private address, and `allow_private_addresses` is not set")]
-    Private(String),
-    #[error("no answer within {} s", PATIENCE.as_secs())]
-    Slow,
-    #[error("the answer is larger than {} KiB", ANSWER_BYTES_MAX / 1024)]
-    Large,
+    /// The URL is malformed or its scheme is not allowed.
+    #[error("invalid URL {0}: expected https://HOST/PATH")]
+    InvalidUrl(String),
+    /// The host has no public address.
+    #[error("{0} resolves to a private address, which SSRF protection blocks; set `allow_private_addresses` to allow it")]
+    PrivateAddress(String),
+    /// The response was not complete in time.
+    #[error("the request timed out after {} s", REQUEST_TIMEOUT.as_secs())]
+    Timeout,
+    /// The response body exceeds the size limit.
+    #[error("the response is larger than {} KiB", RESPONSE_BYTES_MAX / 1024)]
+    ResponseTooLarge,
+    /// DNS resolution, the TCP connection or the TLS handshake failed.
     #[error(transparent)]
     Connection(#[from] io::Error),
+    /// The HTTP exchange failed.
     #[error(transparent)]
     Http(#[from] hyper::Error),
 }
 
-/// The file of authorities cannot be used.
+/// The CA certificates cannot be loaded.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {why}", .file.display())]
+#[error("cannot load CA certificates from {}: {reason}", .file.display())]
 pub struct NoAuthority {
     file: PathBuf,
-    why: String,
+    reason: String,
 }
 
 impl fmt::Debug for HttpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Outbound")
+        f.debug_struct("HttpClient")
             .field("allow_private_addresses", &self.allow_private_addresses)
             .finish_non_exhaustive()
     }
 }
 
 impl HttpClient {
-    /// Trusts the authorities in a file; without one, those that this machine trusts.
+    /// Creates a client that trusts the CAs in the PEM file `ca`, or the system trust store if it
+    /// is `None`.
     ///
     /// # Errors
-    /// The file cannot be read, or holds no certificate.
+    /// Fails if the file cannot be read or contains no valid certificate.
     pub fn new(ca: Option<&Path>, allow_private_addresses: bool) -> Result<Self, NoAuthority> {
         let mut roots = RootCertStore::empty();
         match ca {
             Some(file) => {
-                let wrong = |why: String| NoAuthority {
+                let ca_error = |reason: String| NoAuthority {
                     file: file.to_owned(),
-                    why,
+                    reason,
                 };
                 let certificates =
-                    CertificateDer::pem_file_iter(file).map_err(|error| wrong(error.to_string()))?;
+                    CertificateDer::pem_file_iter(file).map_err(|error| ca_error(error.to_string()))?;
                 for certificate in certificates {
-                    let certificate = certificate.map_err(|error| wrong(error.to_string()))?;
-                    roots.add(certificate).map_err(|error| wrong(error.to_string()))?;
+                    let certificate = certificate.map_err(|error| ca_error(error.to_string()))?;
+                    roots.add(certificate).map_err(|error| ca_error(error.to_string()))?;
                 }
                 if roots.is_empty() {
-                    return Err(wrong("holds no certificate".to_owned()));
+                    return Err(ca_error("the file contains no certificates".to_owned()));
                 }
             }
-            // A machine without any can ask nobody, and each request says so.
+            // An empty system trust store is not an error here. Each HTTPS request fails instead.
             None => {
-                let _refused =
+                let _counts =
                     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             }
         }
@@ -106,7 +119,7 @@ impl HttpClient {
             .map(|config| config.with_root_certificates(roots).with_no_client_auth())
             .map_err(|error| NoAuthority {
                 file: ca.unwrap_or(Path::new("tls")).to_owned(),
-                why: error.to_string(),
+                reason: error.to_string(),
             })?;
         Ok(Self {
             tls: TlsConnector::from(Arc::new(config)),
@@ -114,32 +127,33 @@ impl HttpClient {
         })
     }
 
-    /// Asks, and gives the whole answer, whatever its status.
+    /// Sends a request and returns the complete response, whatever its status.
     ///
     /// # Errors
-    /// Nobody answered, or nobody may be asked.
+    /// Fails if the URL is not allowed, the connection fails, the request times out or the response
+    /// is too large.
     pub async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
-        let answer = tokio::time::timeout(PATIENCE, self.ask(request));
-        answer.await.unwrap_or(Err(HttpError::Slow))
+        let response = tokio::time::timeout(PATIENCE, self.execute(request));
+        response.await.unwrap_or(Err(HttpError::Slow))
     }
 
-    async fn ask(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
+    async fn execute(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
         let (mut parts, body) = request.into_parts();
-        let wrong = || HttpError::Address(parts.uri.to_string());
+        let invalid_url = || HttpError::Address(parts.uri.to_string());
         let is_tls = match parts.uri.scheme_str() {
             Some("https") => true,
             Some("http") if self.allow_private_addresses => false,
-            _ => return Err(wrong()),
+            _ => return Err(invalid_url()),
         };
-        let authority = parts.uri.authority().cloned().ok_or_else(wrong)?;
+        let authority = parts.uri.authority().cloned().ok_or_else(invalid_url)?;
         let host = authority
             .host()
             .trim_start_matches('[')
             .trim_end_matches(']')
             .to_owned();
         let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let name = ServerName::try_from(host.clone()).map_err(|_not_a_name| wrong())?;
-        let shown = HeaderValue::from_str(authority.as_str()).map_err(|_not_text| wrong())?;
+        let name = ServerName::try_from(host.clone()).map_err(|_not_a_name| invalid_url())?;
+        let host_header = HeaderValue::from_str(authority.as_str()).map_err(|_not_text| invalid_url())?;
         parts.headers.insert(HOST, shown);
         parts.uri = parts
             .uri
@@ -149,48 +163,48 @@ impl HttpClient {
         let request = Request::from_parts(parts, Full::new(Bytes::from(body)));
         let stream = self.connect(&host, port).await?;
         if is_tls {
-            talk(self.tls.connect(name, stream).await?, request).await
+            exchange(self.tls.connect(name, stream).await?, request).await
         } else {
-            talk(stream, request).await
+            exchange(stream, request).await
         }
     }
 
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, HttpError> {
-        let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
-        // What is connected to is what was looked at: the name is not asked again.
-        let may: Vec<SocketAddr> = found
+        let resolved: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
+        // Connect to the checked addresses, because a second lookup would allow DNS rebinding.
+        let allowed: Vec<SocketAddr> = resolved
             .into_iter()
             .filter(|address| self.allow_private_addresses || is_public(address.ip()))
             .collect();
-        if may.is_empty() {
+        if allowed.is_empty() {
             return Err(HttpError::Private(host.to_owned()));
         }
-        Ok(TcpStream::connect(may.as_slice()).await?)
+        Ok(TcpStream::connect(allowed.as_slice()).await?)
     }
 }
 
-async fn talk(
+async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
 ) -> Result<Response<Vec<u8>>, HttpError> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let asking = async {
+    let receive = async {
         let (parts, body) = sender.send_request(request).await?.into_parts();
-        let whole = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        let whole = whole.map_err(|error| match error.downcast::<hyper::Error>() {
+        let collected = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        let collected = collected.map_err(|error| match error.downcast::<hyper::Error>() {
             Ok(error) => HttpError::Http(*error),
             Err(other) if other.is::<LengthLimitError>() => HttpError::Large,
             Err(other) => HttpError::Connection(io::Error::other(other)),
         })?;
-        Ok(Response::from_parts(parts, whole.to_bytes().into()))
+        Ok(Response::from_parts(parts, collected.to_bytes().into()))
     };
-    // The connection ends with its one answer.
-    tokio::pin!(asking);
+    // The connection must be polled until its only response has been read.
+    tokio::pin!(receive);
     tokio::select! {
-        answer = &mut asking => answer,
-        ended = connection => {
-            ended?;
-            asking.await
+        response = &mut receive => response,
+        closed = connection => {
+            closed?;
+            receive.await
         }
     }
 }

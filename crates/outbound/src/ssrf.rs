@@ -1,20 +1,20 @@
-//! Which addresses are everybody's.
+//! Classifies IP addresses as public or private, for SSRF protection.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Says whether an address is on the public Internet: neither this machine, nor the network that it stands in, nor what
-/// clouds answer about a machine there.
+/// Returns whether an address is on the public Internet. Loopback, private, link-local (including
+/// cloud metadata services) and other special-purpose addresses are not.
 pub fn is_public(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => is_public_v4(address),
-        IpAddr::V6(address) => match embedded(address) {
+        IpAddr::V6(address) => match embedded_ipv4(address) {
             Some(address) => is_public_v4(address),
             None => is_public_v6(address),
         },
     }
 }
 
-/// What the registry of special addresses (RFC 6890) keeps for other ends.
+/// Excludes multicast and the special-purpose ranges of RFC 6890.
 fn is_public_v4(address: Ipv4Addr) -> bool {
     let [a, b, c, _] = address.octets();
     !matches!(
@@ -32,7 +32,8 @@ fn is_public_v4(address: Ipv4Addr) -> bool {
     )
 }
 
-/// Of IPv6 only 2000::/3 is given out, and of that not what is for documents, tests and tunnels.
+/// Accepts global unicast addresses (2000::/3), except for the documentation, benchmarking and
+/// tunneling ranges.
 fn is_public_v6(address: Ipv6Addr) -> bool {
     match address.segments() {
         [0x2001, 0..=0x01ff | 0x0db8, ..] | [0x3fff, 0..=0x0fff, ..] => false,
@@ -40,12 +41,12 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
     }
 }
 
-/// The IPv4 address that an IPv6 address stands for: mapped, NAT64, 6to4.
-fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
-    let of = |high: u16, low: u16| Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
+/// Returns the IPv4 address inside an IPv4-mapped, NAT64 or 6to4 address.
+fn embedded_ipv4(address: Ipv6Addr) -> Option<Ipv4Addr> {
+    let join = |high: u16, low: u16| Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
     match address.segments() {
-        [0, 0, 0, 0, 0, 0xffff, high, low] | [0x0064, 0xff9b, 0, 0, 0, 0, high, low] => Some(of(high, low)),
-        [0x2002, high, low, ..] => Some(of(high, low)),
+        [0, 0, 0, 0, 0, 0xffff, high, low] | [0x0064, 0xff9b, 0, 0, 0, 0, high, low] => Some(join(high, low)),
+        [0x2002, high, low, ..] => Some(join(high, low)),
         _ => None,
     }
 }
@@ -55,7 +56,7 @@ mod tests {
     use super::is_public;
 
     #[test]
-    fn a_name_cannot_lead_into_our_own_network() {
+    fn addresses_are_classified_as_public_or_private() {
         let private = [
             "0.0.0.0",
             "10.1.2.3",

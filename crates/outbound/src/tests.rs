@@ -5,15 +5,15 @@ use tokio::net::TcpListener;
 
 use super::{ANSWER_BYTES_MAX, HttpClient, HttpError};
 
-/// Answers one request with these bytes; gives its address.
-async fn answering(with: Vec<u8>) -> String {
+/// Starts a server that responds to one request with the given bytes, and returns its URL.
+async fn serve_once(response: Vec<u8>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let mut asked = vec![0; 4096];
-        let _read = stream.read(&mut asked).await.unwrap();
-        let _closed = stream.write_all(&with).await;
+        let mut request = vec![0; 4096];
+        let _read = stream.read(&mut request).await.unwrap();
+        let _closed = stream.write_all(&response).await;
     });
     format!("http://{address}/hook?a=b")
 }
@@ -23,54 +23,54 @@ fn post(uri: &str) -> hyper::Request<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn what_comes_back_is_given_whatever_its_status() {
-    let outbound = HttpClient::new(None, true).unwrap();
-    let moved = "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 2\r\n\r\nno";
-    let answer = outbound.send(post(&answering(moved.into()).await)).await.unwrap();
+async fn redirect_is_returned_and_not_followed() {
+    let client = HttpClient::new(None, true).unwrap();
+    let redirect = "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 2\r\n\r\nno";
+    let response = client.send(post(&serve_once(redirect.into()).await)).await.unwrap();
     assert_eq!(
-        (answer.status().as_u16(), answer.body().as_slice()),
+        (response.status().as_u16(), response.body().as_slice()),
         (302, b"no".as_slice())
     );
 }
 
 #[tokio::test]
-async fn nobody_private_is_asked_unless_that_is_set() {
-    let outbound = HttpClient::new(None, false).unwrap();
+async fn private_addresses_and_plain_http_are_blocked_by_default() {
+    let client = HttpClient::new(None, false).unwrap();
     for address in [
         "https://127.0.0.1/",
         "https://localhost:1/",
         "https://[::1]/",
         "https://169.254.169.254/latest",
     ] {
-        let refused = outbound.send(post(address)).await;
+        let result = client.send(post(address)).await;
         assert!(
-            matches!(refused, Err(HttpError::Private(_))),
-            "{address}: {refused:?}"
+            matches!(result, Err(HttpError::Private(_))),
+            "{address}: {result:?}"
         );
     }
-    let refused = outbound.send(post("http://example.com/")).await;
-    assert!(matches!(refused, Err(HttpError::Address(_))), "{refused:?}");
+    let result = client.send(post("http://example.com/")).await;
+    assert!(matches!(result, Err(HttpError::Address(_))), "{result:?}");
 }
 
 #[tokio::test]
-async fn answers_have_an_end() {
-    let outbound = HttpClient::new(None, true).unwrap();
+async fn oversized_and_truncated_responses_fail() {
+    let client = HttpClient::new(None, true).unwrap();
     let mut long = b"HTTP/1.1 200 OK\r\n\r\n".to_vec();
     long.resize(long.len() + ANSWER_BYTES_MAX + 1, b'x');
-    let refused = outbound.send(post(&answering(long).await)).await;
-    assert!(matches!(refused, Err(HttpError::Large)), "{refused:?}");
-    let cut = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec();
-    let refused = outbound.send(post(&answering(cut).await)).await;
-    assert!(matches!(refused, Err(HttpError::Http(_))), "{refused:?}");
+    let result = client.send(post(&serve_once(long).await)).await;
+    assert!(matches!(result, Err(HttpError::Large)), "{result:?}");
+    let truncated = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec();
+    let result = client.send(post(&serve_once(truncated).await)).await;
+    assert!(matches!(result, Err(HttpError::Http(_))), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_never_answers_is_left() {
+async fn unresponsive_server_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}/", listener.local_addr().unwrap());
-    let outbound = HttpClient::new(None, true).unwrap();
-    let begun = Instant::now();
-    let refused = outbound.send(post(&address)).await;
-    assert!(matches!(refused, Err(HttpError::Slow)), "{refused:?}");
-    assert!(begun.elapsed().as_secs() < 5);
+    let client = HttpClient::new(None, true).unwrap();
+    let start = Instant::now();
+    let result = client.send(post(&address)).await;
+    assert!(matches!(result, Err(HttpError::Slow)), "{result:?}");
+    assert!(start.elapsed().as_secs() < 5);
 }

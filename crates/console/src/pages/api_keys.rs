@@ -1,4 +1,4 @@
-//! Keys of agents that have no certificate.
+//! Lists, issues and revokes API keys, which authenticate agents that have no client certificate.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -14,7 +14,7 @@ use crate::layout::{Notice, Refresh, button, facts, field, folded, next, reason,
 use crate::pages::approvals::{Wanted, wanted};
 
 const PAGE: u32 = 50;
-const DAY: u32 = 86_400;
+const SECONDS_PER_DAY: u32 = 86_400;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
@@ -39,16 +39,16 @@ pub async fn order(
 }
 
 async fn issue(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
-    match issued(cluster, asked, posted).await {
+    match issue_key(cluster, asked, posted).await {
         Ok(issued) => Notice::done(all![
-            "Copy this key now. It is not shown again: ",
+            "Copy this key now. It will not be shown again: ",
             tag("code").children(&issued.key),
         ]),
-        Err(failure) => Notice::not_done("No key was made.", &failure),
+        Err(failure) => Notice::not_done("Could not issue the key.", &failure),
     }
 }
 
-async fn issued(
+async fn issue_key(
     cluster: &RpcClient,
     asked: &RequestMeta,
     posted: &CsrfForm,
@@ -63,7 +63,7 @@ async fn issued(
         request_id: posted.request_id(),
         identity: posted.text("identity"),
         agents: agents.map(str::to_owned).collect(),
-        ttl_seconds: days.saturating_mul(DAY),
+        ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
     };
     cluster.ask(asked, request).await
 }
@@ -75,8 +75,8 @@ async fn revoke(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> 
         reason: posted.text("reason"),
     };
     match cluster.ask(asked, request).await {
-        Ok(_) => Notice::done("Revoked: nothing is allowed under this key any more."),
-        Err(failure) => Notice::not_done("Nothing was revoked.", &failure),
+        Ok(_) => Notice::done("The key was revoked and can no longer be used."),
+        Err(failure) => Notice::not_done("Could not revoke the key.", &failure),
     }
 }
 
@@ -93,29 +93,24 @@ async fn page(
     };
     let body = cluster.ask(asked, request).await.map(|answer| {
         all![
-            tag("h1").children("Keys"),
+            tag("h1").children("API keys"),
             rows(
                 answer.credentials.iter().map(|key| row(guest, key)).collect(),
-                "No agent has a key."
+                "No API keys have been issued."
             ),
             next(at("/console/keys"), &answer.next_page_token),
             guest
                 .may(Rpc::CredentialsIssue)
-                .then(|| folded("Issue a key…", form(guest))),
+                .then(|| folded("Issue a key…", issue_form(guest))),
         ]
     });
-    guest.page("Keys", Refresh::Still, notice, body)
+    guest.page("API keys", Refresh::Still, notice, body)
 }
 
 fn row(guest: &PageContext, key: &admin::Credential) -> Html {
     let revoke = || {
-        let id = tag("input")
-            .attr("type", "hidden")
-            .attr("name", "key")
-            .attr("value", &key.key_id)
-            .void();
         let inside = all![
-            id,
+            hidden("key", &key.key_id),
             reason("Reason", "reason"),
             button("bad", format!("Revoke {}", key.key_id))
         ];
@@ -127,28 +122,28 @@ fn row(guest: &PageContext, key: &admin::Credential) -> Html {
     all![
         tag("span").class("name").children(&key.identity),
         facts([
-            ("Key", (&key.key_id).into()),
+            ("Key ID", (&key.key_id).into()),
             ("Agents", key.agents.join(", ").into()),
-            ("Holds until", time(key.expires_at_ns)),
+            ("Expires", time(key.expires_at_ns)),
             ("Issued by", (&key.issued_by).into()),
         ]),
         guest.may(Rpc::CredentialsRevoke).then(revoke),
     ]
 }
 
-fn form(guest: &PageContext) -> Html {
+fn issue_form(guest: &PageContext) -> Html {
     guest.form(
         &at("/console/keys"),
         all![
             field(
-                "Whom it speaks for",
+                "Identity",
                 text("identity")
                     .attr("placeholder", "org/acme/agent/bot-1")
                     .bool_attr("required", true)
             ),
-            field("Of a sidecar: its agents, separated by commas", text("agents")),
+            field("Agents (for a sidecar key, separated by commas)", text("agents")),
             field(
-                "Days that it holds",
+                "Validity in days",
                 text("days")
                     .attr("value", "30")
                     .attr("inputmode", "numeric")

@@ -1,4 +1,4 @@
-//! One question: what would run, and what a person says to it.
+//! Shows one approval request with its arguments, and submits the approver's decision.
 
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -15,11 +15,11 @@ use crate::auth::PageContext;
 use crate::form::CsrfForm;
 use crate::html::{Address, Html, all, at, tag};
 use crate::layout::{Notice, Refresh, button, dollars, facts, field, folded, missing, text, time};
-use crate::pages::approvals::{is_open, status, time_left, why};
+use crate::pages::approvals::{is_open, status, time_left, reason_text};
 use crate::params_view;
 
-/// What whoever approves a call has to type that nobody can show.
-const UNSEEN: &str = "approve unseen";
+/// The phrase that an approver must type to approve a call whose arguments are unavailable.
+const WITHOUT_PARAMS_PHRASE: &str = "approve without reviewing";
 
 pub async fn show(
     State(cluster): State<RpcClient>,
@@ -37,12 +37,12 @@ pub async fn decide(
     asked: RequestMeta,
     posted: CsrfForm,
 ) -> Response {
-    let decided = match order(&posted, &id) {
-        Ok(order) => ruled(&cluster, &guest, &asked, order).await,
+    let decided = match parse_decision(&posted, &id) {
+        Ok(request) => submit_decision(&cluster, &guest, &asked, request).await,
         Err(failure) => Err(failure),
     };
-    let notice = decided.unwrap_or_else(|failure| Notice::not_done("Nothing was decided.", &failure));
-    // Where nothing was, what was edited is still there to be mended.
+    let notice = decided.unwrap_or_else(|failure| Notice::not_done("Your decision was not recorded.", &failure));
+    // Keep the edited arguments in the form, so that the approver can correct them after an error.
     page(
         &cluster,
         &guest,
@@ -54,41 +54,43 @@ pub async fn decide(
     .await
 }
 
-async fn ruled(
+async fn submit_decision(
     cluster: &RpcClient,
     guest: &PageContext,
     asked: &RequestMeta,
-    order: admin::ApprovalsDecideRequest,
+    request: admin::ApprovalsDecideRequest,
 ) -> Result<Notice, RpcError> {
     guest.require_recent_login()?;
-    let decision = order.decision();
-    let approval_id = cluster.ask(asked, order).await?.approval_id;
-    // The RPC lets a ruling pass that somebody else gave before: it is theirs, with their note.
-    let now = cluster
+    let decision = request.decision();
+    let approval_id = cluster.ask(asked, request).await?.approval_id;
+    // The RPC also succeeds if another approver already made the same decision. In that case, this
+    // user's decision and note were not recorded.
+    let current = cluster
         .ask(asked, admin::ApprovalsGetRequest { approval_id })
         .await;
-    if let Some(now) = now.ok().and_then(|answer| answer.approval)
-        && now.decided_by != guest.name()
+    if let Some(current) = current.ok().and_then(|answer| answer.approval)
+        && current.decided_by != guest.name()
     {
-        let why = format!(
-            "{} has decided about approval {} already",
-            now.decided_by, now.approval_id
+        let message = format!(
+            "{} has already decided approval {}",
+            current.decided_by, current.approval_id
         );
-        return Err(RpcError::new(Code::RequestConflict, why));
+        return Err(RpcError::new(Code::RequestConflict, message));
     }
     let words = match decision {
-        ApprovalDecision::Approve => "Approved. The call runs once, when its agent asks again.",
-        ApprovalDecision::Reject => "Rejected. The call does not run.",
-        ApprovalDecision::Modify => "Approved as edited. The call that was asked for does not run.",
-        ApprovalDecision::Defer => "Put off. The call still waits, and nothing runs.",
-        ApprovalDecision::Escalate => "Handed up. The call still waits, and nothing runs.",
-        ApprovalDecision::Unspecified => "Nothing was decided.",
+        ApprovalDecision::Approve => "Approved. The call will run once when the agent retries it.",
+        ApprovalDecision::Reject => "Rejected. The call will not run.",
+        ApprovalDecision::Modify => "Approved as edited. The original call will not run.",
+        ApprovalDecision::Defer => "Deferred. The call is still waiting for a decision.",
+        ApprovalDecision::Escalate => "Escalated. The call is still waiting for a decision.",
+        ApprovalDecision::Unspecified => "No decision was made.",
     };
     Ok(Notice::done(words))
 }
 
-/// Reads the order. What was shown is echoed as the form had it: whoever decides on a page that is out of date is told so.
-fn order(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, RpcError> {
+/// Builds the decision request from the form. It echoes the digest of what the page displayed, so
+/// that the cluster rejects a decision that was made on an outdated page.
+fn parse_decision(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, RpcError> {
     let typed = posted.text("without_params").to_lowercase();
     let decision = match posted.text("decision").as_str() {
         "approve" => ApprovalDecision::Approve,
@@ -96,11 +98,11 @@ fn order(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, R
         "modify" => ApprovalDecision::Modify,
         "defer" => ApprovalDecision::Defer,
         "escalate" => ApprovalDecision::Escalate,
-        _ => return Err(ValidationError::new("decision", "is needed: nothing is decided by default").into()),
+        _ => return Err(ValidationError::new("decision", "is required").into()),
     };
-    if decision == ApprovalDecision::Approve && !typed.is_empty() && typed != UNSEEN {
-        let why = format!("type {UNSEEN:?} to approve what nobody can show you");
-        return Err(RpcError::new(Code::FailedPrecondition, why));
+    if decision == ApprovalDecision::Approve && !typed.is_empty() && typed != WITHOUT_PARAMS_PHRASE {
+        let message = format!("type {WITHOUT_PARAMS_PHRASE:?} to approve a call whose arguments are unavailable");
+        return Err(RpcError::new(Code::FailedPrecondition, message));
     }
     Ok(admin::ApprovalsDecideRequest {
         request_id: posted.request_id(),
@@ -112,7 +114,7 @@ fn order(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, R
             params_json: posted.text("params").into_bytes(),
             ..Successor::default()
         }),
-        without_params: typed == UNSEEN,
+        without_params: typed == WITHOUT_PARAMS_PHRASE,
     })
 }
 
@@ -145,26 +147,26 @@ async fn body(
     edited: &str,
 ) -> Result<Html, RpcError> {
     let open = is_open(approval);
-    // What is echoed has to be of what is shown here, not of what the node says that it showed.
+    // Recompute the digest, so that the form confirms exactly the values that this page displays.
     if open && wire::admin::approval::info_digest(approval)?.as_bytes() != approval.info_digest.as_slice() {
-        let why = "info_digest is not of what the node showed: do not decide on it";
-        return Err(RpcError::new(Code::Internal, why));
+        let message = "info_digest does not match the approval request that the node returned; do not decide this request";
+        return Err(RpcError::new(Code::Internal, message));
     }
-    let said = format!("{}: {}", approval.tool_name, status(approval).into_string());
+    let announcement = format!("{}: {}", approval.tool_name, status(approval).into_string());
     let session = tag("a").to(&at("/console/sessions").part(&approval.session_id));
     Ok(all![
         tag("p")
             .class("path")
             .children(tag("a").to(&at("/console/approvals")).children("All approvals")),
         tag("h1").children(&approval.tool_name),
-        tag("p").class("sum").attr("data-said", &said).children(all![
-            format!("{} of {} asks: ", approval.agent_id, approval.organization_id),
+        tag("p").class("sum").attr("data-said", &announcement).children(all![
+            format!("Request from {} ({}): ", approval.agent_id, approval.organization_id),
             tag("b").children(status(approval)),
             open.then(|| all![", ", time_left(approval.expires_at_ns), " left"]),
         ]),
-        decided(approval),
+        decision_summary(approval),
         facts([
-            ("May cost", dollars(approval.estimate_nanos)),
+            ("Estimated cost", dollars(approval.estimate_nanos)),
             ("Model", (&approval.model).into()),
             (
                 "Tokens",
@@ -172,30 +174,30 @@ async fn body(
                     .then(|| approval.estimated_tokens.to_string())
                     .into()
             ),
-            ("Why a person is asked", why(&approval.reason)),
-            ("Meter with too little left", (&approval.exceeded_meter).into()),
+            ("Approval reason", reason_text(&approval.reason)),
+            ("Meter exceeded", (&approval.exceeded_meter).into()),
             (
-                "What was noticed",
+                "Signals and labels",
                 describe_findings(&approval.signals, &approval.labels).into()
             ),
-            ("Budget left", budget(cluster, asked, approval, open).await),
-            ("Asked by", (&approval.requested_by).into()),
+            ("Remaining budget", budget(cluster, asked, approval, open).await),
+            ("Requested by", (&approval.requested_by).into()),
             ("Session", session.children(&approval.session_id)),
-            ("Its calls so far", so_far(cluster, asked, approval).await),
-            ("Asked at", time(approval.opened_at_ns)),
+            ("Calls in this session", session_calls(cluster, asked, approval).await),
+            ("Requested at", time(approval.opened_at_ns)),
         ]),
-        open.then(|| shown(approval)),
+        open.then(|| arguments_section(approval)),
         match (open, may_decide(guest, approval)) {
             (true, true) => forms(guest, approval, edited),
             (true, false) => tag("p")
                 .class("none")
-                .children("You can look at this call, and not decide about it."),
+                .children("You can view this request, but you are not permitted to decide it."),
             (false, _) => Html::default(),
         },
     ])
 }
 
-fn decided(approval: &admin::Approval) -> Option<Html> {
+fn decision_summary(approval: &admin::Approval) -> Option<Html> {
     (!approval.decided_by.is_empty()).then(|| {
         let note = (!approval.note.is_empty()).then(|| all![": ", tag("q").children(&approval.note)]);
         tag("p").children(all![
@@ -208,53 +210,54 @@ fn decided(approval: &admin::Approval) -> Option<Html> {
     })
 }
 
-/// Of the organization: what it has, and what it would have left.
+/// Renders the organization's remaining budget before and after this call.
 async fn budget(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Approval, open: bool) -> Html {
     let request = admin::BudgetsGetRequest {
         scope: format!("org/{}", approval.organization_id),
     };
-    // Without an account, or a limit, there is nothing to say.
+    // The value is omitted if the organization has no account or no limit.
     let account = cluster
         .ask(asked, request)
         .await
         .ok()
         .and_then(|answer| answer.account);
-    let Some(left) = account
+    let Some(remaining) = account
         .filter(|_| open)
         .and_then(|account| account.available_nanos)
     else {
         return Html::default();
     };
     all![
-        dollars(left),
-        ", then ",
-        dollars(left.saturating_sub(approval.estimate_nanos))
+        dollars(remaining),
+        " (",
+        dollars(left.saturating_sub(approval.estimate_nanos)),
+        " after this call)"
     ]
 }
 
-async fn so_far(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Approval) -> Html {
+async fn session_calls(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Approval) -> Html {
     let request = admin::SessionsGetRequest {
         session_id: approval.session_id.clone(),
     };
     let found = cluster.ask(asked, request).await.ok();
     let session = found.and_then(|answer| answer.session);
-    let said = session.map(|session| match session.last_tool_name.as_str() {
+    let summary = session.map(|session| match session.last_tool_name.as_str() {
         "" => session.total_calls.to_string(),
-        tool => format!("{}, the last of {tool}", session.total_calls),
+        tool => format!("{} (last tool: {tool})", session.total_calls),
     });
-    said.into()
+    summary.into()
 }
 
-/// What would run; checked against its digest by whoever answered, and again above.
-fn shown(approval: &admin::Approval) -> Html {
+/// Renders the call's arguments, which the node has verified against their digest.
+fn arguments_section(approval: &admin::Approval) -> Html {
     let inside = match approval.params_json.is_empty() {
-        false => params_view::shown(&approval.params_json),
+        false => params_view::render(&approval.params_json),
         true => all![
             tag("p").class("notice bad").children(
-                "No node that answers has the arguments of this call: nobody can show you what would run."
+                "The arguments of this call cannot be shown because no reachable node has them."
             ),
             tag("p").children(all![
-                "SHA-256 of them: ",
+                "SHA-256 digest of the arguments: ",
                 tag("code").children(hex(&approval.params_hash))
             ]),
         ],
@@ -270,21 +273,14 @@ fn may_decide(guest: &PageContext, approval: &admin::Approval) -> bool {
 
 fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html {
     let to = at("/console/approvals").part(&approval.approval_id);
-    let digest = || {
-        let digest = hex(&approval.info_digest);
-        tag("input")
-            .attr("type", "hidden")
-            .attr("name", "shown")
-            .attr("value", digest)
-            .void()
-    };
+    let digest = || hidden("shown", hex(&approval.info_digest));
     let note = || {
         let note = tag("textarea")
             .attr("name", "note")
             .attr("rows", "2")
             .attr("maxlength", "1024");
         tag("label").children(all![
-            tag("span").children("Note (the agent reads it, the audit log keeps it)"),
+            tag("span").children("Note (sent to the agent and recorded in the audit log)"),
             note.children("")
         ])
     };
@@ -295,12 +291,12 @@ fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html 
             .class(class);
         button.children(label)
     };
-    let seen = !approval.params_json.is_empty();
-    let approve = match seen {
+    let has_params = !approval.params_json.is_empty();
+    let approve = match has_params {
         true => rule("approve", "good", "Approve this call"),
-        false => rule("approve", "bad", "Approve unseen"),
+        false => rule("approve", "bad", "Approve without reviewing"),
     };
-    let typed = (!seen).then(|| field("To approve it all the same, type: approve unseen", text("without_params")));
+    let typed = (!has_params).then(|| field("To approve anyway, type: approve without reviewing", text("without_params")));
     let decide = guest.form(
         &to,
         all![
@@ -310,8 +306,8 @@ fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html 
             tag("div").class("buttons").children(all![
                 approve,
                 rule("reject", "bad", "Reject this call"),
-                rule("defer", "", "Put off"),
-                rule("escalate", "", "Hand up"),
+                rule("defer", "", "Defer"),
+                rule("escalate", "", "Escalate"),
             ]),
         ],
     );
@@ -323,28 +319,23 @@ fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html 
     section.children(all![
         tag("h2").children("Decide"),
         decide,
-        seen.then(|| edit(guest, &to, &params, digest(), note()))
+        has_params.then(|| edit_form(guest, &to, &params, digest(), note()))
     ])
 }
 
-fn edit(guest: &PageContext, to: &Address, params: &str, digest: Html, note: Html) -> Html {
+fn edit_form(guest: &PageContext, to: &Address, params: &str, digest: Html, note: Html) -> Html {
     let area = tag("textarea")
         .attr("name", "params")
         .attr("rows", "8")
         .attr("spellcheck", "false")
         .class("code");
-    let decision = tag("input")
-        .attr("type", "hidden")
-        .attr("name", "decision")
-        .attr("value", "modify")
-        .void();
     let form = guest.form(
         to,
         all![
             digest,
-            decision,
+            hidden("decision", "modify"),
             tag("label").children(all![
-                tag("span").children("Arguments that may run instead, as JSON"),
+                tag("span").children("Replacement arguments (JSON)"),
                 area.children(Html::json_to_edit(params)),
             ]),
             note,

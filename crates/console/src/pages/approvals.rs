@@ -1,6 +1,6 @@
-//! What waits for people: open questions, the oldest first.
+//! Lists approval requests, oldest first.
 
-use axum::extract::{Query, State};
+use axum::extract::State;
 use axum::response::Response;
 use decision::Reason;
 use gateway::{RequestMeta, RpcClient};
@@ -8,19 +8,13 @@ use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::auth::PageContext;
+use crate::form::{Wanted, wanted};
 use crate::html::{Html, all, at, tag};
 use crate::layout::{Refresh, dollars, facts, rows};
 
-/// So many are looked at; whoever has more needs another guard first.
+/// The maximum number of requests that are loaded. There is no pagination, because a longer queue
+/// indicates that the guard needs changing.
 const PAGE: u32 = 1_000;
-
-/// The letters after the `?`: pairs, of which unknown ones mean nothing.
-pub type Wanted = Query<Vec<(String, String)>>;
-
-pub fn wanted(Query(pairs): &Wanted, name: &str) -> String {
-    let found = pairs.iter().find(|(known, _)| known == name);
-    found.map_or(String::new(), |(_, text)| text.trim().to_owned())
-}
 
 pub async fn list(
     State(cluster): State<RpcClient>,
@@ -28,59 +22,59 @@ pub async fn list(
     guest: PageContext,
     asked: RequestMeta,
 ) -> Response {
-    let (filter, is_all) = (wanted(&query, "filter"), wanted(&query, "all") == "yes");
-    let body = open(&cluster, &asked, &filter, is_all).await;
+    let (filter, include_closed) = (wanted(&query, "filter"), wanted(&query, "all") == "yes");
+    let body = body(&cluster, &asked, &filter, include_closed).await;
     guest.page("Approvals", Refresh::Told, None, body)
 }
 
-async fn open(
+async fn body(
     cluster: &RpcClient,
     asked: &RequestMeta,
     filter: &str,
-    is_all: bool,
+    include_closed: bool,
 ) -> Result<Html, RpcError> {
     let request = admin::ApprovalsListRequest {
-        all: is_all,
+        all: include_closed,
         page_size: PAGE,
         ..Default::default()
     };
     let answer = cluster.ask(asked, request).await?;
-    let small = filter.to_lowercase();
-    let is_meant = |approval: &admin::Approval| {
+    let needle = filter.to_lowercase();
+    let matches_filter = |approval: &admin::Approval| {
         let texts = [
             &approval.tool_name,
             &approval.agent_id,
             &approval.organization_id,
             &approval.reason,
         ];
-        texts.iter().any(|text| text.to_lowercase().contains(&small))
+        texts.iter().any(|text| text.to_lowercase().contains(&needle))
     };
     let mut approvals = answer.approvals;
-    approvals.retain(is_meant);
+    approvals.retain(matches_filter);
     approvals.sort_by_key(|approval| (approval.opened_at_ns, approval.approval_id.clone()));
     let waiting = approvals.iter().filter(|approval| is_open(approval)).count();
-    let said = match waiting {
-        0 => "No call waits for you.".to_owned(),
-        1 => "1 call waits for a decision.".to_owned(),
-        more => format!("{more} calls wait for a decision."),
+    let summary = match waiting {
+        0 => "No calls are waiting for a decision.".to_owned(),
+        1 => "1 call is waiting for a decision.".to_owned(),
+        more => format!("{more} calls are waiting for a decision."),
     };
     let more = (!answer.next_page_token.is_empty()).then(|| {
-        let words = format!("These are the first {PAGE}: decide some to see the others.");
+        let words = format!("Only the first {PAGE} requests are shown. Decide some of them to see the rest.");
         tag("p").class("none").children(words)
     });
     Ok(all![
         tag("h1").children("Approvals"),
-        tag("p").attr("data-said", &said).class("sum").children(&said),
-        search(filter, is_all),
+        tag("p").attr("data-said", &summary).class("sum").children(&summary),
+        search(filter, include_closed),
         rows(
             approvals.iter().map(row).collect(),
-            "Nothing here. New questions appear by themselves."
+            "No approval requests. New requests appear automatically."
         ),
         more,
     ])
 }
 
-fn search(filter: &str, is_all: bool) -> Html {
+fn search(filter: &str, include_closed: bool) -> Html {
     let field = tag("input")
         .attr("type", "search")
         .attr("name", "filter")
@@ -92,7 +86,7 @@ fn search(filter: &str, is_all: bool) -> Html {
         .attr("type", "checkbox")
         .attr("name", "all")
         .attr("value", "yes")
-        .bool_attr("checked", is_all);
+        .bool_attr("checked", include_closed);
     tag("form")
         .attr("role", "search")
         .class("search")
@@ -101,7 +95,7 @@ fn search(filter: &str, is_all: bool) -> Html {
             field.void(),
             tag("label")
                 .class("tick")
-                .children(all![all.void(), " with those of the last hour"]),
+                .children(all![all.void(), " Include requests closed in the last hour"]),
             tag("button").children("Filter"),
         ])
 }
@@ -118,41 +112,39 @@ fn row(approval: &admin::Approval) -> Html {
         facts([
             (
                 "Agent",
-                format!("{} of {}", approval.agent_id, approval.organization_id).into()
+                format!("{} ({})", approval.agent_id, approval.organization_id).into()
             ),
-            ("May cost", dollars(approval.estimate_nanos)),
-            ("Why", why(&approval.reason)),
-            ("State", status(approval)),
+            ("Estimated cost", dollars(approval.estimate_nanos)),
+            ("Reason", reason_text(&approval.reason)),
+            ("Status", status(approval)),
             ("Time left", left),
         ]),
     ]
 }
 
 pub fn is_open(approval: &admin::Approval) -> bool {
-    matches!(status_word(approval), "pending" | "deferred" | "escalated")
+    matches!(status_name(approval), "pending" | "deferred" | "escalated")
 }
 
-pub fn status_word(approval: &admin::Approval) -> &'static str {
+pub fn status_name(approval: &admin::Approval) -> &'static str {
     gateway::approval_word(approval.status()).unwrap_or("unknown")
 }
 
 pub fn status(approval: &admin::Approval) -> Html {
-    let words = match status_word(approval) {
-        "pending" => "waits",
-        "deferred" => "put off, waits",
-        "escalated" => "handed up, waits",
-        "approved" => "approved, waits for the agent",
-        "modified" => "edited, waits for the agent",
-        "consumed" => "approved, and it ran",
-        "expired" => "its time was over, nothing runs",
-        "cancelled" => "taken back, nothing runs",
+    let words = match status_name(approval) {
+        "approved" => "approved, waiting for the agent",
+        "modified" => "edited, waiting for the agent",
+        "consumed" => "approved and used",
+        "expired" => "expired without running",
+        "cancelled" => "canceled without running",
         word => word,
     };
     words.into()
 }
 
-/// The reason of the verdict in the sentence that agents get, too; of a rule its name.
-pub fn why(reason: &str) -> Html {
+/// Renders the reason for a verdict. It shows the name of a policy rule, or the explanation that
+/// agents also receive.
+pub fn reason_text(reason: &str) -> Html {
     match (reason.strip_prefix("policy:"), Reason::parse(reason)) {
         (Some(rule), _) => all!["Rule ", tag("b").children(rule)],
         (None, Some(known)) => known.explanation().into(),
@@ -160,13 +152,13 @@ pub fn why(reason: &str) -> Html {
     }
 }
 
-/// Counted on by the script; without it, as of when the page was made.
+/// Renders the time until a request expires. The script turns it into a countdown.
 pub fn time_left(expires_at_ns: i64) -> Html {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = i64::try_from(since.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
     let seconds = expires_at_ns.saturating_sub(now).max(0) / 1_000_000_000;
     let words = match (seconds / 60, seconds % 60) {
-        (0, 0) => "over".to_owned(),
+        (0, 0) => "expired".to_owned(),
         (0, seconds) => format!("{seconds} s"),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
     };

@@ -1,4 +1,4 @@
-//! The record: its newest entries, those of a session, and one by one.
+//! Browses the audit log and verifies its most recent entries.
 
 use std::collections::VecDeque;
 
@@ -21,11 +21,12 @@ use crate::pages::approvals::{Wanted, wanted};
 
 const PAGE: u64 = 50;
 
-/// Entries that are looked through for those of one session, and those that are shown.
-const SEARCHED: u64 = 10_000;
-const SHOWN: usize = 200;
-/// Entries that are proved at once.
-const PROVED: u64 = 1_000;
+/// The number of recent entries that are searched for a session's entries.
+const SESSION_SEARCH_ENTRIES: u64 = 10_000;
+/// The maximum number of a session's entries that are displayed.
+const SESSION_ENTRIES_MAX: usize = 200;
+/// The number of recent entries that are verified.
+const VERIFY_ENTRIES: u64 = 1_000;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
@@ -33,10 +34,10 @@ pub async fn list(
     guest: PageContext,
     asked: RequestMeta,
 ) -> Response {
-    let of = wanted(&query, "of");
-    let body = match of.is_empty() {
-        true => newest(&cluster, &guest, &asked, wanted(&query, "before").parse().ok()).await,
-        false => of_session(&cluster, &asked, &of).await,
+    let session = wanted(&query, "of");
+    let body = match session.is_empty() {
+        true => recent_entries(&cluster, &guest, &asked, wanted(&query, "before").parse().ok()).await,
+        false => session_entries(&cluster, &asked, &session).await,
     };
     guest.page("Audit", Refresh::Still, None, body)
 }
@@ -47,11 +48,11 @@ pub async fn prove(
     asked: RequestMeta,
     _: CsrfForm,
 ) -> Response {
-    let notice = match proved(&cluster, &asked).await {
+    let notice = match verify_recent(&cluster, &asked).await {
         Ok(words) => Notice::done(words),
-        Err(failure) => Notice::failed("This is not proved.", &failure),
+        Err(failure) => Notice::failed("Verification failed.", &failure),
     };
-    let body = newest(&cluster, &guest, &asked, None).await;
+    let body = recent_entries(&cluster, &guest, &asked, None).await;
     guest.page("Audit", Refresh::Still, Some(notice), body)
 }
 
@@ -62,13 +63,13 @@ async fn size(cluster: &RpcClient, asked: &RequestMeta) -> Result<u64, RpcError>
     Ok(answer.checkpoint.ok_or_else(missing)?.size)
 }
 
-/// What the record has from one place to another, the oldest first, one by one.
-async fn between(
+/// Calls `visit` for each entry and seal in an inclusive range of the log, oldest first.
+async fn read_range(
     cluster: &RpcClient,
     asked: &RequestMeta,
     from_sequence: u64,
     to_sequence: u64,
-    mut take: impl FnMut(Item) -> Result<(), RpcError>,
+    mut visit: impl FnMut(Item) -> Result<(), RpcError>,
 ) -> Result<(), RpcError> {
     let request = audit::AuditStreamRequest {
         from_sequence,
@@ -78,12 +79,12 @@ async fn between(
     let mut stream = cluster.follow(asked, request).await?;
     while let Some(item) = stream.next().await {
         let item = item.map_err(|status| RpcError::from_status(&status))?;
-        item.item.map_or(Ok(()), &mut take)?;
+        item.item.map_or(Ok(()), &mut visit)?;
     }
     Ok(())
 }
 
-async fn newest(
+async fn recent_entries(
     cluster: &RpcClient,
     guest: &PageContext,
     asked: &RequestMeta,
@@ -96,97 +97,99 @@ async fn newest(
         .max(1);
     let from = to.saturating_sub(PAGE - 1).max(1);
     let mut entries = Vec::new();
-    let take = |item| {
+    let visit = |item| {
         if let Item::Entry(entry) = item {
             entries.push(row(&entry));
         }
         Ok(())
     };
-    between(cluster, asked, from, to, take).await?;
+    read_range(cluster, asked, from, to, visit).await?;
     entries.reverse();
     let older = tag("a")
         .class("next")
         .to(&at("/console/audit").with("before", &from.to_string()));
-    // Whoever sees one organization's entries sees a chain with holes.
+    // A user who is limited to one organization sees only part of the hash chain and cannot verify
+    // it.
     let prove = guest.organization().is_none().then(|| {
-        let button = tag("button").children(format!("Prove the newest {PROVED}"));
+        let button = tag("button").children(format!("Verify the latest {VERIFY_ENTRIES} entries"));
         guest.form(&at("/console/audit"), button)
     });
     Ok(all![
-        tag("h1").children("Audit"),
+        tag("h1").children("Audit log"),
         tag("p").class("sum").children(all![
             format!("Entries {from} to {to} of {size}. "),
             tag("code").children("haltgate audit export"),
-            " writes all of them to a file, and ",
+            " writes the complete log to a file, and ",
             tag("code").children("haltgate audit verify"),
-            " proves that without a node.",
+            " verifies that file offline.",
         ]),
         prove,
-        rows(entries, "None of these entries is yours to see."),
+        rows(entries, "You do not have access to any entries in this range."),
         (from > 1).then(|| older.children("Older entries")),
     ])
 }
 
-/// What happened to a session, the newest first.
-async fn of_session(cluster: &RpcClient, asked: &RequestMeta, session: &str) -> Result<Html, RpcError> {
+/// Renders a session's entries, newest first.
+async fn session_entries(cluster: &RpcClient, asked: &RequestMeta, session: &str) -> Result<Html, RpcError> {
     let size = size(cluster, asked).await?;
-    let from = size.saturating_sub(SEARCHED - 1).max(1);
+    let from = size.saturating_sub(SESSION_SEARCH_ENTRIES - 1).max(1);
     let mut entries = VecDeque::new();
-    let take = |item| {
+    let visit = |item| {
         if let Item::Entry(entry) = item
             && entry.session_id == session
         {
             entries.push_front(row(&entry));
-            entries.truncate(SHOWN);
+            entries.truncate(SESSION_ENTRIES_MAX);
         }
         Ok(())
     };
-    between(cluster, asked, from, size, take).await?;
+    read_range(cluster, asked, from, size, visit).await?;
     let link = tag("a").to(&at("/console/sessions").part(session));
     Ok(all![
-        tag("p").class("path").children(link.children("The session")),
+        tag("p").class("path").children(link.children("Back to the session")),
         tag("h1").children(session),
         tag("p").class("sum").children(format!(
-            "The newest {SHOWN} at most, of entries {from} to {size} of the record."
+            "Showing up to {SESSION_ENTRIES_MAX} of this session's most recent entries from audit log entries {from} to {size}."
         )),
-        rows(entries.into(), "None of these entries is of this session."),
+        rows(entries.into(), "This session has no entries in this range."),
     ])
 }
 
-/// Checks the newest entries as `haltgate audit verify` does, by the keys that this cluster names.
-async fn proved(cluster: &RpcClient, asked: &RequestMeta) -> Result<String, RpcError> {
-    let wrong = |why: &dyn std::fmt::Display| RpcError::new(Code::FailedPrecondition, why.to_string());
+/// Verifies the most recent entries in the same way as `haltgate audit verify`. It trusts the
+/// public keys that the cluster reports.
+async fn verify_recent(cluster: &RpcClient, asked: &RequestMeta) -> Result<String, RpcError> {
+    let invalid = |error: &dyn std::fmt::Display| RpcError::new(Code::FailedPrecondition, error.to_string());
     let mut ring = KeyRing::default();
     for key in &cluster.ask(asked, audit::AuditListKeysRequest {}).await?.keys {
         let key = wire::audit::key(key)?;
-        ring.trust(key.public, key.node).map_err(|why| wrong(&why))?;
+        ring.trust(key.public, key.node).map_err(|error| invalid(&error))?;
         if let Some(sequence) = key.retired_at {
-            ring.retire(&key.key_id, sequence).map_err(|why| wrong(&why))?;
+            ring.retire(&key.key_id, sequence).map_err(|error| invalid(&error))?;
         }
     }
     let size = size(cluster, asked).await?;
-    let sequence = size.saturating_sub(PROVED - 1).max(1);
+    let sequence = size.saturating_sub(VERIFY_ENTRIES - 1).max(1);
     let start = match sequence {
         1 => Start::Genesis,
         sequence => Start::At { sequence },
     };
     let mut verifier = Verifier::new(start, ring);
-    let take = |item| {
+    let visit = |item| {
         match item {
             Item::Entry(entry) => verifier.push_entry(&wire::audit::entry(&entry)?),
             Item::Seal(seal) => verifier.push_seal(&wire::audit::seal(&seal)?),
         }
-        .map_err(|why| wrong(&why))
+        .map_err(|error| invalid(&error))
     };
-    between(cluster, asked, sequence, size, take).await?;
-    let whole = verifier.finish(Unsealed::Allow).map_err(|why| wrong(&why))?;
-    let waiting = match whole.unsealed {
+    read_range(cluster, asked, sequence, size, visit).await?;
+    let report = verifier.finish(Unsealed::Allow).map_err(|error| invalid(&error))?;
+    let unsigned = match report.unsealed {
         0 => String::new(),
-        some => format!(", but for the last {some}, which wait for a signature"),
+        count => format!(", except for the last {count}, which are not signed yet"),
     };
     Ok(format!(
-        "Entries {} to {} are whole and signed{waiting}, by the keys that this cluster names.",
-        whole.first, whole.last
+        "Entries {} to {} are intact and signed{unsigned}. They were verified with the keys that this cluster reports.",
+        report.first, report.last
     ))
 }
 
@@ -197,8 +200,8 @@ fn row(entry: &AuditEntry) -> Html {
     all![
         link.children(format!("{} {}", entry.sequence, kind(entry))),
         facts([
-            ("At", time(entry.timestamp_ns)),
-            ("By", (&entry.operator_id).into()),
+            ("Time", time(entry.timestamp_ns)),
+            ("User", (&entry.operator_id).into()),
             ("Agent", (&entry.agent_id).into()),
             ("Tool", (&entry.tool_name).into()),
             ("Reason", (&entry.reason).into()),
@@ -207,7 +210,7 @@ fn row(entry: &AuditEntry) -> Html {
     ]
 }
 
-/// `halt_engaged` is read as words.
+/// Formats an entry's kind for display, such as "halt engaged" for `halt_engaged`.
 fn kind(entry: &AuditEntry) -> String {
     entry.kind.replace('_', " ")
 }
@@ -237,8 +240,8 @@ pub async fn show(
                 .children(tag("a").to(&at("/console/audit")).children("All entries")),
             tag("h1").children(format!("Entry {}: {}", entry.sequence, kind(&entry))),
             facts([
-                ("At", time(entry.timestamp_ns)),
-                ("By", (&entry.operator_id).into()),
+                ("Time", time(entry.timestamp_ns)),
+                ("User", (&entry.operator_id).into()),
                 ("Organization", (&entry.organization_id).into()),
                 ("Agent", (&entry.agent_id).into()),
                 ("Session", (&entry.session_id).into()),
@@ -246,24 +249,24 @@ pub async fn show(
                 ("Reason", (&entry.reason).into()),
                 ("All reasons", entry.all_reasons.join(", ").into()),
                 ("Detail", (&entry.detail).into()),
-                ("Request", (&entry.request_id).into()),
-                ("Vouched for by", (&entry.authenticated_by_node).into()),
+                ("Request ID", (&entry.request_id).into()),
+                ("Authenticated by node", (&entry.authenticated_by_node).into()),
                 ("Log index", entry.log_index.into()),
-                ("Its hash", hex(&answer.hash).into()),
-                ("The hash before it", hex(&entry.previous_entry_hash).into()),
+                ("Hash", hex(&answer.hash).into()),
+                ("Previous hash", hex(&entry.previous_entry_hash).into()),
                 ("Signed", (if answer.sealed { "yes" } else { "not yet" }).into()),
             ]),
-            made_from(&entry),
+            decision_inputs(&entry),
         ])
     });
-    guest.page("Entry", Refresh::Still, None, body)
+    guest.page("Audit entry", Refresh::Still, None, body)
 }
 
-/// An entry's facts, as `haltgate explain` prints them.
-fn made_from(entry: &AuditEntry) -> Option<Html> {
+/// Renders the recorded inputs of a verdict, as `haltgate explain` prints them.
+fn decision_inputs(entry: &AuditEntry) -> Option<Html> {
     let lines = ::audit::facts::lines(&wire::audit::entry(entry).ok()?)?;
-    let named = lines
+    let pairs = lines
         .iter()
         .map(|(name, value)| (name.replace('_', " "), value.into()));
-    (!lines.is_empty()).then(|| all![tag("h2").children("What it was made from"), facts(named)])
+    (!lines.is_empty()).then(|| all![tag("h2").children("Decision inputs"), facts(pairs)])
 }

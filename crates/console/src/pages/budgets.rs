@@ -1,11 +1,11 @@
-//! Accounts, and what operators change of them.
+//! Lists budget accounts, and lets operators change their limits and adjust their spending.
 
 use axum::extract::State;
 use axum::response::Response;
 use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::account::Limit as Has;
-use wire::proto::haltgate::admin::v1::budgets_set_request::Limit as Set;
+use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
+use wire::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
 use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
 
@@ -41,14 +41,14 @@ pub async fn change(
     posted: CsrfForm,
 ) -> Response {
     let scope = posted.text("scope");
-    let notice = match changed(&cluster, &asked, &posted).await {
+    let notice = match apply_change(&cluster, &asked, &posted).await {
         Ok(words) => Notice::done(format!("{scope}: {words}.")),
-        Err(failure) => Notice::not_done("Nothing was changed.", &failure),
+        Err(failure) => Notice::not_done("Could not change the budget.", &failure),
     };
     page(&cluster, &guest, &asked, &scope, String::new(), Some(notice)).await
 }
 
-async fn changed(
+async fn apply_change(
     cluster: &RpcClient,
     asked: &RequestMeta,
     posted: &CsrfForm,
@@ -65,7 +65,7 @@ async fn changed(
                 justification,
             };
             cluster.ask(asked, request).await?;
-            Ok("it may spend more")
+            Ok("the limit was increased")
         }
         "adjust" => {
             let amount_nanos = posted.nanos("amount")?;
@@ -76,13 +76,13 @@ async fn changed(
                 justification,
             };
             cluster.ask(asked, request).await?;
-            Ok("what it has spent was corrected")
+            Ok("the spent amount was adjusted")
         }
         "set" => {
             let limit = match posted.text("amount").as_str() {
-                "unlimited" => Set::Unlimited(()),
-                "suspended" => Set::Suspended(()),
-                _ => Set::AmountNanos(posted.nanos("amount")?),
+                "unlimited" => NewLimit::Unlimited(()),
+                "suspended" => NewLimit::Suspended(()),
+                _ => NewLimit::AmountNanos(posted.nanos("amount")?),
             };
             let request = admin::BudgetsSetRequest {
                 request_id,
@@ -91,9 +91,9 @@ async fn changed(
                 limit: Some(limit),
             };
             cluster.ask(asked, request).await?;
-            Ok("its limit was set")
+            Ok("the limit was set")
         }
-        _ => Err(ValidationError::new("act", "is needed").into()),
+        _ => Err(ValidationError::new("act", "is required").into()),
     }
 }
 
@@ -122,7 +122,7 @@ async fn page(
                 ),
                 tag("button").children("Filter"),
             ]);
-        let may = guest.may(Rpc::BudgetsSet);
+        let can_edit = guest.may(Rpc::BudgetsSet);
         all![
             tag("h1").children("Budgets"),
             search,
@@ -130,26 +130,26 @@ async fn page(
                 answer
                     .accounts
                     .iter()
-                    .map(|account| row(guest, account, may))
+                    .map(|account| row(guest, account, can_edit))
                     .collect(),
-                "No account here."
+                "No budget accounts found."
             ),
             next(
                 at("/console/budgets").with("scope", scope),
                 &answer.next_page_token
             ),
-            may.then(|| folded("Set the limit of another scope…", form(guest, scope))),
+            can_edit.then(|| folded("Set the limit of another scope…", form(guest, scope))),
         ]
     });
     guest.page("Budgets", Refresh::Still, notice, body)
 }
 
-fn row(guest: &PageContext, account: &admin::Account, may: bool) -> Html {
-    let some = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
+fn row(guest: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
+    let if_positive = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
     let limit = match account.limit {
-        Some(Has::AmountNanos(amount)) => dollars(amount),
-        Some(Has::Unlimited(())) => "unlimited".into(),
-        Some(Has::Suspended(())) => "suspended: nothing is allowed".into(),
+        Some(AccountLimit::AmountNanos(amount)) => dollars(amount),
+        Some(AccountLimit::Unlimited(())) => "unlimited".into(),
+        Some(AccountLimit::Suspended(())) => "suspended (all calls are denied)".into(),
         None => "none".into(),
     };
     all![
@@ -157,28 +157,28 @@ fn row(guest: &PageContext, account: &admin::Account, may: bool) -> Html {
         facts([
             ("Limit", limit),
             ("Spent", dollars(account.spent_nanos)),
-            ("Of that estimated", some(account.estimated_nanos)),
-            ("Held", dollars(account.held_nanos)),
-            ("Of that in slices", some(account.allocated_nanos)),
-            ("A slice of", (&account.allocated_from).into()),
-            ("Left", account.available_nanos.map(dollars).into()),
-            ("Overdrawn", some(account.overdraft_nanos)),
+            ("Spent (estimated portion)", if_positive(account.estimated_nanos)),
+            ("On hold", dollars(account.held_nanos)),
+            ("On hold for allocations", if_positive(account.allocated_nanos)),
+            ("Allocated from", (&account.allocated_from).into()),
+            ("Available", account.available_nanos.map(dollars).into()),
+            ("Overdrawn", if_positive(account.overdraft_nanos)),
         ]),
         meters(account),
-        may.then(|| folded(format!("Change {}…", account.scope), form(guest, &account.scope))),
+        can_edit.then(|| folded(format!("Change {}…", account.scope), form(guest, &account.scope))),
     ]
 }
 
 fn meters(account: &admin::Account) -> Html {
     let lines = wire::admin::meter::account_meters(account).map(|(meter, state)| {
-        let figure = |amount| Html::from(meter.unit.written(amount));
+        let format_amount = |amount| Html::from(meter.unit.written(amount));
         facts([
             ("Meter", format!("{}: {meter}", meter.name).into()),
-            ("Spent", figure(state.spent)),
-            ("Held", figure(state.held)),
-            ("Left", figure(state.available)),
+            ("Spent", format_amount(state.spent)),
+            ("On hold", format_amount(state.held)),
+            ("Available", format_amount(state.available)),
             (
-                "Begins anew",
+                "Resets at",
                 (state.period_end_ns > 0)
                     .then(|| time(state.period_end_ns))
                     .into(),
@@ -189,12 +189,6 @@ fn meters(account: &admin::Account) -> Html {
 }
 
 fn form(guest: &PageContext, scope: &str) -> Html {
-    let act = |act: &'static str, label: &'static str| {
-        tag("button")
-            .attr("name", "act")
-            .attr("value", act)
-            .children(label)
-    };
     guest.form(
         &at("/console/budgets"),
         all![
@@ -203,16 +197,16 @@ fn form(guest: &PageContext, scope: &str) -> Html {
                 text("scope").attr("value", scope).bool_attr("required", true)
             ),
             field(
-                "Dollars; to set also unlimited or suspended",
+                "Amount in USD (when setting the limit, also unlimited or suspended)",
                 text("amount")
                     .attr("inputmode", "decimal")
                     .bool_attr("required", true)
             ),
             reason("Justification", "justification"),
             tag("div").class("buttons").children(all![
-                act("grant", "Add to the limit"),
-                act("set", "Set the limit"),
-                act("adjust", "Add to what is spent"),
+                action_button("grant").children("Add to the limit"),
+                action_button("set").children("Set the limit"),
+                action_button("adjust").children("Add to the spent amount"),
             ]),
         ],
     )

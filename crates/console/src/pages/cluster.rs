@@ -1,4 +1,4 @@
-//! The nodes, as the one that answers sees them.
+//! Shows the cluster's members and the health of the node that serves the page.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -18,17 +18,17 @@ pub async fn show(State(cluster): State<RpcClient>, guest: PageContext, asked: R
 async fn body(cluster: &RpcClient, asked: &RequestMeta) -> Result<Html, RpcError> {
     let status = cluster.ask(asked, admin::ClusterStatusRequest::default()).await?;
     let members = cluster.ask(asked, admin::ClusterMembersRequest {}).await?;
-    let answering = members.members.iter().filter(|node| node.reachable).count();
-    let leads = match members.leader_id {
-        0 => "Nobody leads: nothing is decided.",
+    let reachable = members.members.iter().filter(|node| node.reachable).count();
+    let leader_warning = match members.leader_id {
+        0 => "There is no leader, so calls cannot be decided.",
         _ => "",
     };
-    let sum = format!("{answering} of {} nodes answer. {leads}", members.members.len());
+    let summary = format!("{reachable} of {} nodes are reachable. {leader_warning}", members.members.len());
     let row = |node: &admin::Member| {
         let role = match (node.raft_id == members.leader_id, node.voter) {
-            (true, _) => "leads",
-            (false, true) => "votes",
-            (false, false) => "learns",
+            (true, _) => "leader",
+            (false, true) => "voter",
+            (false, false) => "learner",
         };
         all![
             tag("span")
@@ -39,48 +39,48 @@ async fn body(cluster: &RpcClient, asked: &RequestMeta) -> Result<Html, RpcError
                 (
                     "State",
                     (if node.reachable {
-                        "answers"
+                        "reachable"
                     } else {
-                        "does not answer"
+                        "unreachable"
                     })
                     .into()
                 ),
                 ("Address", (&node.grpc_addr).into()),
                 (
-                    "Entries it has still to fetch",
+                    "Missing entries",
                     (node.missing_entries > 0).then_some(node.missing_entries).into()
                 ),
             ]),
         ]
     };
-    let obstacles = status.not_ready.iter().map(|why| tag("li").children(why));
-    let obstacles: Vec<Html> = obstacles.collect();
-    let is_ready = obstacles.is_empty();
-    let warnings = status.warnings.iter().map(|why| tag("li").children(why));
+    let failures = status.not_ready.iter().map(|message| tag("li").children(message));
+    let failures: Vec<Html> = failures.collect();
+    let is_ready = failures.is_empty();
+    let warnings = status.warnings.iter().map(|message| tag("li").children(message));
     let warnings: Vec<Html> = warnings.collect();
     Ok(all![
         tag("h1").children("Cluster"),
-        tag("p").class("sum").attr("data-said", &sum).children(&sum),
+        tag("p").class("sum").attr("data-said", &summary).children(&summary),
         rows(
             members.members.iter().map(row).collect(),
-            "No cluster was formed."
+            "The cluster has not been bootstrapped."
         ),
-        tag("h2").children(format!("Node {}, which answers you", status.node_id)),
-        (!is_ready).then(|| tag("ul").class("notice bad").children(obstacles)),
+        tag("h2").children(format!("This node (node {})", status.node_id)),
+        (!is_ready).then(|| tag("ul").class("notice bad").children(failures)),
         (!warnings.is_empty()).then(|| tag("ul")
             .class("notice bad")
-            .attr("aria-label", "To be seen to")
+            .attr("aria-label", "Warnings")
             .children(warnings)),
         facts([
             ("Ready", (if is_ready { "yes" } else { "no" }).into()),
-            ("Release", status.version.into()),
+            ("Software version", status.version.into()),
             (
-                "Rules",
-                format!("version {} of {}", status.active_version, status.newest_version).into()
+                "State machine version",
+                format!("{} (newest supported: {})", status.active_version, status.newest_version).into()
             ),
-            ("Log applied to", status.applied_index.into()),
+            ("Applied log index", status.applied_index.into()),
             ("Halt epoch", status.halt_epoch.into()),
-            ("Audit entries signed to", status.sealed_to.into()),
+            ("Last signed audit entry", status.sealed_to.into()),
         ]),
     ])
 }

@@ -1,4 +1,5 @@
-//! Guards as they are stored, as the file that `haltgate guard put` takes; putting one, and trying what one does.
+//! Lists and edits guards in the TOML format of `haltgate guard put`, previews changes, and tests
+//! calls with a dry run.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +16,11 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::CsrfForm;
-use crate::html::{Html, Tag, all, at, tag};
+use crate::html::{Html, all, at, tag};
 use crate::layout::{
     Notice, Refresh, dollars, facts, field, folded, missing, next, reason, rows, text, time,
 };
-use crate::pages::approvals::{Wanted, wanted, why};
+use crate::pages::approvals::{Wanted, wanted, reason_text};
 
 const PAGE: u32 = 20;
 
@@ -39,35 +40,35 @@ pub async fn order(
     asked: RequestMeta,
     posted: CsrfForm,
 ) -> Response {
-    // What was refused, or only compared, is still there to be mended.
-    let again = || {
+    // After an error or a preview, show the form again with the submitted text.
+    let draft_form = || {
         let scope = posted.text("scope");
         let section = tag("section")
             .class("decide")
-            .attr("aria-label", format!("Not put yet: {scope}"));
+            .attr("aria-label", format!("Unsaved draft: {scope}"));
         section.children(form(&guest, &scope, &posted.text("config")))
     };
-    let (notice, above) = match posted.text("act").as_str() {
-        "check" => match checked(&cluster, &asked, &posted).await {
+    let (notice, result_section) = match posted.text("act").as_str() {
+        "check" => match dry_run(&cluster, &asked, &posted).await {
             Ok(verdict) => (None, verdict),
             Err(failure) => (
-                Some(Notice::failed("Nothing was checked.", &failure)),
+                Some(Notice::failed("Could not check the call.", &failure)),
                 Html::default(),
             ),
         },
-        "compare" => match compared(&cluster, &asked, &posted).await {
-            Ok(changes) => (None, all![changes, again()]),
-            Err(failure) => (Some(Notice::failed("Nothing was compared.", &failure)), again()),
+        "compare" => match preview_changes(&cluster, &asked, &posted).await {
+            Ok(changes) => (None, all![changes, draft_form()]),
+            Err(failure) => (Some(Notice::failed("Could not preview the changes.", &failure)), draft_form()),
         },
-        _ => match replaced(&cluster, &asked, &posted).await {
+        _ => match save_guard(&cluster, &asked, &posted).await {
             Ok(words) => (Some(Notice::done(words)), Html::default()),
-            Err(failure) => (Some(Notice::not_done("No guard was changed.", &failure)), again()),
+            Err(failure) => (Some(Notice::not_done("Could not save the guard.", &failure)), draft_form()),
         },
     };
-    page(&cluster, &guest, &asked, String::new(), notice, above).await
+    page(&cluster, &guest, &asked, String::new(), notice, result_section).await
 }
 
-async fn replaced(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<String, RpcError> {
+async fn save_guard(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<String, RpcError> {
     let scope = posted.text("scope");
     let request = admin::GuardsPutRequest {
         request_id: posted.request_id(),
@@ -76,13 +77,13 @@ async fn replaced(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -
         justification: posted.text("justification"),
         signature: Vec::new(),
     };
-    let mut words = format!("The guard of {scope} was put. Calls that come from now on are decided by it.");
+    let mut words = format!("The guard for {scope} was saved. It applies to all new calls.");
     let answer = cluster.ask(asked, request).await?;
     words.extend(
         answer
             .lint_warnings
             .iter()
-            .map(|said| format!(" Without effect so far: {said}.")),
+            .map(|warning| format!(" Warning: {warning}.")),
     );
     Ok(words)
 }
@@ -92,52 +93,54 @@ fn config(posted: &CsrfForm) -> Result<GuardConfig, RpcError> {
     if text.is_empty() {
         return Err(ValidationError::new(
             "config",
-            "is empty, which would be the shipped guard: name one setting at least",
+            "is empty, which would apply the default guard; specify at least one setting",
         )
         .into());
     }
     toml::from_str(&text).map_err(|error| ValidationError::new("config", error.message()).into())
 }
 
-/// What a put would change of the guard that holds now, setting by setting: one that is left out changes, too.
-async fn compared(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
+/// Lists the settings that differ between the submitted guard and the current one. An omitted
+/// setting reverts to its default, so it can also be a change.
+async fn preview_changes(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
     let scope = posted.text("scope");
-    let put = wire::guard_config::guard(&config(posted)?)?;
+    let submitted = wire::guard_config::guard(&config(posted)?)?;
     let request = admin::GuardsGetRequest {
         scope: scope.clone(),
         effective: true,
     };
-    let holds = cluster.ask(asked, request).await?.guard.ok_or_else(missing)?;
+    let current = cluster.ask(asked, request).await?.guard.ok_or_else(missing)?;
     let settings = |config: &GuardConfig| match serde_json::to_value(config) {
         Ok(Value::Object(settings)) => Ok(settings),
         Ok(_) => Err(missing()),
         Err(error) => Err(RpcError::new(Code::Internal, error.to_string())),
     };
-    let before = settings(&holds.config.unwrap_or_default())?;
-    let after = settings(&wire::guard_config::guard_config(&put))?;
+    let before = settings(&current.config.unwrap_or_default())?;
+    let after = settings(&wire::guard_config::guard_config(&submitted))?;
     let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     let changed = names
         .into_iter()
         .filter(|name| *name != "version" && before.get(*name) != after.get(*name));
-    let said = |value: Option<&Value>| value.map_or("off".to_owned(), Value::to_string);
+    let display = |value: Option<&Value>| value.map_or("off".to_owned(), Value::to_string);
     let change = |name: &String| {
-        let words = format!(": {}, then {}", said(before.get(name)), said(after.get(name)));
+        let words = format!(": from {} to {}", display(before.get(name)), display(after.get(name)));
         all![tag("b").children(name), words]
     };
     Ok(all![
-        tag("h2").children(format!("What would change for {scope}")),
-        (holds.scope != scope)
-            .then(|| tag("p").children(format!("It has no guard of its own: {} holds.", holds.scope))),
-        rows(changed.map(change).collect(), "Nothing would change."),
+        tag("h2").children(format!("Changes to {scope}")),
+        (current.scope != scope)
+            .then(|| tag("p").children(format!("This scope has no guard of its own and inherits from {}.", current.scope))),
+        rows(changed.map(change).collect(), "No changes."),
     ])
 }
 
-/// What a call would get now, and by which limits. Nothing is charged, counted or kept.
-async fn checked(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
-    let (whose, cost) = (posted.text("whose"), posted.text("cost"));
-    let subject = match whose.starts_with("org/") {
-        true => Subject::Agent(whose),
-        false => Subject::SessionId(whose),
+/// Renders the verdict and the effective limits for a hypothetical call. The dry run changes no
+/// state.
+async fn dry_run(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
+    let (subject_id, cost) = (posted.text("whose"), posted.text("cost"));
+    let subject = match subject_id.starts_with("org/") {
+        true => Subject::Agent(subject_id),
+        false => Subject::SessionId(subject_id),
     };
     let request = admin::GuardsCheckRequest {
         subject: Some(subject),
@@ -149,26 +152,26 @@ async fn checked(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) ->
     };
     let answer = cluster.ask(asked, request).await?;
     let verdict = match answer.verdict() {
-        Verdict::Allow => "It would run",
-        Verdict::Deny => "It would be denied",
-        Verdict::Hitl => "A person would be asked",
+        Verdict::Allow => "Would be allowed",
+        Verdict::Deny => "Would be denied",
+        Verdict::Hitl => "Would require approval",
         Verdict::Unspecified => return Err(missing()),
     };
-    let effective = written(&answer.effective.clone().unwrap_or_default())?;
+    let effective = to_toml(&answer.effective.clone().unwrap_or_default())?;
     Ok(all![
         tag("h2").children(format!("{verdict}: {}", posted.text("tool"))),
         facts([
-            ("Why", why(&answer.reason)),
-            ("Every rule that matched", answer.all_reasons.join(", ").into()),
+            ("Reason", reason_text(&answer.reason)),
+            ("Matching rules", answer.all_reasons.join(", ").into()),
             (
-                "What was noticed",
+                "Signals and labels",
                 describe_findings(&answer.signals, &answer.labels).into()
             ),
-            ("Stopped by", (&answer.blocked_by_scope).into()),
-            ("It would hold", dollars(answer.hold_nanos)),
+            ("Blocked by", (&answer.blocked_by_scope).into()),
+            ("Hold amount", dollars(answer.hold_nanos)),
             ("Guards", answer.guards.join(", ").into()),
         ]),
-        folded("All their limits together", file(&effective, "Limits")),
+        folded("Effective guard", code_block(&effective, "Limits")),
     ])
 }
 
@@ -178,7 +181,7 @@ async fn page(
     asked: &RequestMeta,
     page_token: String,
     notice: Option<Notice>,
-    above: Html,
+    result_section: Html,
 ) -> Response {
     let request = admin::GuardsListRequest {
         page_size: PAGE,
@@ -189,13 +192,13 @@ async fn page(
             answer.guards.iter().map(|guard| row(guest, guard)).collect();
         Ok(all![
             tag("h1").children("Guards"),
-            above,
-            rows(guards?, "No guard was put: the shipped one holds everywhere."),
+            result_section,
+            rows(guards?, "No guards have been configured. The default guard applies everywhere."),
             next(at("/console/guards"), &answer.next_page_token),
             guest
                 .may(Rpc::GuardsPut)
-                .then(|| folded("Put the guard of another scope…", form(guest, "", ""))),
-            folded("What would a call get?", call(guest)),
+                .then(|| folded("Add a guard for another scope…", form(guest, "", ""))),
+            folded("Test a call…", dry_run_form(guest)),
         ])
     });
     guest.page("Guards", Refresh::Still, notice, body)
@@ -203,17 +206,17 @@ async fn page(
 
 fn row(guest: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
     let config = guard.config.clone().unwrap_or_default();
-    let text = written(&config)?;
+    let text = to_toml(&config)?;
     Ok(all![
         tag("span").class("name").children(&guard.scope),
         facts([
             ("Version", config.version.into()),
-            ("Put by", (&guard.updated_by).into()),
-            ("At", time(guard.updated_at_ns)),
+            ("Updated by", (&guard.updated_by).into()),
+            ("Updated at", time(guard.updated_at_ns)),
         ]),
         folded(
             format!("Show {}", guard.scope),
-            file(&text, format!("Guard of {}", guard.scope))
+            code_block(&text, format!("Guard of {}", guard.scope))
         ),
         guest.may(Rpc::GuardsPut).then(|| folded(
             format!("Change {}…", guard.scope),
@@ -222,18 +225,18 @@ fn row(guest: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
     ])
 }
 
-/// A guard as the file that a put takes.
-fn written(config: &GuardConfig) -> Result<String, RpcError> {
+/// Serializes a guard in the guard file format.
+fn to_toml(config: &GuardConfig) -> Result<String, RpcError> {
     toml::to_string(config).map_err(|error| RpcError::new(Code::Internal, error.to_string()))
 }
 
-fn file(text: &str, label: impl AsRef<str>) -> Html {
+fn code_block(text: &str, label: impl AsRef<str>) -> Html {
     let file = tag("pre").attr("tabindex", "0").attr("aria-label", label);
     file.children(Html::lines(text))
 }
 
-/// A call that nobody makes.
-fn call(guest: &PageContext) -> Html {
+/// Renders the form for a dry run.
+fn dry_run_form(guest: &PageContext) -> Html {
     let params = tag("textarea")
         .attr("name", "params")
         .attr("rows", "4")
@@ -250,21 +253,18 @@ fn call(guest: &PageContext) -> Html {
             ),
             field("Tool", text("tool").bool_attr("required", true)),
             tag("label").children(all![
-                tag("span").children("Arguments, as JSON"),
+                tag("span").children("Arguments (JSON)"),
                 params.children("")
             ]),
-            field("Price in dollars, where it has one", text("cost")),
-            field("Model, where it is for one", text("model")),
-            act("check").children("Check this call"),
+            field("Estimated cost in USD (optional)", text("cost")),
+            field("Model (optional)", text("model")),
+            action_button("check").children("Check this call"),
         ],
     )
 }
 
-fn act(act: &'static str) -> Tag {
-    tag("button").attr("name", "act").attr("value", act)
-}
-
-/// The version in the file is the one that is replaced: where somebody else was first, nothing is.
+/// Renders the guard editor. The `version` in the text provides optimistic concurrency control:
+/// saving fails if another user has changed the guard since.
 fn form(guest: &PageContext, scope: &str, file: &str) -> Html {
     let area = tag("textarea")
         .attr("name", "config")
@@ -277,16 +277,16 @@ fn form(guest: &PageContext, scope: &str, file: &str) -> Html {
             field("Scope", text("scope").attr("value", scope).bool_attr("required", true)),
             tag("label").children(all![
                 tag("span").children(
-                    "The whole guard, as docs/reference/configuration.md has its keys; what is left out is the shipped guard's"
+                    "Guard file (TOML); omitted settings use their default values"
                 ),
                 area.children(Html::json_to_edit(file)),
             ]),
             reason("Justification", "justification"),
             tag("div").class("buttons").children(all![
-                act("compare")
+                action_button("compare")
                     .bool_attr("formnovalidate", true)
-                    .children("Show what would change"),
-                act("put").class("bad").children("Put this guard"),
+                    .children("Preview changes"),
+                action_button("put").class("bad").children("Save guard"),
             ]),
         ],
     )

@@ -1,4 +1,4 @@
-//! The kill switch: what is stopped, on which nodes, and stopping something.
+//! Engages and releases the kill switch, and shows which nodes have confirmed each active halt.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -17,12 +17,12 @@ use crate::layout::{Notice, Refresh, STOP, button, facts, field, folded, reason,
 use crate::pages::approvals::{Wanted, wanted};
 
 const GLOBAL: &str = "global";
-/// Sessions that are counted of what a halt covers.
-const COUNTED: u32 = 1_000;
-/// How often the page asks the nodes again, seconds.
-const AGAIN: u8 = 2;
+/// The maximum number of sessions that are counted when previewing a halt's scope.
+const COUNTED_SESSIONS_MAX: u32 = 1_000;
+/// How often the page refreshes the nodes' confirmations.
+const REFRESH_INTERVAL_SECS: u8 = 2;
 
-/// What a form to stop begins with.
+/// The initial values of the stop form.
 #[derive(Debug, Default)]
 struct Draft {
     scope: String,
@@ -53,8 +53,8 @@ pub async fn order(
 ) -> Response {
     if posted.has("justification") {
         let notice = match guest.require_recent_login() {
-            Ok(()) => released(&cluster, &asked, &posted).await,
-            Err(failure) => Notice::failed("Not released.", &failure),
+            Ok(()) => release(&cluster, &asked, &posted).await,
+            Err(failure) => Notice::failed("Could not release the halt.", &failure),
         };
         return page(&cluster, &guest, &asked, Draft::default(), Some(notice)).await;
     }
@@ -65,34 +65,35 @@ pub async fn order(
         mode: posted.text("mode"),
         two_person: posted.has("two_person"),
     };
-    let notice = match confirmed(&posted, &draft.scope) {
-        Ok(()) => stopped(&cluster, &asked, &posted, &draft).await,
+    let notice = match check_confirmation(&posted, &draft.scope) {
+        Ok(()) => engage(&cluster, &asked, &posted, &draft).await,
         Err(failure) => Err(failure),
     };
     let (draft, notice) = match notice {
         Ok(notice) => (Draft::default(), notice),
-        Err(failure) => (draft, Notice::not_done("NOT stopped.", &failure)),
+        Err(failure) => (draft, Notice::not_done("The agents were NOT stopped.", &failure)),
     };
     page(&cluster, &guest, &asked, draft, Some(notice)).await
 }
 
-/// The button has said what it stops: without script it cannot follow what is typed. And nobody stops everything by a slip.
-fn confirmed(posted: &CsrfForm, scope: &str) -> Result<(), RpcError> {
-    let named = posted.text("named");
-    if !named.is_empty() && named != scope {
-        let why = format!(
-            "the button said {named}, and the scope is {scope}: now it says {scope}, so press it again"
+/// Guards against stopping the wrong scope. The submitted scope must match the one on the button,
+/// which can be outdated without JavaScript. The global scope also requires typed confirmation.
+fn check_confirmation(posted: &CsrfForm, scope: &str) -> Result<(), RpcError> {
+    let button_scope = posted.text("named");
+    if !button_scope.is_empty() && button_scope != scope {
+        let message = format!(
+            "the scope was changed from {button_scope} to {scope}; check the scope and press the button again"
         );
-        return Err(RpcError::new(Code::FailedPrecondition, why));
+        return Err(RpcError::new(Code::FailedPrecondition, message));
     }
     if scope == GLOBAL && posted.text("confirm") != GLOBAL {
-        let why = "this stops every agent of every organization: type global to confirm";
-        return Err(RpcError::new(Code::FailedPrecondition, why));
+        let message = "this stops all agents in all organizations; type global to confirm";
+        return Err(RpcError::new(Code::FailedPrecondition, message));
     }
     Ok(())
 }
 
-async fn stopped(
+async fn engage(
     cluster: &RpcClient,
     asked: &RequestMeta,
     posted: &CsrfForm,
@@ -113,24 +114,24 @@ async fn stopped(
         two_person: draft.two_person,
     };
     let answer = cluster.ask(asked, request).await?;
-    let in_force = answer.halt.as_ref().map_or(mode, admin::Halt::mode);
-    let [everywhere, _] = engaged_messages(in_force, mode, "");
+    let effective_mode = answer.halt.as_ref().map_or(mode, admin::Halt::mode);
+    let [result_text, _] = engaged_messages(effective_mode, mode, "");
     let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
     if answer.scope_not_found {
         let words = format!(
-            "{}: {everywhere}, but nothing of that name is there, no session, account or guard. If the name is wrong, what you \
-             meant goes on.",
+            "{}: {result_text}, but no session, account or guard has that name. Check the scope: if it is misspelled, the agents \
+             that you meant to stop are still running.",
             draft.scope
         );
         return Ok(Notice::warns(words));
     }
     Ok(match missing.is_empty() {
-        true => Notice::done(format!("{}: {everywhere}.", draft.scope)),
-        false => Notice::warns(not_yet(&draft.scope, "engaged", &missing)),
+        true => Notice::action(format!("{}: {result_text}.", draft.scope)),
+        false => Notice::warns(unconfirmed_message(&draft.scope, "engaged", &missing)),
     })
 }
 
-async fn released(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
+async fn release(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
     let scope = posted.text("scope");
     let request = admin::HaltsReleaseRequest {
         request_id: posted.request_id(),
@@ -140,25 +141,26 @@ async fn released(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -
     };
     match cluster.ask(asked, request).await {
         Ok(answer) => {
-            let [everywhere, _] = released_messages(answer.needs_second_approver);
+            let [result_text, _] = released_messages(answer.needs_second_approver);
             let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
             match (answer.needs_second_approver, missing.is_empty()) {
-                (true, _) => Notice::warns(format!("{scope}: {everywhere}.")),
-                (false, true) => Notice::done(format!("{scope}: {everywhere}.")),
-                (false, false) => Notice::warns(not_yet(&scope, "released", &missing)),
+                (true, _) => Notice::warns(format!("{scope}: {result_text}.")),
+                (false, true) => Notice::action(format!("{scope}: {result_text}.")),
+                (false, false) => Notice::warns(unconfirmed_message(&scope, "released", &missing)),
             }
         }
-        Err(failure) => Notice::not_done("Not released.", &failure),
+        Err(failure) => Notice::not_done("Could not release the halt.", &failure),
     }
 }
 
-/// True for as long as it stands there: the list below follows the nodes, and this does not.
-fn not_yet(scope: &str, done: &str, missing: &[u64]) -> String {
+/// Describes a change that some nodes have not confirmed. It uses the past tense because the notice
+/// is not refreshed, unlike the list below it.
+fn unconfirmed_message(scope: &str, action: &str, missing: &[u64]) -> String {
     let nodes: Vec<String> = missing.iter().map(u64::to_string).collect();
-    let word = if nodes.len() == 1 { "node" } else { "nodes" };
+    let noun = if nodes.len() == 1 { "node" } else { "nodes" };
     let nodes = nodes.join(", ");
     format!(
-        "{scope} is {done}. When this was answered, {word} {nodes} had not confirmed: how it stands now is below."
+        "The kill switch for {scope} is {action}, but {noun} {nodes} had not confirmed it yet. See below for the current status."
     )
 }
 
@@ -170,7 +172,7 @@ async fn page(
     notice: Option<Notice>,
 ) -> Response {
     let body = body(cluster, guest, asked, draft).await;
-    guest.page(STOP, Refresh::Every(AGAIN), notice, body)
+    guest.page(STOP, Refresh::Every(REFRESH_INTERVAL_SECS), notice, body)
 }
 
 async fn body(
@@ -179,31 +181,31 @@ async fn body(
     asked: &RequestMeta,
     mut draft: Draft,
 ) -> Result<Html, RpcError> {
-    if let Some(own) = guest.organization().filter(|_| draft.scope.is_empty()) {
-        draft.scope = format!("org/{own}");
+    if let Some(organization) = guest.organization().filter(|_| draft.scope.is_empty()) {
+        draft.scope = format!("org/{organization}");
     }
     let answer = cluster.ask(asked, admin::HaltsListRequest::default()).await?;
     let halts = answer
         .halts
         .iter()
-        .map(|halt| in_force(guest, halt, &answer.nodes));
+        .map(|halt| active_halt(guest, halt, &answer.nodes));
     let covers = match guest.may(Rpc::HaltsEngage) {
         true => covers(cluster, asked, &draft.scope).await,
         false => None,
     };
     let more = (!answer.next_page_token.is_empty()).then(|| {
         tag("p").class("none").children(all![
-            "There are more: ",
+            "Some halts are not shown. Run ",
             tag("code").children("haltgate kill list"),
-            " has them all."
+            " to see all of them."
         ])
     });
     Ok(all![
         tag("h1").children(STOP),
         guest.may(Rpc::HaltsEngage).then(|| form(guest, &draft, covers)),
-        tag("section").attr("aria-label", "In force").children(all![
-            tag("h2").children("In force"),
-            rows(halts.collect(), "Nothing is stopped."),
+        tag("section").attr("aria-label", "Active halts").children(all![
+            tag("h2").children("Active halts"),
+            rows(halts.collect(), "There are no active halts."),
             more,
         ]),
     ])
@@ -215,11 +217,11 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
         option.bool_attr("selected", value == draft.mode).children(label)
     };
     let modes = tag("select").attr("name", "mode").children(all![
-        option("halt", "Halt: every call is denied"),
-        option("pause", "Pause: every call waits for a person"),
-        option("drain", "Drain: no new sessions"),
+        option("halt", "Halt: deny all calls"),
+        option("pause", "Pause: require approval for all calls"),
+        option("drain", "Drain: reject new sessions"),
     ]);
-    let confirm = field("Type global to confirm that every agent stops", text("confirm"));
+    let confirm = field("Type global to confirm that you want to stop all agents", text("confirm"));
     let scope = text("scope")
         .attr("value", &draft.scope)
         .bool_attr("required", true)
@@ -229,11 +231,11 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
         "" => "Stop".to_owned(),
         scope => format!("Stop {scope}"),
     };
-    let named = tag("input")
+    let button_scope = tag("input")
         .attr("type", "hidden")
         .attr("name", "named")
         .attr("id", "named");
-    let second = tag("input")
+    let two_person = tag("input")
         .attr("type", "checkbox")
         .attr("name", "two_person")
         .attr("value", "yes")
@@ -243,7 +245,7 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
     let form = guest.form(
         &at("/console/stop"),
         all![
-            named.attr("value", &draft.scope).void(),
+            button_scope.attr("value", &draft.scope).void(),
             field("Scope", scope),
             tag("p").attr("id", "covers").class("quiet").children(covers),
             tag("div")
@@ -258,13 +260,13 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
                     .bool_attr("required", true)
             ),
             folded(
-                "Mode, incident ID, second person",
+                "More options",
                 all![
                     tag("label").children(all![tag("span").children("Mode"), modes]),
                     field("Incident ID", text("incident_id").attr("value", &draft.incident_id)),
                     tag("label")
                         .class("tick")
-                        .children(all![second, " Its release needs two people"]),
+                        .children(all![two_person, " Require two people to release"]),
                 ]
             ),
             tag("button").class("stop").attr("id", "stop").children(label),
@@ -276,7 +278,8 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
         .children(form)
 }
 
-/// What a halt of this scope would reach now, where that can be counted.
+/// Describes how many sessions a halt of this scope would affect. Returns `None` if they cannot be
+/// counted.
 async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option<String> {
     let listed = match scope.split('/').collect::<Vec<_>>().as_slice() {
         [GLOBAL] => String::new(),
@@ -286,7 +289,7 @@ async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option
     let request = admin::SessionsListRequest {
         scope: listed,
         statuses: vec![SessionStatus::Active.into(), SessionStatus::Paused.into()],
-        page_size: COUNTED,
+        page_size: COUNTED_SESSIONS_MAX,
         ..Default::default()
     };
     let answer = cluster.ask(asked, request).await.ok()?;
@@ -294,41 +297,42 @@ async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option
     let mut agents: Vec<_> = answer
         .sessions
         .iter()
-        .map(|one| (&one.organization_id, &one.agent_id))
+        .map(|session| (&session.organization_id, &session.agent_id))
         .collect();
     agents.dedup();
-    let count = |number: usize, one: &str| match number {
-        1 => format!("1 {one}"),
-        more => format!("{more} {one}s"),
+    let count = |number: usize, noun: &str| match number {
+        1 => format!("1 {noun}"),
+        more => format!("{more} {noun}s"),
     };
     Some(match (sessions, answer.next_page_token.is_empty()) {
-        (0, _) => "It covers no open session now. New ones are stopped, too.".to_owned(),
+        (0, _) => "This scope has no open sessions. The halt also applies to new sessions.".to_owned(),
         (_, true) => format!(
-            "It covers {} of {}.",
+            "This affects {} of {}.",
             count(sessions, "session"),
             count(agents.len(), "agent")
         ),
-        (_, false) => format!("It covers more than {COUNTED} sessions."),
+        (_, false) => format!("This affects more than {COUNTED_SESSIONS_MAX} sessions."),
     })
 }
 
-/// A halt, and each node by name. It is "stopped" where every node has said so.
-fn in_force(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
+/// Renders an active halt with each node's confirmation. The scope is described as stopped only if
+/// all nodes have confirmed.
+fn active_halt(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
     let [_, state, _] = describe_mode(halt.mode());
     let missing = not_confirmed(nodes, halt.epoch);
     let words = match missing.is_empty() && !nodes.is_empty() {
         true => format!("{} is {state}", halt.scope),
-        false => format!("{} is engaged, not confirmed by every node", halt.scope),
+        false => format!("{}: the halt is engaged, but not all nodes have confirmed it", halt.scope),
     };
-    let silent: Vec<String> = nodes
+    let unreachable: Vec<String> = nodes
         .iter()
         .filter(|node| !node.reachable)
         .map(|node| node.node_id.to_string())
         .collect();
-    let silent = (!silent.is_empty()).then(|| {
+    let unreachable = (!unreachable.is_empty()).then(|| {
         let words = format!(
-            "{}. One that does not answer cannot allow a call by itself.",
-            unreachable_message(&silent)
+            "{}. An unreachable node cannot allow calls on its own.",
+            unreachable_message(&unreachable)
         );
         tag("p").class("quiet").children(words)
     });
@@ -352,34 +356,29 @@ fn in_force(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpo
             .class("nodes")
             .attr("aria-label", "Nodes")
             .children(nodes.iter().map(node).collect::<Html>()),
-        silent,
+        unreachable,
         facts([
             ("Reason", (&halt.reason).into()),
-            ("By", (&halt.engaged_by).into()),
-            ("Since", time(halt.engaged_at_ns)),
+            ("Engaged by", (&halt.engaged_by).into()),
+            ("Engaged at", time(halt.engaged_at_ns)),
             ("Incident ID", (&halt.incident_id).into()),
-            ("Until", time(halt.until_ns)),
+            ("Expires", time(halt.until_ns)),
             (
                 "Release",
-                (if halt.two_person { "needs two people" } else { "" }).into()
+                (if halt.two_person { "requires two people" } else { "" }).into()
             ),
-            ("First of them", (&halt.release_requested_by).into()),
+            ("Release requested by", (&halt.release_requested_by).into()),
         ]),
         release,
     ]
 }
 
 fn release_form(guest: &PageContext, halt: &admin::Halt) -> Html {
-    let scope = tag("input")
-        .attr("type", "hidden")
-        .attr("name", "scope")
-        .attr("value", &halt.scope)
-        .void();
     let label = format!("Release {}", halt.scope);
     let form = guest.form(
         &at("/console/stop"),
         all![
-            scope,
+            hidden("scope", &halt.scope),
             reason("Justification", "justification"),
             button("bad", label.clone()),
         ],

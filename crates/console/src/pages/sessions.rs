@@ -1,4 +1,4 @@
-//! Sessions of agents, and what operators do to one.
+//! Lists sessions, shows one session, and lets operators pause, resume, reset or terminate it.
 
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -40,7 +40,7 @@ pub async fn list(
             .with("status", &status);
         let latched = (!answer.latched.is_empty()).then(|| {
             let words = format!(
-                "Still stopped by the trip of a session that is gone: {}",
+                "These scopes are still blocked by a circuit breaker that tripped in a session that no longer exists: {}",
                 answer.latched.join(", ")
             );
             tag("p").class("notice bad").children(words)
@@ -49,7 +49,7 @@ pub async fn list(
             tag("h1").children("Sessions"),
             search(&scope, &status),
             latched,
-            rows(answer.sessions.iter().map(row).collect(), "No session like this."),
+            rows(answer.sessions.iter().map(row).collect(), "No matching sessions."),
             next(address, &answer.next_page_token),
         ]
     });
@@ -64,12 +64,12 @@ fn search(scope: &str, status: &str) -> Html {
             .children(label)
     };
     let statuses = tag("select").attr("name", "status").children(all![
-        option("", "every status"),
-        option("active", "active"),
-        option("paused", "paused"),
-        option("stale", "silent"),
-        option("terminated", "ended"),
-        option("tripped", "tripped circuit"),
+        option("", "All"),
+        option("active", "Active"),
+        option("paused", "Paused"),
+        option("stale", "Stale"),
+        option("terminated", "Terminated"),
+        option("tripped", "Circuit breaker tripped"),
     ]);
     tag("form")
         .attr("role", "search")
@@ -96,27 +96,27 @@ fn row(session: &SessionState) -> Html {
         facts([
             (
                 "Agent",
-                format!("{} of {}", session.agent_id, session.organization_id).into()
+                format!("{} ({})", session.agent_id, session.organization_id).into()
             ),
             ("Status", status(session)),
             ("Calls", session.total_calls.into()),
-            ("Last heard from", time(session.last_activity_ns)),
+            ("Last activity", time(session.last_activity_ns)),
         ]),
     ]
 }
 
 fn status(session: &SessionState) -> Html {
-    let word = match session.status() {
+    let name = match session.status() {
         SessionStatus::Active => "active",
         SessionStatus::Paused => "paused",
-        SessionStatus::Terminated => "ended",
-        SessionStatus::Stale => "silent",
+        SessionStatus::Terminated => "terminated",
+        SessionStatus::Stale => "stale",
     };
-    let halted = (!session.halted_by.is_empty()).then(|| format!(", stopped by {}", session.halted_by));
+    let halted = (!session.halted_by.is_empty()).then(|| format!(", halted by {}", session.halted_by));
     let tripped = session
         .circuit_tripped
-        .then(|| format!(", tripped by {}", session.circuit_trip_reason));
-    all![word, halted, tripped]
+        .then(|| format!(", circuit breaker tripped by {}", session.circuit_trip_reason));
+    all![name, halted, tripped]
 }
 
 pub async fn show(
@@ -128,21 +128,21 @@ pub async fn show(
     page(&cluster, &guest, &asked, &id, None).await
 }
 
-pub async fn act(
+pub async fn submit(
     State(cluster): State<RpcClient>,
     Path(id): Path<String>,
     guest: PageContext,
     asked: RequestMeta,
     posted: CsrfForm,
 ) -> Response {
-    let notice = match acted(&cluster, &asked, &id, &posted).await {
+    let notice = match apply_action(&cluster, &asked, &id, &posted).await {
         Ok(words) => Notice::done(words),
-        Err(failure) => Notice::not_done("Nothing was changed.", &failure),
+        Err(failure) => Notice::not_done("Could not change the session.", &failure),
     };
     page(&cluster, &guest, &asked, &id, Some(notice)).await
 }
 
-async fn acted(
+async fn apply_action(
     cluster: &RpcClient,
     asked: &RequestMeta,
     id: &str,
@@ -158,7 +158,7 @@ async fn acted(
                 justification,
             };
             cluster.ask(asked, request).await?;
-            Ok("Paused: none of its calls is decided until it is resumed.")
+            Ok("The session is paused. It cannot make calls until it is resumed.")
         }
         "resume" => {
             let request = admin::SessionsResumeRequest {
@@ -167,7 +167,7 @@ async fn acted(
                 justification,
             };
             cluster.ask(asked, request).await?;
-            Ok("Resumed. A call that waited for a person was cancelled.")
+            Ok("The session was resumed. Any call that was waiting for approval has been canceled.")
         }
         "terminate" => {
             let request = admin::SessionsTerminateRequest {
@@ -176,7 +176,7 @@ async fn acted(
                 justification,
             };
             cluster.ask(asked, request).await?;
-            Ok("Ended for good.")
+            Ok("The session was terminated permanently.")
         }
         "clear" => {
             let request = admin::SessionsClearLabelsRequest {
@@ -186,7 +186,7 @@ async fn acted(
                 labels: Vec::new(),
             };
             cluster.ask(asked, request).await?;
-            Ok("Its labels are cleared, and those that were held on its agent.")
+            Ok("The session's labels were cleared, including those stored on its agent.")
         }
         "reset" => {
             let request = admin::SessionsResetCircuitRequest {
@@ -196,9 +196,9 @@ async fn acted(
                 scope: String::new(),
             };
             cluster.ask(asked, request).await?;
-            Ok("Its circuit is closed: it goes on.")
+            Ok("The circuit breaker was reset, and the session can continue.")
         }
-        _ => Err(ValidationError::new("act", "is needed").into()),
+        _ => Err(ValidationError::new("act", "is required").into()),
     }
 }
 
@@ -236,9 +236,9 @@ fn body(guest: &PageContext, session: &SessionState) -> Html {
             ("Calls", session.total_calls.into()),
             ("Labels", describe_findings(&[], &session.labels).into()),
             ("Last tool", (&session.last_tool_name).into()),
-            ("Held now", dollars(session.budget_held_nanos)),
+            ("Budget on hold", dollars(session.budget_held_nanos)),
             ("Guards", session.guard_path.join(", ").into()),
-            ("Last heard from", time(session.last_activity_ns)),
+            ("Last activity", time(session.last_activity_ns)),
         ]),
         tag("p").children(
             tag("a")
@@ -247,20 +247,14 @@ fn body(guest: &PageContext, session: &SessionState) -> Html {
         ),
         guest.may(Rpc::AuditStream).then(|| {
             let entries = at("/console/audit").with("of", &session.session_id);
-            tag("p").children(tag("a").to(&entries).children("What happened to this session"))
+            tag("p").children(tag("a").to(&entries).children("View audit entries"))
         }),
-        (guest.may(Rpc::SessionsPause) && !has_ended).then(|| acts(guest, session)),
+        (guest.may(Rpc::SessionsPause) && !has_ended).then(|| actions_form(guest, session)),
     ]
 }
 
-fn acts(guest: &PageContext, session: &SessionState) -> Html {
-    let act = |act: &'static str, class, label: &'static str| {
-        tag("button")
-            .attr("name", "act")
-            .attr("value", act)
-            .class(class)
-            .children(label)
-    };
+fn actions_form(guest: &PageContext, session: &SessionState) -> Html {
+    let act = |action, class, label: &'static str| action_button(action).class(class).children(label);
     let is_paused = session.status() == SessionStatus::Paused;
     let form = guest.form(
         &at("/console/sessions").part(&session.session_id),
@@ -273,14 +267,14 @@ fn acts(guest: &PageContext, session: &SessionState) -> Html {
                 },
                 session
                     .circuit_tripped
-                    .then(|| act("reset", "good", "Close its circuit")),
-                (!session.labels.is_empty()).then(|| act("clear", "", "Clear its labels")),
-                act("terminate", "bad", "End this session"),
+                    .then(|| act("reset", "good", "Reset circuit breaker")),
+                (!session.labels.is_empty()).then(|| act("clear", "", "Clear labels")),
+                act("terminate", "bad", "Terminate this session"),
             ]),
         ],
     );
     tag("section")
         .class("decide")
-        .attr("aria-label", "Act")
+        .attr("aria-label", "Actions")
         .children(form)
 }

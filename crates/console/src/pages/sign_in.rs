@@ -1,4 +1,7 @@
-//! Coming in and going out.
+//! Sign-in and sign-out.
+//!
+//! Both `haltgate console` and an OIDC login produce a single-use sign-in link. Opening the link
+//! exchanges its secret for a session cookie.
 
 use axum::extract::{RawQuery, State};
 use axum::http::request::Parts;
@@ -13,19 +16,21 @@ use crate::form::CsrfForm;
 use crate::html::{Html, all, at, tag};
 use crate::layout::{Notice, Refresh, document};
 
-/// Where links lead that `haltgate console` makes.
+/// The path of sign-in links.
 pub const ENTER: &str = "/console/enter";
-const LINK: &str = "link=";
-/// Where whoever signs people in is asked. A link, no form: those lead nowhere but to our own pages.
+const LINK_PARAM: &str = "link=";
+/// The path that starts an OIDC login. Pages link to it instead of using a form, because the CSP
+/// forbids forms that lead to another site.
 pub const PROVIDER: &str = "/console/oidc";
 
-/// What a link says, where a request opens one.
+/// Returns the secret if the URI is a sign-in link.
 pub fn link(uri: &Uri) -> Option<&str> {
     let query = uri.query().filter(|_| uri.path() == ENTER)?;
-    query.split('&').find_map(|pair| pair.strip_prefix(LINK))
+    query.split('&').find_map(|pair| pair.strip_prefix(LINK_PARAM))
 }
 
-/// Opens a browser's session. Whoever serves the paths has found the link's owner, as it finds everybody.
+/// Exchanges a sign-in link for a session cookie. The server has already authenticated the link's
+/// owner.
 pub async fn enter(
     State(cluster): State<RpcClient>,
     method: Method,
@@ -36,24 +41,26 @@ pub async fn enter(
 ) -> Response {
     let secret = query
         .as_deref()
-        .and_then(|query| query.strip_prefix(LINK))
+        .and_then(|query| query.strip_prefix(LINK_PARAM))
         .unwrap_or_default();
     if secret.is_empty() || guest.login() == Login::Certificate {
         return Redirect::to("/console/approvals").into_response();
     }
-    // A link that another site followed would sign its reader in as somebody else, and one that a preview opened is used up.
-    let is = |name, value| headers.get(name).is_some_and(|said| said == value);
-    let is_by_hand = !is("sec-fetch-site", "cross-site") && !is("sec-fetch-site", "same-site");
-    // Nor does one that came from a chat take the place of whoever is signed in here.
-    let replaces = is("sec-fetch-site", "none") && cookie(&headers).is_some();
-    if method != Method::GET || !is_by_hand || replaces || headers.contains_key("sec-purpose") {
-        let go_on = tag("a").class("button").to(&at(ENTER).with("link", secret));
-        let words = all![
+    // Ask for confirmation unless the user opened the link directly. Another site could sign the
+    // user in as the attacker (login CSRF), and a preview or prefetch would consume the link.
+    let header_is = |name, value| headers.get(name).is_some_and(|actual| actual == value);
+    let is_direct = !header_is("sec-fetch-site", "cross-site") && !header_is("sec-fetch-site", "same-site");
+    // A link that is opened from another application, such as a chat, must not silently replace an
+    // existing session.
+    let replaces_session = header_is("sec-fetch-site", "none") && cookie(&headers).is_some();
+    if method != Method::GET || !is_direct || replaces_session || headers.contains_key("sec-purpose") {
+        let confirm_link = tag("a").class("button").to(&at(ENTER).with("link", secret));
+        let content = all![
             tag("h1").children("Open the console?"),
             tag("p").children(format!("This link signs you in as {}.", guest.name())),
-            tag("p").children(go_on.children("Sign in")),
+            tag("p").children(confirm_link.children("Sign in")),
         ];
-        return lone(StatusCode::OK, "Sign in", words);
+        return standalone_page(StatusCode::OK, "Sign in", content);
     }
     match cluster
         .ask(&asked, admin::CredentialsOpenConsoleRequest::default())
@@ -68,7 +75,7 @@ pub async fn enter(
     }
 }
 
-/// Ends the session of this browser.
+/// Ends the browser's console session.
 pub async fn leave(
     State(cluster): State<RpcClient>,
     guest: PageContext,
@@ -80,11 +87,11 @@ pub async fn leave(
         .await
     {
         Ok(_) => {
-            let words = all![
+            let content = all![
                 tag("h1").children("Signed out"),
                 tag("p").children(tag("a").to(&at("/console")).children("Sign in again")),
             ];
-            let mut response = lone(StatusCode::OK, "Signed out", words);
+            let mut response = standalone_page(StatusCode::OK, "Signed out", content);
             sign_out(&mut response);
             response
         }
@@ -95,23 +102,29 @@ pub async fn leave(
     }
 }
 
-/// Goes on to a link of whom a provider has named. From a page of ours: the session's cookie does not go with a browser that
-/// comes from elsewhere.
+/// Returns a page that forwards to a sign-in link after an OIDC login.
+///
+/// An HTTP redirect would not work, because browsers do not send the `SameSite=Strict` session
+/// cookie in a navigation that started on another site.
 pub fn go_on(secret: &str) -> Response {
     let link = tag("a").class("button").to(&at(ENTER).with("link", secret));
-    let words = all![
+    let content = all![
         tag("h1").children("Signing in"),
         tag("p").children(link.children("Open the console")),
     ];
-    let mut response = lone(StatusCode::OK, "Sign in", words);
-    if let Ok(at_once) = HeaderValue::try_from(format!("0; url={ENTER}?{LINK}{secret}")) {
-        response.headers_mut().insert(header::REFRESH, at_once);
+    let mut response = standalone_page(StatusCode::OK, "Sign in", content);
+    if let Ok(refresh) = HeaderValue::try_from(format!("0; url={ENTER}?{LINK_PARAM}{secret}")) {
+        response.headers_mut().insert(header::REFRESH, refresh);
     }
     response
 }
 
-/// Has a browser ask again that another site's link has led here, such as a channel's: it came without the session's cookie.
-/// Once: then its address has a query. Another site fills in no form that way.
+/// Returns a page that reloads itself if the request is a cross-site navigation, such as a click on
+/// a link in a notification. Such a request lacks the `SameSite=Strict` session cookie, but the
+/// reload includes it.
+///
+/// Only URLs without a query are reloaded. This prevents a reload loop, and stops other sites from
+/// prefilling forms.
 pub fn from_elsewhere(request: &Parts) -> Option<Response> {
     let path = request.uri.path();
     let is_link =
@@ -119,52 +132,54 @@ pub fn from_elsewhere(request: &Parts) -> Option<Response> {
     if !is_link || request.headers.get("sec-fetch-site")? != "cross-site" {
         return None;
     }
-    let at_once = HeaderValue::try_from(format!("0; url={path}?from=elsewhere")).ok()?;
+    let refresh = HeaderValue::try_from(format!("0; url={path}?from=elsewhere")).ok()?;
     let link = tag("a").class("button").to(&at("/console"));
-    let words = all![
-        tag("h1").children("One moment"),
+    let content = all![
+        tag("h1").children("Redirecting"),
         tag("p").children(link.children("Open the console")),
     ];
-    let mut response = lone(StatusCode::UNAUTHORIZED, "One moment", words);
-    response.headers_mut().insert(header::REFRESH, at_once);
+    let mut response = standalone_page(StatusCode::UNAUTHORIZED, "Redirecting", content);
+    response.headers_mut().insert(header::REFRESH, refresh);
     Some(response)
 }
 
-/// The page of whoever is not known. `provider` is the host of whoever signs people in, where somebody does.
+/// Returns the sign-in page for an unauthenticated user. `provider` is the host name of the OIDC
+/// identity provider, if one is configured.
 pub fn strangers(failure: &RpcError, provider: Option<&str>) -> Response {
-    let by_provider = provider.map(|host| {
+    let provider_link = provider.map(|host| {
         let link = tag("a").class("button").to(&at(PROVIDER));
         tag("p").children(link.children(format!("Sign in with {host}")))
     });
-    let words = all![
+    let content = all![
         tag("h1").children("Sign in"),
         tag("p")
             .class("notice bad")
             .attr("role", "alert")
             .children(&failure.message),
-        by_provider,
-        how(),
+        provider_link,
+        instructions(),
     ];
-    lone(gateway::status(failure.code), "Sign in", words)
+    standalone_page(gateway::status(failure.code), "Sign in", content)
 }
 
-fn how() -> Html {
+fn instructions() -> Html {
     all![
-        tag("p").children("On a machine that has your certificate, run this, and open the link that it prints within a minute:"),
+        tag("p").children("Run this command on a machine that has your certificate, and open the printed link within one minute:"),
         tag("pre").children("haltgate console"),
-        tag("p").children("A browser that has your client certificate needs no link to look and to stop: choose it when the browser asks, and reload."),
+        tag("p").children("If your browser has your client certificate, you can view pages and stop agents without a link. Reload this page and select the certificate when prompted."),
     ]
 }
 
 pub async fn nowhere(guest: PageContext, uri: Uri) -> Response {
-    let failure = RpcError::new(Code::NotFound, format!("the console has no page {}", uri.path()));
-    guest.page("No such page", Refresh::Still, None, Err(failure))
+    let failure = RpcError::new(Code::NotFound, format!("there is no page at {}", uri.path()));
+    guest.page("Page not found", Refresh::Still, None, Err(failure))
 }
 
-fn lone(status: StatusCode, title: &str, words: Html) -> Response {
+/// Renders a page without the navigation header.
+fn standalone_page(status: StatusCode, title: &str, content: Html) -> Response {
     document(
         status,
         title,
-        tag("main").attr("id", "main").class("lone").children(words),
+        tag("main").attr("id", "main").class("lone").children(content),
     )
 }

@@ -1,6 +1,7 @@
-//! AuthZEN 1.0 (docs/integrations/authzen.md): may this subject do this to that resource?
+//! The adapter for the AuthZEN Authorization API 1.0 (docs/integrations/authzen.md).
 //!
-//! The subject is the agent, the resource the tool; what else the request says are the call's arguments.
+//! The subject's ID is the agent and the resource's ID is the tool. The rest of the request becomes
+//! the call's arguments.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,15 +21,15 @@ use crate::problem::{self, Problem};
 use crate::rpc_client::RpcClient;
 
 const PREFIX: &str = "authzen";
-/// Names a request, and is in its answer.
+/// The header that identifies a request. The response echoes it.
 pub const REQUEST_ID: &str = "x-request-id";
-/// Most evaluations of one request.
+/// The maximum number of evaluations in one request.
 const EVALUATIONS_MAX: usize = 100;
 
-/// An object, as its bytes arrived: a member that comes twice is seen by whoever judges it.
+/// A JSON object that is kept as raw bytes, so that the policy engine can detect duplicate keys.
 type Properties = Box<RawValue>;
 
-/// One evaluation, or what all of a request have in common. Other members are passed over.
+/// One evaluation, or the defaults for a batch. Unknown fields are ignored.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct Evaluation {
     subject: Option<Entity>,
@@ -51,6 +52,7 @@ struct Action {
     properties: Option<Properties>,
 }
 
+/// A batch request. Its top-level fields are the defaults for each evaluation.
 #[derive(Debug, Deserialize)]
 pub struct Evaluations {
     subject: Option<Entity>,
@@ -69,7 +71,7 @@ struct Options {
     evaluations_semantic: Semantic,
 }
 
-/// Which answer ends the list.
+/// Determines which decision ends a batch early.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Semantic {
@@ -95,7 +97,7 @@ pub async fn evaluation(
     headers: HeaderMap,
     Body(evaluation): Body<Evaluation>,
 ) -> Result<Json<Value>, Problem> {
-    let question = question(evaluation, &request_id(&headers), 0)?;
+    let call = call(evaluation, &request_id(&headers), 0)?;
     Ok(Json(decide(&cluster, &asked, question).await?.answer))
 }
 
@@ -106,107 +108,109 @@ pub async fn evaluations(
     Body(list): Body<Evaluations>,
 ) -> Result<Json<Value>, Problem> {
     let id = request_id(&headers);
-    let common = Evaluation {
+    let defaults = Evaluation {
         subject: list.subject,
         action: list.action,
         resource: list.resource,
         context: list.context,
     };
     if list.evaluations.is_empty() {
-        let decided = decide(&cluster, &asked, question(common, &id, 0)?).await?;
+        let decided = decide(&cluster, &asked, question(defaults, &id, 0)?).await?;
         return Ok(Json(decided.answer));
     }
     if list.evaluations.len() > EVALUATIONS_MAX {
-        return Err(ValidationError::new("evaluations", "must be 100 at most").into());
+        return Err(ValidationError::new("evaluations", "must contain at most 100 items").into());
     }
     let mut answers = Vec::with_capacity(list.evaluations.len());
-    // Where nobody could decide one, the others do not wait for their own silence.
-    let mut undecided = None;
+    // Once the cluster is unavailable, the remaining evaluations fail without waiting for their own
+    // timeouts.
+    let mut unavailable = None;
     let mut permitted: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-    for (place, own) in list.evaluations.into_iter().enumerate() {
-        let decided = match (question(own.or(&common), &id, place), &undecided) {
-            (Err(invalid), _) => Decided::failed(&invalid.into()),
-            (Ok(_), Some(silence)) => Decided::clone(silence),
+    for (index, item) in list.evaluations.into_iter().enumerate() {
+        let decided = match (question(item.or(&defaults), &id, index), &unavailable) {
+            (Err(invalid), _) => EvaluationResult::failed(&invalid.into()),
+            (Ok(_), Some(denial)) => EvaluationResult::clone(denial),
             (Ok(question), None) => decide(&cluster, &asked, question)
                 .await
-                .unwrap_or_else(|failure| Decided::failed(&failure)),
+                .unwrap_or_else(|failure| EvaluationResult::failed(&failure)),
         };
-        if let Some(session) = &decided.permits {
-            permitted.entry(session.clone()).or_default().push(place);
+        if let Some(session) = &decided.allowed_session {
+            permitted.entry(session.clone()).or_default().push(index);
         }
-        if decided.is_silence {
-            undecided = Some(decided.clone());
+        if decided.is_unavailable {
+            unavailable = Some(decided.clone());
         }
-        let decision = decided.permits.is_some();
+        let decision = decided.allowed_session.is_some();
         answers.push(decided.answer);
         if list.options.evaluations_semantic.ends(decision) {
             break;
         }
     }
-    let mut silence = None;
-    for (session, places) in permitted {
-        let looked = match &silence {
-            Some(silence) => Err(RpcError::clone(silence)),
+    // A halt may have been engaged while the batch was running, so check each session again.
+    let mut outage = None;
+    for (session, indexes) in permitted {
+        let halt = match &outage {
+            Some(outage) => Err(RpcError::clone(outage)),
             None => stopped(&cluster, &asked, &session).await,
         };
-        let refused = match looked {
+        let denial = match halt {
             Ok(None) => continue,
-            Ok(Some(why)) => denied("run_halted", &why, None),
+            Ok(Some(message)) => denied("run_halted", &message, None),
             Err(failure) => {
-                let answer = Decided::failed(&failure).answer;
-                silence = Some(failure).filter(|failure| failure.code == Code::DaemonUnavailable);
+                let answer = EvaluationResult::failed(&failure).answer;
+                outage = Some(failure).filter(|failure| failure.code == Code::DaemonUnavailable);
                 answer
             }
         };
-        for place in places {
-            if let Some(answer) = answers.get_mut(place) {
-                answer.clone_from(&refused);
+        for index in indexes {
+            if let Some(answer) = answers.get_mut(index) {
+                answer.clone_from(&denial);
             }
         }
     }
     Ok(Json(json!({ "evaluations": answers })))
 }
 
-/// What came of one evaluation.
+/// The result of one evaluation.
 #[derive(Clone)]
-struct Decided {
+struct EvaluationResult {
     answer: Value,
-    /// The session that its call runs in, where it may run.
-    permits: Option<String>,
-    /// Nobody could decide.
-    is_silence: bool,
+    /// The call's session, if the call is allowed.
+    allowed_session: Option<String>,
+    /// Whether the cluster was unavailable.
+    is_unavailable: bool,
 }
 
-impl Decided {
-    /// An evaluation of a list that could not be decided: the others are.
+impl EvaluationResult {
+    /// Reports an error for one evaluation without failing the rest of the batch.
     fn failed(failure: &RpcError) -> Self {
         let error = json!({ "status": problem::status(failure.code).as_u16(), "message": failure.message });
         Self {
             answer: json!({ "decision": false, "context": { "error": error } }),
-            permits: None,
-            is_silence: false,
+            allowed_session: None,
+            is_unavailable: false,
         }
     }
 }
 
 impl Evaluation {
-    /// What it does not say itself is what all have in common.
-    fn or(self, common: &Self) -> Self {
-        let common = common.clone();
+    /// Fills in missing fields from the batch's defaults.
+    fn or(self, defaults: &Self) -> Self {
+        let defaults = defaults.clone();
         Self {
-            subject: self.subject.or(common.subject),
-            action: self.action.or(common.action),
-            resource: self.resource.or(common.resource),
-            context: self.context.or(common.context),
+            subject: self.subject.or(defaults.subject),
+            action: self.action.or(defaults.action),
+            resource: self.resource.or(defaults.resource),
+            context: self.context.or(defaults.context),
         }
     }
 }
 
-fn question(evaluation: Evaluation, request_id: &str, place: usize) -> Result<ToolCall, ValidationError> {
-    let lacks = |member| ValidationError::new(member, "is needed");
-    let subject = evaluation.subject.ok_or_else(|| lacks("subject"))?;
-    let action = evaluation.action.ok_or_else(|| lacks("action"))?;
-    let resource = evaluation.resource.ok_or_else(|| lacks("resource"))?;
+fn question(evaluation: Evaluation, request_id: &str, index: usize) -> Result<ToolCall, ValidationError> {
+    let missing = |member| ValidationError::new(member, "is required");
+    let subject = evaluation.subject.ok_or_else(|| missing("subject"))?;
+    let action = evaluation.action.ok_or_else(|| missing("action"))?;
+    let resource = evaluation.resource.ok_or_else(|| missing("resource"))?;
     let object = |member, given: Option<Properties>| match given {
         Some(given) if !given.get().starts_with('{') => {
             Err(ValidationError::new(member, "must be an object"))
@@ -248,7 +252,7 @@ fn question(evaluation: Evaluation, request_id: &str, place: usize) -> Result<To
         run: Run::OfMany(PREFIX),
         agent: subject.id,
         framework: PREFIX,
-        request_id: named("az", &[request_id, &place.to_string()]),
+        request_id: named("az", &[request_id, &index.to_string()]),
         tool: resource.id,
         params: params.map_err(|error| ValidationError::new("body", error.to_string()))?,
     })
@@ -260,66 +264,60 @@ fn part(member: &str, value: &str, properties: Option<Properties>) -> serde_json
     to_raw_value(&part)
 }
 
-/// What is allowed is left to be charged when its hold ends: nobody says here how it ended, and until then the same request has the
-/// same answer.
-async fn decide(cluster: &RpcClient, asked: &RequestMeta, question: ToolCall) -> Result<Decided, RpcError> {
+/// Decides one evaluation. AuthZEN has no way to report an outcome, so an allowed call is charged
+/// when its hold expires. Until then, a retry of the request receives the same decision.
+async fn decide(cluster: &RpcClient, asked: &RequestMeta, question: ToolCall) -> Result<EvaluationResult, RpcError> {
     let answer = match ask(cluster, asked, Duration::ZERO, question).await {
         Ok(answer) => answer,
-        // A client that gets no decision may have one of its own; this one it can read.
+        // Return an explicit denial, because a client might fail open on an HTTP error.
         Err(failure) if failure.code == Code::DaemonUnavailable => {
-            let why = undecided(failure.code.as_str(), &failure.message);
-            return Ok(Decided {
-                answer: denied("daemon_unavailable", &why, None),
-                permits: None,
-                is_silence: true,
+            let message = undecided(failure.code.as_str(), &failure.message);
+            return Ok(EvaluationResult {
+                answer: denied("daemon_unavailable", &message, None),
+                allowed_session: None,
+                is_unavailable: true,
             });
         }
         Err(failure) => return Err(failure),
     };
-    let (answer, permits) = match refusal(&answer) {
+    let (answer, allowed_session) = match refusal(&answer) {
         None => (
             json!({ "decision": true, "context": { "reason": answer.reason } }),
             Some(answer.session),
         ),
-        Some(why) => {
+        Some(message) => {
             let approval = answer.approval.as_ref().map(|approval| &*approval.id);
-            (denied(&answer.reason, &why, approval), None)
+            (denied(&answer.reason, &message, approval), None)
         }
     };
-    Ok(Decided {
+    Ok(EvaluationResult {
         answer,
-        permits,
-        is_silence: false,
+        allowed_session,
+        is_unavailable: false,
     })
 }
 
-fn denied(reason: &str, why: &str, approval: Option<&str>) -> Value {
+fn denied(reason: &str, message: &str, approval: Option<&str>) -> Value {
     json!({ "decision": false, "context": {
-        "reason": reason, "reason_user": { "403": why }, "approval": approval,
+        "reason": reason, "reason_user": { "403": message }, "approval": approval,
     }})
 }
 
-/// The request's own name; one that has none is asked anew each time.
+/// Returns the client's request ID, or a random one. A request without an ID is never treated as a
+/// retry.
 fn request_id(headers: &HeaderMap) -> String {
     let given = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
-    given.map_or_else(drawn, str::to_owned)
+    given.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned)
 }
 
-fn drawn() -> String {
-    let mut bytes = [0; 16];
-    // Without randomness two requests share a name: the second is a conflict, and denied.
-    let _drawn = getrandom::fill(&mut bytes);
-    decision::hex(&bytes)
-}
-
-/// Where the paths are, for whoever knows the host alone.
+/// Serves the AuthZEN discovery document.
 pub async fn configuration(headers: HeaderMap) -> Json<Value> {
     let host = headers.get(header::HOST).map(HeaderValue::to_str);
-    let point = format!("https://{}", host.and_then(Result::ok).unwrap_or_default());
+    let base_url = format!("https://{}", host.and_then(Result::ok).unwrap_or_default());
     Json(json!({
-        "policy_decision_point": point,
-        "access_evaluation_endpoint": format!("{point}/access/v1/evaluation"),
-        "access_evaluations_endpoint": format!("{point}/access/v1/evaluations"),
+        "policy_decision_point": base_url,
+        "access_evaluation_endpoint": format!("{base_url}/access/v1/evaluation"),
+        "access_evaluations_endpoint": format!("{base_url}/access/v1/evaluations"),
     }))
 }
 
@@ -332,22 +330,22 @@ mod tests {
         "subject":{"type":"agent","id":"bot-2"}}],"options":{"evaluations_semantic":"deny_on_first_deny"}}"#;
 
     #[test]
-    fn an_evaluation_takes_what_it_does_not_say_from_the_request() {
+    fn evaluation_inherits_defaults_from_the_batch() {
         let list: Evaluations = serde_json::from_str(LIST).unwrap();
-        let common = Evaluation {
+        let defaults = Evaluation {
             subject: list.subject,
             action: list.action,
             ..Evaluation::default()
         };
-        let each = list.evaluations.into_iter().map(|own| own.or(&common));
-        let asked: Vec<_> = each.map(|own| question(own, "r", 0).unwrap()).collect();
+        let each = list.evaluations.into_iter().map(|item| item.or(&defaults));
+        let asked: Vec<_> = each.map(|item| question(item, "r", 0).unwrap()).collect();
         assert_eq!((&*asked[0].agent, &*asked[0].tool), ("bot-1", "pay"));
         assert_eq!((&*asked[1].agent, &*asked[1].tool), ("bot-2", "read"));
         assert!(question(Evaluation::default(), "r", 0).is_err());
     }
 
     #[test]
-    fn a_semantic_ends_the_list_where_it_says() {
+    fn semantic_determines_when_a_batch_ends() {
         for (semantic, decision, ends) in [
             (Semantic::ExecuteAll, false, false),
             (Semantic::DenyOnFirstDeny, false, true),

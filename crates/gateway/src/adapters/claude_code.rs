@@ -1,7 +1,9 @@
-//! Claude Code's hooks of type `http` (docs/integrations/claude-code.md).
+//! The adapter for Claude Code hooks of type `http` (docs/integrations/claude-code.md).
 //!
-//! Claude Code runs the tool after an answer that is no 200, none in time, or one without a decision. So a refusal is always a
-//! 200 with `deny`, and `ask` is never said: the client's own user would decide.
+//! Claude Code fails open: it runs the tool if the hook returns a status other than 200, times out,
+//! or returns no decision. Every denial and error is therefore sent as status 200 with the decision
+//! `deny`. The adapter never returns `ask`, because that would let the local user decide instead of
+//! an approver.
 
 use axum::Json;
 use axum::body::to_bytes;
@@ -23,12 +25,12 @@ use crate::routes::sessions;
 use crate::rpc_client::RpcClient;
 
 const FRAMEWORK: &str = "claude-code";
-/// Longest error text that is reported, bytes.
+/// Reported error messages are truncated to this many bytes.
 const ERROR_MAX: usize = 4_096;
-/// Largest problem that is read back, bytes.
+/// The size limit in bytes of an error response that is converted into a denial.
 const PROBLEM_MAX: usize = 64 << 10;
 
-/// What the client sends; members that are not named here are passed over.
+/// A hook event from Claude Code. Unknown fields are ignored.
 #[derive(Debug, Deserialize)]
 pub struct Event {
     hook_event_name: String,
@@ -45,7 +47,7 @@ pub struct Event {
     duration_ms: u32,
 }
 
-/// How the hook's address says it shall answer.
+/// The query parameters of the hook URL.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HookOptions {
@@ -56,31 +58,31 @@ pub struct HookOptions {
     hitl: Hitl,
 }
 
-/// What ALLOW says.
+/// The response to an ALLOW verdict.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Allow {
-    /// Nothing: the client's own permissions still hold.
+    /// Return no decision, so that Claude Code's own permission rules still apply.
     #[default]
     Pass,
-    /// `allow`, for fleets with nobody in front of them: the client asks nobody.
+    /// Return `allow`, which skips the permission prompt. This is intended for unattended agents.
     Decide,
 }
 
-/// What HITL says once nobody has decided in time.
+/// The response to a HITL verdict when no approver decides within the wait time.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Hitl {
     #[default]
     Deny,
-    /// The run stops, and asks again when it is resumed (`claude -p`).
+    /// Suspend the run. Claude Code retries the call when the run is resumed (`claude -p`).
     Defer,
 }
 
 pub async fn hook(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
-    Query(manner): Query<HookOptions>,
+    Query(options): Query<HookOptions>,
     Body(event): Body<Event>,
 ) -> Result<Json<Value>, Problem> {
     if let Some(report) = report(&event) {
@@ -89,51 +91,52 @@ pub async fn hook(
     let Some(question) = question(event) else {
         return Ok(Json(json!({})));
     };
-    let wait = Wait::of(manner.wait.clone()).long()?;
+    let wait = Wait::new(manner.wait.clone()).long()?;
     let answer = ask(&cluster, &asked, wait, question).await?;
-    Ok(Json(written(&manner, &answer)))
+    Ok(Json(hook_response(&options, &answer)))
 }
 
-/// The call that wants to run; none for an event that is no question.
+/// Converts a `PreToolUse` event into a tool call. Returns `None` for other events.
 fn question(event: Event) -> Option<ToolCall> {
     (event.hook_event_name == "PreToolUse").then(|| ToolCall {
         run: Run::Named(event.session_id),
         agent: String::new(),
         framework: FRAMEWORK,
-        request_id: name(&event.tool_use_id),
+        request_id: request_id(&event.tool_use_id),
         tool: tool(&event.tool_name),
         params: event.tool_input.map_or_else(Vec::new, |input| input.get().into()),
     })
 }
 
-fn written(manner: &HookOptions, answer: &Decision) -> Value {
-    match (refusal(answer), manner.allow, manner.hitl) {
+fn hook_response(options: &HookOptions, answer: &Decision) -> Value {
+    match (refusal(answer), options.allow, options.hitl) {
         (None, Allow::Pass, _) => json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } }),
-        (None, Allow::Decide, _) => decided("allow", &answer.reason),
-        (Some(why), _, Hitl::Defer) if answer.verdict == "HITL" => decided("defer", &why),
-        (Some(why), _, _) => decided("deny", &why),
+        (None, Allow::Decide, _) => permission_decision("allow", &answer.reason),
+        (Some(message), _, Hitl::Defer) if answer.verdict == "HITL" => permission_decision("defer", &message),
+        (Some(message), _, _) => permission_decision("deny", &message),
     }
 }
 
-fn decided(decision: &str, why: &str) -> Value {
+fn permission_decision(decision: &str, message: &str) -> Value {
     json!({ "hookSpecificOutput": {
-        "hookEventName": "PreToolUse", "permissionDecision": decision, "permissionDecisionReason": why,
+        "hookEventName": "PreToolUse", "permissionDecision": decision, "permissionDecisionReason": message,
     }})
 }
 
-/// A denial in the place of a problem.
+/// Converts an error response into a denial.
 pub async fn refused(problem: Response) -> Json<Value> {
     let body = to_bytes(problem.into_body(), PROBLEM_MAX)
         .await
         .unwrap_or_default();
     let problem: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let word = |member: &str| problem.get(member).and_then(Value::as_str);
-    let detail = word("detail").unwrap_or("a fault of this node");
-    let why = undecided(word("code").unwrap_or(Code::Internal.as_str()), detail);
-    Json(decided("deny", &why))
+    let field = |member: &str| problem.get(member).and_then(Value::as_str);
+    let detail = field("detail").unwrap_or("internal server error");
+    let message = undecided(field("code").unwrap_or(Code::Internal.as_str()), detail);
+    Json(permission_decision("deny", &message))
 }
 
-/// How a call ended; none for an event that is no end of one.
+/// Converts a `PostToolUse` or `PostToolUseFailure` event into an outcome. Returns `None` for other
+/// events.
 fn report(event: &Event) -> Option<proto::PostExecNotification> {
     let success = match event.hook_event_name.as_str() {
         "PostToolUse" => true,
@@ -142,11 +145,11 @@ fn report(event: &Event) -> Option<proto::PostExecNotification> {
     };
     let end = event.error.floor_char_boundary(ERROR_MAX);
     Some(proto::PostExecNotification {
-        call_request_id: name(&event.tool_use_id),
+        call_request_id: request_id(&event.tool_use_id),
         success,
         error_message: event.error.get(..end).unwrap_or_default().to_owned(),
         duration_ms: event.duration_ms.into(),
-        // By it a call that brings something new is told from a loop.
+        // Loop detection uses this hash to recognize repeated calls that return new results.
         result_hash: event.tool_response.as_ref().map_or_else(Vec::new, |response| {
             Digest::sha256(response.get().as_bytes()).as_bytes().to_vec()
         }),
@@ -167,7 +170,7 @@ async fn settle(
     };
     report.session_id = sessions::find(cluster, asked, run).await?;
     match cluster.ask(asked, report).await {
-        // A call that began before the hook was there.
+        // A failed precondition means that the call started before the hook was installed.
         Ok(_)
         | Err(RpcError {
             code: Code::FailedPrecondition,
@@ -177,15 +180,16 @@ async fn settle(
     }
 }
 
-/// The request's name: the client asks again with the same id where a run is resumed.
-fn name(tool_use_id: &str) -> String {
+/// Derives the request ID. Claude Code reuses the `tool_use_id` when a run is resumed.
+fn request_id(tool_use_id: &str) -> String {
     match tool_use_id {
         "" => String::new(),
         id => format!("cc:{id}"),
     }
 }
 
-/// `mcp__files__read` is the tool `read` of the server `files`.
+/// Converts MCP tool names to dotted form. For example, `mcp__files__read` (the tool `read` of the
+/// server `files`) becomes `mcp.files.read`.
 fn tool(name: &str) -> String {
     match name.strip_prefix("mcp__").and_then(|rest| rest.split_once("__")) {
         Some((server, tool)) => format!("mcp.{server}.{tool}"),
@@ -197,46 +201,46 @@ fn tool(name: &str) -> String {
 mod tests {
     use super::{Event, Run, question, report, tool};
 
-    /// What Claude Code 2.1 sends, letter by letter but for its folders.
-    const ASKS: &str = r#"{"session_id":"3f0c","transcript_path":"/t.jsonl","cwd":"/w","permission_mode":"default",
+    /// An event captured from Claude Code 2.1. Only the paths have been changed.
+    const PRE_TOOL_USE: &str = r#"{"session_id":"3f0c","transcript_path":"/t.jsonl","cwd":"/w","permission_mode":"default",
         "hook_event_name":"PreToolUse","tool_name":"Bash","tool_input":{"command":"touch  a","description":"x"},
         "tool_use_id":"toolu_1"}"#;
 
     #[test]
-    fn an_event_becomes_a_question_or_a_report() {
-        let event: Event = serde_json::from_str(ASKS).unwrap();
+    fn event_converts_to_a_tool_call_or_an_outcome() {
+        let event: Event = serde_json::from_str(PRE_TOOL_USE).unwrap();
         assert!(report(&event).is_none());
-        let asked = question(event).unwrap();
+        let call = question(event).unwrap();
         assert_eq!(
-            (&asked.run, &*asked.request_id, &*asked.tool),
+            (&call.run, &*call.request_id, &*call.tool),
             (&Run::Named("3f0c".to_owned()), "cc:toolu_1", "Bash")
         );
         assert_eq!(
-            asked.params, br#"{"command":"touch  a","description":"x"}"#,
-            "judged as it arrived"
+            call.params, br#"{"command":"touch  a","description":"x"}"#,
+            "the arguments must be passed on byte for byte"
         );
 
-        let ended = ASKS
+        let failure_event = PRE_TOOL_USE
             .replace("PreToolUse", "PostToolUseFailure")
             .replace("\"cwd\"", "\"error\":\"é\",\"cwd\"");
-        let event: Event = serde_json::from_str(&ended).unwrap();
-        let told = report(&event).unwrap();
+        let event: Event = serde_json::from_str(&failure_event).unwrap();
+        let outcome = report(&event).unwrap();
         assert_eq!(
-            (&*told.call_request_id, told.success, &*told.error_message),
+            (&*outcome.call_request_id, outcome.success, &*outcome.error_message),
             ("cc:toolu_1", false, "é")
         );
         assert!(question(event).is_none());
     }
 
     #[test]
-    fn a_server_s_tool_has_a_name_with_dots() {
-        for (theirs, ours) in [
+    fn mcp_tool_names_are_converted_to_dotted_form() {
+        for (input, expected) in [
             ("Bash", "Bash"),
             ("mcp__files__read", "mcp.files.read"),
             ("mcp__files__read__all", "mcp.files.read__all"),
             ("mcp__files", "mcp__files"),
         ] {
-            assert_eq!(tool(theirs), ours);
+            assert_eq!(tool(input), expected);
         }
     }
 }

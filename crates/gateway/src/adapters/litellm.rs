@@ -1,6 +1,8 @@
-//! LiteLLM's guardrail API (docs/integrations/litellm.md): the tool calls of a model's answer, before a client gets them.
+//! The adapter for LiteLLM's guardrail API (docs/integrations/litellm.md).
 //!
-//! The proxy hands an answer on whole or not at all, so one refused call refuses its siblings, too.
+//! It checks the tool calls in a model response before the proxy forwards the response to the
+//! client. The proxy can only forward or block a complete response, so one call that is not allowed
+//! blocks all of them.
 
 use std::collections::HashMap;
 
@@ -16,10 +18,11 @@ use crate::problem::Problem;
 use crate::rpc_client::RpcClient;
 
 const PREFIX: &str = "litellm";
-/// Headers by which a client names its run. Where both come the first counts, or one run would be two sessions.
-const NAMES: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
+/// The headers that identify a run, in order of precedence. A fixed order keeps a run in one
+/// session when a client sends both.
+const RUN_ID_HEADERS: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
 
-/// What the proxy sends; members that are not named here are passed over.
+/// A guardrail request from the proxy. Unknown fields are ignored.
 #[derive(Debug, Deserialize)]
 pub struct GuardrailRequest {
     input_type: String,
@@ -37,7 +40,7 @@ struct ModelToolCall {
 #[derive(Debug, Deserialize)]
 struct Function {
     name: Option<String>,
-    /// JSON as text, as the model wrote it.
+    /// The arguments as JSON text, exactly as the model wrote them.
     #[serde(default)]
     arguments: String,
 }
@@ -46,25 +49,25 @@ pub async fn judge(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Query(wait): Query<Wait>,
-    Body(moderated): Body<GuardrailRequest>,
+    Body(request): Body<GuardrailRequest>,
 ) -> Result<Json<Value>, Problem> {
     let wait = wait.long()?;
     let mut allowed = Vec::new();
-    let mut refused = Ok(None);
-    for question in questions(moderated) {
-        refused = ask(&cluster, &asked, wait, question).await.map(|answer| {
-            let why = refusal(&answer);
-            if why.is_none() {
+    let mut denial = Ok(None);
+    for question in tool_calls(request) {
+        denial = ask(&cluster, &asked, wait, question).await.map(|answer| {
+            let message = refusal(&answer);
+            if message.is_none() {
                 allowed.push(answer);
             }
-            why
+            message
         });
-        if !matches!(refused, Ok(None)) {
+        if !matches!(denial, Ok(None)) {
             break;
         }
     }
-    // How a call ended is never said here: it costs what was held for it.
-    let end = if matches!(refused, Ok(None)) {
+    // LiteLLM never reports an outcome, so the calls are settled now.
+    let end = if matches!(denial, Ok(None)) {
         End::AtItsHold
     } else {
         End::NotRun
@@ -72,38 +75,40 @@ pub async fn judge(
     for call in &allowed {
         settle(&cluster, &asked, call, end).await?;
     }
-    if let (Ok(None), Some(call)) = (&refused, allowed.first()) {
-        refused = stopped(&cluster, &asked, &call.session).await;
+    if let (Ok(None), Some(call)) = (&denial, allowed.first()) {
+        denial = stopped(&cluster, &asked, &call.session).await;
     }
-    Ok(Json(written(refused?)))
+    Ok(Json(guardrail_response(denial?)))
 }
 
-/// One question for each call of an answer. In a request, the calls are those of earlier answers.
-fn questions(moderated: GuardrailRequest) -> Vec<ToolCall> {
-    if moderated.input_type != "response" {
+/// Extracts the tool calls from a model response. Model requests are skipped, because their tool
+/// calls are only the conversation history.
+fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
+    if request.input_type != "response" {
         return Vec::new();
     }
-    let answer = moderated.litellm_call_id.unwrap_or_default();
-    // The proxy draws a trace id where its client names none: only the client's own headers name a run.
-    let headers = moderated.request_headers.unwrap_or_default();
-    let named_by = |known: &str| {
+    let response_id = request.litellm_call_id.unwrap_or_default();
+    // The proxy generates a trace ID if the client sends none, so only the client's own headers
+    // identify a run.
+    let headers = request.request_headers.unwrap_or_default();
+    let header = |wanted: &str| {
         let (_, value) = headers
             .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(known))?;
+            .find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
         value.as_str().filter(|run| !run.is_empty()).map(str::to_owned)
     };
-    let run = match NAMES.into_iter().find_map(named_by) {
+    let run = match RUN_ID_HEADERS.into_iter().find_map(header) {
         Some(run) => Run::Named(named(PREFIX, &[&run])),
         None => Run::OfMany(PREFIX),
     };
-    let calls = moderated.tool_calls.unwrap_or_default().into_iter().enumerate();
-    let question = |(place, call): (usize, ModelToolCall)| ToolCall {
+    let calls = request.tool_calls.unwrap_or_default().into_iter().enumerate();
+    let question = |(index, call): (usize, ModelToolCall)| ToolCall {
         run: run.clone(),
         agent: String::new(),
         framework: PREFIX,
-        request_id: named("ll", &[&answer, &call.id.unwrap_or_default(), &place.to_string()]),
+        request_id: named("ll", &[&response_id, &call.id.unwrap_or_default(), &index.to_string()]),
         tool: call.function.name.unwrap_or_default(),
-        // Some models write nothing for a tool without parameters.
+        // Some models send an empty string for a tool without parameters.
         params: match call.function.arguments.trim() {
             "" => b"{}".to_vec(),
             arguments => arguments.into(),
@@ -112,35 +117,35 @@ fn questions(moderated: GuardrailRequest) -> Vec<ToolCall> {
     calls.map(question).collect()
 }
 
-fn written(refused: Option<String>) -> Value {
-    match refused {
+fn guardrail_response(denial: Option<String>) -> Value {
+    match denial {
         None => json!({ "action": "NONE" }),
-        Some(why) => json!({ "action": "BLOCKED", "blocked_reason": why }),
+        Some(message) => json!({ "action": "BLOCKED", "blocked_reason": message }),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::questions;
+    use super::tool_calls;
 
-    const ANSWER: &str = r#"{"input_type":"response","texts":[],"litellm_call_id":"c1","request_headers":{"X-LiteLLM-Trace-Id":"t1"},"model":"m",
+    const MODEL_RESPONSE: &str = r#"{"input_type":"response","texts":[],"litellm_call_id":"c1","request_headers":{"X-LiteLLM-Trace-Id":"t1"},"model":"m",
         "tool_calls":[{"id":"a","type":"function","function":{"name":"pay","arguments":"{\"to\": 1}"}},
         {"id":"b","type":"function","function":{"name":"read","arguments":"{}"}}]}"#;
 
     #[test]
-    fn calls_of_an_answer_are_asked_once_each_and_history_never() {
-        let asked = questions(serde_json::from_str(ANSWER).unwrap());
-        assert_eq!(asked.len(), 2);
+    fn tool_calls_are_extracted_from_responses_only() {
+        let calls = tool_calls(serde_json::from_str(MODEL_RESPONSE).unwrap());
+        assert_eq!(calls.len(), 2);
         assert_eq!(
-            (&*asked[0].tool, &*asked[0].params),
+            (&*calls[0].tool, &*calls[0].params),
             ("pay", &br#"{"to": 1}"#[..])
         );
-        assert_eq!(asked[0].run, asked[1].run);
-        assert_ne!(asked[0].request_id, asked[1].request_id);
-        assert!(asked[0].request_id.len() <= 64);
-        let history = ANSWER.replace("response", "request");
-        assert!(questions(serde_json::from_str(&history).unwrap()).is_empty());
+        assert_eq!(calls[0].run, calls[1].run);
+        assert_ne!(calls[0].request_id, calls[1].request_id);
+        assert!(calls[0].request_id.len() <= 64);
+        let history = MODEL_RESPONSE.replace("response", "request");
+        assert!(tool_calls(serde_json::from_str(&history).unwrap()).is_empty());
         let text = r#"{"input_type":"response","texts":["hello"],"tool_calls":null}"#;
-        assert!(questions(serde_json::from_str(text).unwrap()).is_empty());
+        assert!(tool_calls(serde_json::from_str(text).unwrap()).is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! A JSON body, read whole and strictly, or refused.
+//! Strict parsing of JSON request bodies.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -10,6 +10,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::problem::Problem;
 
+/// Extracts a body that must be a JSON object, and reports errors as problem details.
 #[derive(Debug)]
 pub struct Body<T>(pub T);
 
@@ -17,16 +18,17 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        let bytes = Bytes::from_request(request, state).await.map_err(|why| {
-            let words = why.body_text();
-            match why.into_response().status() {
+        let bytes = Bytes::from_request(request, state).await.map_err(|rejection| {
+            let message = rejection.body_text();
+            match rejection.into_response().status() {
                 StatusCode::PAYLOAD_TOO_LARGE => {
-                    RpcError::new(Code::MessageTooLarge, "the body is too large")
+                    RpcError::new(Code::MessageTooLarge, "the request body is too large")
                 }
-                _ => RpcError::new(Code::InvalidRequest, words),
+                _ => RpcError::new(Code::InvalidRequest, message),
             }
         })?;
-        // The types below would take a list for an object, member by member.
+        // Serde would otherwise accept an array and assign its items to the struct's fields by
+        // position.
         if bytes
             .iter()
             .find(|byte| !byte.is_ascii_whitespace())
@@ -34,33 +36,35 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         {
             return Err(ValidationError::new("body", "must be a JSON object").into());
         }
-        // No body says as much as an empty object.
+        // An empty body is equivalent to an empty object.
         let text = if bytes.is_empty() { b"{}" } else { &*bytes };
-        let read = serde_json::from_slice(text);
-        read.map(Self)
+        let parsed = serde_json::from_slice(text);
+        parsed.map(Self)
             .map_err(|error| ValidationError::new("body", error.to_string()).into())
     }
 }
 
-/// Refuses a body in a coding that nobody here undoes. One that came in chunks is the last of its connection: a proxy before this
-/// node may have gone by a length that stood beside them.
+/// Middleware that rejects unsupported content and transfer encodings.
+///
+/// It also closes the connection after a chunked request, to prevent request smuggling: a proxy in
+/// front of this node might have framed the request by a conflicting `Content-Length`.
 pub async fn framed(request: Request, next: Next) -> Response {
     let headers = request.headers();
-    let is_in_chunks = headers.contains_key(header::TRANSFER_ENCODING);
-    let mut response = match is_other(headers, &header::TRANSFER_ENCODING, "chunked")
-        || is_other(headers, &header::CONTENT_ENCODING, "identity")
+    let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
+    let mut response = match has_other_value(headers, &header::TRANSFER_ENCODING, "chunked")
+        || has_other_value(headers, &header::CONTENT_ENCODING, "identity")
     {
-        true => Problem(ValidationError::new("body", "must come plain, in no coding").into()).into_response(),
+        true => Problem(ValidationError::new("body", "must not be compressed or encoded").into()).into_response(),
         false => next.run(request).await,
     };
-    if is_in_chunks {
+    if is_chunked {
         let headers = response.headers_mut();
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
 
-fn is_other(headers: &HeaderMap, name: &HeaderName, plain: &str) -> bool {
+fn has_other_value(headers: &HeaderMap, name: &HeaderName, expected: &str) -> bool {
     let mut values = headers.get_all(name).iter();
-    !values.all(|value| value.as_bytes().eq_ignore_ascii_case(plain.as_bytes()))
+    !values.all(|value| value.as_bytes().eq_ignore_ascii_case(expected.as_bytes()))
 }

@@ -1,4 +1,4 @@
-//! What people said.
+//! Reads the state of an approval request, optionally waiting for a decision.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -15,32 +15,39 @@ use crate::json_types::{Uint64String, some, time};
 use crate::problem::{Problem, Written};
 use crate::rpc_client::RpcClient;
 
+/// The state of an approval request.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Approval {
+    /// The ID of the approval request.
     id: String,
-    /// `pending`, `deferred`, `escalated`: people decide. `approved`, `modified`: ask again. `rejected`, `consumed`, `expired`,
-    /// `cancelled`: it is over.
+    /// `pending`, `deferred` or `escalated`: keep waiting. `approved`: retry the call. `modified`:
+    /// submit the successor. `rejected`, `consumed`, `expired` or `cancelled`: the request is
+    /// closed.
     status: Option<&'static str>,
+    /// The time at which the approval request expires.
     #[schema(format = DateTime)]
     expires_at: Option<String>,
     successor: Option<Successor>,
-    /// What whoever decided said about it.
+    /// The approver's note.
     note: Option<String>,
 }
 
-/// The call that a person put in the place of another: ask for it, with its `nonce`.
+/// The replacement call that an approver created by editing the arguments. Submit it with its
+/// `nonce`.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Successor {
+    /// The edited arguments.
     #[schema(value_type = Object)]
     params: Box<RawValue>,
     nonce: Uint64String,
     call: Uint64String,
-    /// Ask under this `Idempotency-Key`; where it is null, under a new one.
+    /// The `Idempotency-Key` to submit the call with. If it is null, use a new key.
     request_id: Option<String>,
 }
 
 impl Successor {
-    /// None once it ran: its arguments are gone.
+    /// Converts the protobuf message. Returns `None` after the successor has run, because its
+    /// arguments are then erased.
     pub fn read(successor: proto::Successor) -> Option<Self> {
         let params = String::from_utf8(successor.params_json).ok()?;
         Some(Self {
@@ -52,32 +59,34 @@ impl Successor {
     }
 }
 
-/// What people said about a call of this agent.
+/// Get an approval request
+///
+/// Returns the state of one of the agent's approval requests. Use `wait` to wait for a decision.
 #[utoipa::path(
     get, path = "/v1/approvals/{approval}", params(("approval" = String, Path), Wait),
     responses((status = OK, body = Approval), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn wait(
+pub async fn get_approval(
     State(cluster): State<RpcClient>,
     Path(approval): Path<String>,
     asked: RequestMeta,
     Query(wait): Query<Wait>,
 ) -> Result<Json<Approval>, Problem> {
-    let until = Instant::now() + wait.long()?;
-    let now = match timeout_at(until, decided(&cluster, &asked, "", &approval)).await {
+    let deadline = Instant::state() + wait.long()?;
+    let state = match timeout_at(deadline, decided(&cluster, &asked, "", &approval)).await {
         Ok(decided) => decided?,
         Err(_elapsed) => look(&cluster, &asked, "", &approval).await?,
     };
     Ok(Json(Approval {
-        status: word(now.status()),
-        id: now.approval_id,
-        expires_at: time(now.expires_at_ns),
-        successor: now.successor.and_then(Successor::read),
-        note: some(now.note),
+        status: word(state.status()),
+        id: state.approval_id,
+        expires_at: time(state.expires_at_ns),
+        successor: state.successor.and_then(Successor::read),
+        note: some(state.note),
     }))
 }
 
-/// Waits until an agent can act on an approval, or never.
+/// Waits until the approval request is decided or closed. The caller must apply a timeout.
 pub async fn decided(
     cluster: &RpcClient,
     asked: &RequestMeta,
@@ -89,10 +98,10 @@ pub async fn decided(
     while let Some(state) = states.next().await {
         last = Some(state.map_err(|status| RpcError::from_status(&status))?);
     }
-    last.ok_or_else(ended)
+    last.ok_or_else(stream_closed)
 }
 
-/// An approval as it is now.
+/// Returns the current state of an approval request.
 pub async fn look(
     cluster: &RpcClient,
     asked: &RequestMeta,
@@ -100,7 +109,7 @@ pub async fn look(
     approval: &str,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
     let mut states = cluster.follow(asked, request(session, approval)).await?;
-    let state = states.next().await.ok_or_else(ended)?;
+    let state = states.next().await.ok_or_else(stream_closed)?;
     state.map_err(|status| RpcError::from_status(&status))
 }
 
@@ -111,11 +120,12 @@ fn request(session: &str, approval: &str) -> proto::WaitApprovalRequest {
     }
 }
 
-fn ended() -> RpcError {
-    RpcError::new(Code::DaemonUnavailable, "this node stops: ask another one")
+fn stream_closed() -> RpcError {
+    RpcError::new(Code::DaemonUnavailable, "this node is shutting down; retry on another node")
 }
 
-/// A status in the words of the command line; none where there is none.
+/// Returns the lowercase name of an approval status, as the CLI prints it, or `None` if it is
+/// unspecified.
 pub fn word(status: proto::ApprovalStatus) -> Option<&'static str> {
     Some(match status {
         proto::ApprovalStatus::Unspecified => return None,

@@ -1,4 +1,4 @@
-//! May this call run, and how it ended.
+//! Decides tool calls (PreExec) and records their outcomes (PostExec).
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -25,50 +25,58 @@ use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;
 use crate::rpc_client::RpcClient;
 
-/// A tool call that wants to run.
+/// A tool call that the agent wants to run.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Call {
+    /// The name of the tool.
     tool: String,
-    /// The arguments, an object; anything else is denied. They are judged as the bytes that arrive.
+    /// The arguments. They must be a JSON object, or the call is denied. Rules evaluate the exact
+    /// bytes that are sent.
     #[schema(value_type = serde_json::Value)]
     params: Box<RawValue>,
-    /// What the call is expected to cost.
+    /// The estimated cost of the call.
     estimate: Option<Price>,
     #[serde(default)]
     estimated_tokens: Count,
-    /// The model that the call is for; rules and meters look at it.
+    /// The model that the call uses. Rules and meters can match on it.
     #[serde(default)]
     model: String,
-    /// At most 32. Tags can only tighten.
+    /// Up to 32 tags. Tags can only make the verdict stricter.
     #[serde(default, deserialize_with = "pairs")]
     tags: HashMap<String, String>,
-    /// Asks without writing. Never answered with ALLOW.
+    /// Evaluates the call without changing any state. A dry run never returns ALLOW.
     #[serde(default)]
     dry_run: bool,
-    /// The approval that this call follows.
+    /// The ID of the approval request for this call, when retrying after a decision.
     #[serde(default)]
     approval: String,
-    /// An approval of the same tool and arguments in this session releases the call, once.
+    /// Lets the call use an approval for the same tool and arguments in this session. Each approval
+    /// can be used once.
     #[serde(default)]
     follow_approval: bool,
-    /// The cluster gives the next one where it is left out.
+    /// The call's number within the session. If it is omitted, the cluster assigns the next number.
     #[serde(default)]
     call_number: Count,
-    /// Of a successor: the one that it is bound to.
+    /// The `nonce` of the successor, when submitting a call that an approver edited.
     #[serde(default)]
     nonce: Count,
-    /// This and what follows are not for `POST /v1/sessions/{session}/calls`.
+    /// The agent's own name for this run. Calls with the same key belong to the same session.
     #[serde(default)]
     session_key: String,
+    /// Whether the session is shared by many runs. See the `Run` schema.
     #[serde(default)]
     shared_session: bool,
+    /// The agent ID. It can be omitted if the API key belongs to the agent.
     #[serde(default)]
     agent: String,
+    /// The name of one of the organization's guards to apply to the session.
     #[serde(default)]
     guard: String,
+    /// The agent framework, such as `crewai` or `langgraph`.
     #[serde(default)]
     framework: String,
+    /// Up to 32 key-value pairs that describe the session.
     #[serde(default, deserialize_with = "pairs")]
     metadata: HashMap<String, String>,
 }
@@ -85,7 +93,7 @@ impl Call {
         }
     }
 
-    fn question(self, session_id: String, request_id: String) -> proto::PreExecRequest {
+    fn into_request(self, session_id: String, request_id: String) -> proto::PreExecRequest {
         proto::PreExecRequest {
             session_id,
             call_number: self.call_number.0,
@@ -105,39 +113,43 @@ impl Call {
     }
 }
 
-/// The answer. The tool runs only where `verdict` is exactly `ALLOW` and `request_id` is the caller's own.
+/// The decision about a tool call. Run the tool only if `verdict` is exactly `ALLOW` and
+/// `request_id` matches the `Idempotency-Key` that you sent.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Decision {
-    /// `ALLOW`, `DENY`, or `HITL`: a person is asked.
+    /// `ALLOW`, `DENY`, or `HITL` (human approval is required).
     pub verdict: &'static str,
-    /// The contract for programs.
+    /// A stable, machine-readable reason for the verdict.
     pub reason: String,
-    /// For people; its wording may change.
+    /// A human-readable explanation. Its wording may change.
     pub message: String,
-    /// For the model, in the place of the tool's result. None on `ALLOW`.
+    /// The text to give to the model instead of the tool's result. It is null if the verdict is
+    /// `ALLOW`.
     pub model_message: Option<String>,
+    /// The session ID.
     pub session: String,
     call: Uint64String,
+    /// The `Idempotency-Key` of the request.
     pub request_id: String,
-    /// The recorded answer to the same request.
+    /// Whether this is the stored response to an earlier request with the same `Idempotency-Key`.
     replayed: bool,
     pub approval: Option<Pending>,
     successor: Option<Successor>,
-    /// None where it is unlimited.
+    /// The remaining budget, or null if it is unlimited.
     budget: Option<Budget>,
-    /// When a repetition may fare better; 0 where nobody knows.
+    /// The number of milliseconds after which a retry may succeed, or 0 if that is unknown.
     pub retry_after_ms: u64,
     warnings: Vec<String>,
-    /// The halt, guard or account that refused.
+    /// The scope of the halt, guard or account that blocked the call.
     blocked_by: Option<String>,
-    /// A signed single-use ticket, where the guard hands out tickets.
+    /// A signed, single-use ticket in Base64, if the guard issues tickets.
     ticket: Option<String>,
     log_index: Uint64String,
     halt_epoch: Uint64String,
     audit_sequence: Uint64String,
 }
 
-/// What a person is asked.
+/// The approval request that a call is waiting for.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Pending {
     pub id: String,
@@ -145,6 +157,7 @@ pub struct Pending {
     expires_at: Option<String>,
 }
 
+/// The remaining budget, in US dollars and in billionths of a dollar.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Budget {
     remaining: Amount,
@@ -152,43 +165,45 @@ pub struct Budget {
     remaining_nanos: String,
 }
 
-/// How an allowed call ended.
+/// The outcome of an allowed call.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Outcome {
+    /// Whether the tool succeeded.
     ok: bool,
-    /// At most 4,096 bytes.
+    /// The error message, with at most 4,096 bytes.
     #[serde(default)]
     #[schema(max_length = 4096)]
     error: String,
-    /// Left out, the call is settled at its hold.
+    /// The actual cost. If it is omitted, the amount of the hold is charged.
     cost: Option<Price>,
     #[serde(default)]
     tokens_in: Count,
     #[serde(default)]
     tokens_out: Count,
-    /// Those of `tokens_in` that came from a cache.
+    /// How many of `tokens_in` were read from a cache.
     #[serde(default)]
     tokens_cached: Count,
     #[serde(default)]
     model: String,
     #[serde(default)]
     duration_ms: Count,
-    /// SHA-256 of the result, 64 hexadecimal digits.
+    /// The SHA-256 digest of the tool's result, as 64 hexadecimal digits.
     #[serde(default)]
     result_hash: String,
-    /// What the result had in it; the session gains these labels. Its guards must name each.
+    /// Labels that describe the result. They are added to the session, and each must be named in
+    /// one of its guards.
     #[serde(default)]
     labels: Vec<String>,
-    /// More will follow.
+    /// Whether this is a partial outcome that further reports will follow.
     #[serde(default)]
     partial: bool,
-    /// For `POST /v1/calls/outcome`: whose call it was.
+    /// The `session_key` that the call was made with.
     #[serde(default)]
     session_key: String,
     #[serde(default)]
     agent: String,
-    /// The same: the `request_id` of the call.
+    /// The `request_id` of the call.
     #[serde(default)]
     call: String,
 }
@@ -203,6 +218,7 @@ impl Outcome {
     }
 }
 
+/// Confirms that an outcome was recorded.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct OutcomeResponse {
     session: String,
@@ -210,13 +226,15 @@ pub struct OutcomeResponse {
     call: String,
 }
 
-/// May this call run? Its session is found by `session_key`.
+/// Decide a tool call
+///
+/// Finds or opens the session for `session_key`, and decides whether the call may run.
 #[utoipa::path(
     post, path = "/v1/calls", request_body = Call,
-    params(Wait, ("Idempotency-Key" = String, Header, description = "Names the call: the same one is decided once")),
+    params(Wait, ("Idempotency-Key" = String, Header, description = "Identifies the call. A retry with the same key is not decided twice.")),
     responses((status = OK, body = Decision), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn ask(
+pub async fn decide_call(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Query(wait): Query<Wait>,
@@ -229,59 +247,64 @@ pub async fn ask(
     Ok(Json(decide(&cluster, &asked, wait, question).await?))
 }
 
-/// May this call run?
+/// Decide a tool call in an existing session
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/calls", request_body = Call,
     params(("session" = String, Path), Wait,
-        ("Idempotency-Key" = String, Header, description = "Names the call: the same one is decided once")),
+        ("Idempotency-Key" = String, Header, description = "Identifies the call. A retry with the same key is not decided twice.")),
     responses((status = OK, body = Decision), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn ask_in_session(
+pub async fn decide_session_call(
     State(cluster): State<RpcClient>,
     Path(session): Path<String>,
     asked: RequestMeta,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Decision>, Problem> {
-    named_by_path(&call.run())?;
+    reject_session_fields(&call.run())?;
     let question = call.question(session, asked.needed_id()?);
     Ok(Json(decide(&cluster, &asked, wait.long()?, question).await?))
 }
 
-/// Asks, and where people are asked asks again once they have decided.
+/// Sends a PreExec request. If the verdict is HITL, it waits up to `wait` for the approver's
+/// decision and then sends the request again.
 pub async fn decide(
     cluster: &RpcClient,
     asked: &RequestMeta,
     wait: Duration,
     mut question: proto::PreExecRequest,
 ) -> Result<Decision, RpcError> {
-    let until = Instant::now() + wait;
-    by_digest(&mut question, cluster.question_bytes);
-    // What people decided may still be held back by others: each approval is waited for once.
-    let mut waited = String::new();
+    let deadline = Instant::now() + wait;
+    replace_large_params(&mut question, cluster.question_bytes);
+    // An approved call can still return HITL with the same approval ID, so wait for each approval
+    // only once.
+    let mut awaited_approval = String::new();
     loop {
         let answer = cluster.ask(asked, question.clone()).await?;
         let mut is_decided = false;
-        if answer.verdict() == proto::Verdict::Hitl && !question.dry_run && answer.approval_id != waited {
+        if answer.verdict() == proto::Verdict::Hitl && !question.dry_run && answer.approval_id != awaited_approval {
             let deciding = approvals::decided(cluster, asked, &answer.session_id, &answer.approval_id);
-            is_decided = matches!(timeout_at(until, deciding).await, Ok(Ok(_)));
+            is_decided = matches!(timeout_at(deadline, deciding).await, Ok(Ok(_)));
         }
-        // Where nobody decides in time, or this node stops, the caller asks again.
+        // If the wait times out or this node shuts down, return the HITL verdict so that the caller
+        // can retry.
         if !is_decided {
-            let ruling = ruling(cluster, asked, &answer).await?;
-            return Ok(written(answer, ruling));
+            let approval = approval(cluster, asked, &answer).await?;
+            return Ok(to_decision(answer, approval));
         }
-        // Of a call that follows, the cluster finds it by tool and arguments: another request may have been the one that asked.
+        // With `follow_approval`, the cluster finds the approval by tool and arguments, because a
+        // different request may have opened it.
         if !question.follow_approval {
             question.approval_id.clone_from(&answer.approval_id);
         }
-        waited = answer.approval_id;
+        awaited_approval = answer.approval_id;
     }
 }
 
-/// Parameters that are too long for a question go by their digest: rules that look into them cannot see them (SPEC 9).
-fn by_digest(question: &mut proto::PreExecRequest, most: usize) {
-    if question.encoded_len() > most
+/// Replaces the arguments with their digest if the request exceeds `max` bytes. Rules cannot
+/// inspect such arguments (specification, section 9).
+fn replace_large_params(question: &mut proto::PreExecRequest, max: usize) {
+    if question.encoded_len() > max
         && let Ok(canonical) = canonical_params(&question.params_json)
     {
         question.tool_params_hash = Digest::sha256(canonical.as_bytes()).as_bytes().to_vec();
@@ -289,8 +312,9 @@ fn by_digest(question: &mut proto::PreExecRequest, most: usize) {
     }
 }
 
-/// What a person said of a call, and put in its place.
-async fn ruling(
+/// Fetches the approver's note and the successor for a denied call. The result is empty if no
+/// approval request was involved.
+async fn approval(
     cluster: &RpcClient,
     asked: &RequestMeta,
     answer: &proto::PreExecResponse,
@@ -299,70 +323,72 @@ async fn ruling(
         return Ok(proto::WaitApprovalResponse::default());
     }
     match approvals::look(cluster, asked, &answer.session_id, &answer.approval_id).await {
-        // It is forgotten after an hour; what it came to is not.
+        // The approval request is deleted after an hour, but the denial remains valid.
         Err(failure) if failure.code == Code::NotFound => Ok(proto::WaitApprovalResponse::default()),
-        looked => looked,
+        result => result,
     }
 }
 
-/// Arguments that a model is shown: longer ones are the program's to pass on.
-const READ_MAX: usize = 4 << 10;
+/// The size limit of edited arguments in a model message. The application must pass on larger ones
+/// itself.
+const MODEL_PARAMS_BYTES_MAX: usize = 4 << 10;
 
-/// What a model reads of a call that does not run: a model told only "no" tries another way.
-fn model_message(answer: &proto::PreExecResponse, ruling: &proto::WaitApprovalResponse) -> Option<String> {
-    let mut why = format!("{} ({})", answer.human_readable_reason, answer.reason);
-    if !ruling.note.is_empty() {
-        why = format!("{why} They said: \"{}\".", ruling.note);
+/// Builds the message that the model reads when a call is not run. It tells the model what to do
+/// next, because a model that only sees a denial tends to look for a workaround.
+fn model_message(answer: &proto::PreExecResponse, approval: &proto::WaitApprovalResponse) -> Option<String> {
+    let mut explanation = format!("{} ({})", answer.human_readable_reason, answer.reason);
+    if !approval.note.is_empty() {
+        explanation = format!("{explanation} The approver's note: \"{}\".", approval.note);
     }
-    let changed = ruling.successor.as_ref().map(|successor| &successor.params_json);
-    let changed = changed.filter(|params| (1..=READ_MAX).contains(&params.len()));
+    let edited = approval.successor.as_ref().map(|successor| &successor.params_json);
+    let edited = edited.filter(|params| (1..=MODEL_PARAMS_BYTES_MAX).contains(&params.len()));
     let text = match answer.verdict() {
         proto::Verdict::Allow => return None,
-        _ if let Some(params) = changed => format!(
-            "Haltgate did not run this call: {why} Make it once more, with exactly these arguments: {}",
+        _ if let Some(params) = edited => format!(
+            "Haltgate did not run this call: {explanation} Call the tool again with exactly these arguments: {}",
             String::from_utf8_lossy(params)
         ),
         proto::Verdict::Hitl => format!(
-            "Haltgate asks a person about this call (approval {}). Do not repeat it now, and do not try another way to the \
-             same effect.{}",
+            "Haltgate requires human approval for this call (approval {}). Do not retry it now, and do not try to achieve the \
+             same result in another way.{}",
             answer.approval_id,
-            if answer.reason.starts_with("policy:") { format!(" {why}") } else { String::new() }
+            if answer.reason.starts_with("policy:") { format!(" {explanation}") } else { String::new() }
         ),
         _ if answer.reason == "session_paused" => {
-            "Haltgate waits for a person to decide about another call. This one may be tried again after that.".to_owned()
+            "Haltgate is waiting for an approver to decide on another call. You can retry this call after that.".to_owned()
         }
         _ if answer.reason.starts_with("run_halted") => format!(
-            "Haltgate has stopped this work for now: {why} Stop here and tell the user. Once they say that it goes on, the same \
-             call may be made again."
+            "Haltgate has stopped this run: {explanation} Stop working and tell the user. You can retry the same call after the user \
+             confirms that the run may continue."
         ),
         _ if answer.retry_after_ms > 0 => format!(
-            "Haltgate denied this call for now: {why} It may be repeated in {} s.",
+            "Haltgate temporarily denied this call: {explanation} You can retry it in {} s.",
             answer.retry_after_ms.div_ceil(1_000)
         ),
         _ => format!(
-            "Haltgate denied this call: {why} Do not repeat it or try another way to the same effect; tell the user."
+            "Haltgate denied this call: {explanation} Do not retry it or try to achieve the same result in another way. Tell the user what happened."
         ),
     };
     Some(text)
 }
 
-fn written(answer: proto::PreExecResponse, ruling: proto::WaitApprovalResponse) -> Decision {
+fn to_decision(answer: proto::PreExecResponse, approval: proto::WaitApprovalResponse) -> Decision {
     let verdict = answer.verdict();
-    let is_held = verdict == proto::Verdict::Hitl;
+    let is_pending = verdict == proto::Verdict::Hitl;
     Decision {
         verdict: verdict.as_str_name(),
-        model_message: model_message(&answer, &ruling),
+        model_message: model_message(&answer, &approval),
         reason: answer.reason,
         message: answer.human_readable_reason,
         session: answer.session_id,
         call: Uint64String(answer.call_number),
         request_id: answer.request_id,
         replayed: answer.replayed,
-        approval: is_held.then_some(Pending {
+        approval: is_pending.then_some(Pending {
             id: answer.approval_id,
             expires_at: time(answer.approval_expires_at_ns),
         }),
-        successor: ruling.successor.and_then(Successor::read),
+        successor: approval.successor.and_then(Successor::read),
         budget: answer.budget_remaining_nanos.map(|nanos| Budget {
             remaining: Amount(decision::NanoUsd::new(nanos)),
             remaining_nanos: nanos.to_string(),
@@ -377,13 +403,15 @@ fn written(answer: proto::PreExecResponse, ruling: proto::WaitApprovalResponse) 
     }
 }
 
-/// Settles an allowed call. Its session is found by `session_key`.
+/// Report the outcome of a call
+///
+/// Settles an allowed call in the session that `session_key` identifies.
 #[utoipa::path(
     post, path = "/v1/calls/outcome", request_body = Outcome,
-    params(("Idempotency-Key" = Option<String>, Header, description = "Needed for a partial outcome")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "Required for a partial outcome.")),
     responses((status = OK, body = OutcomeResponse), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn report(
+pub async fn report_outcome(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Body(mut outcome): Body<Outcome>,
@@ -395,22 +423,22 @@ pub async fn report(
     settle(&cluster, &asked, session, outcome).await
 }
 
-/// Settles an allowed call.
+/// Report the outcome of a call in an existing session
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/calls/{call}/outcome", request_body = Outcome,
     params(("session" = String, Path), ("call" = String, Path, description = "The call's request_id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Needed for a partial outcome")),
+        ("Idempotency-Key" = Option<String>, Header, description = "Required for a partial outcome.")),
     responses((status = OK, body = OutcomeResponse), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn report_in_session(
+pub async fn report_session_outcome(
     State(cluster): State<RpcClient>,
     Path((session, call)): Path<(String, String)>,
     asked: RequestMeta,
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<OutcomeResponse>, Problem> {
-    named_by_path(&outcome.run())?;
+    reject_session_fields(&outcome.run())?;
     if !std::mem::replace(&mut outcome.call, call).is_empty() {
-        return Err(ValidationError::new("call", "the path names the call").into());
+        return Err(ValidationError::new("call", "must be omitted because the path identifies the call").into());
     }
     settle(&cluster, &asked, session, outcome).await
 }
@@ -432,7 +460,7 @@ async fn settle(
         success: outcome.ok,
         error_message: outcome.error,
         duration_ms: i64::try_from(outcome.duration_ms.0)
-            .map_err(|_| ValidationError::new("duration_ms", "must be below 2^63"))?,
+            .map_err(|_| ValidationError::new("duration_ms", "must be less than 2^63"))?,
         tokens_in: outcome.tokens_in.0,
         tokens_out: outcome.tokens_out.0,
         tokens_cached: outcome.tokens_cached.0,
@@ -449,13 +477,14 @@ async fn settle(
     Ok(Json(OutcomeResponse { session, call }))
 }
 
-/// Nothing that is said is passed over.
-fn named_by_path(run: &Run) -> Result<(), ValidationError> {
+/// Rejects session fields in the body when the path identifies the session, instead of silently
+/// ignoring them.
+fn reject_session_fields(run: &Run) -> Result<(), ValidationError> {
     match *run == Run::default() {
         true => Ok(()),
         false => Err(ValidationError::new(
             "session_key",
-            "and what belongs to it must be left out: the path names the session",
+            "and the other session fields must be omitted because the path identifies the session",
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! What stops a session, as server-sent events.
+//! Streams a session's control events, such as halts and approvals, as server-sent events.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,27 +16,30 @@ use crate::problem::{Problem, Written};
 use crate::routes::approvals;
 use crate::rpc_client::RpcClient;
 
-/// A comment so often: proxies close what is silent.
-const COMMENT: Duration = Duration::from_secs(15);
+/// The interval between keep-alive comments, which prevent proxies from closing an idle stream.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The data of an event.
+/// The data of a control event.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Control {
     session: Option<String>,
     reason: Option<String>,
-    /// What the operator wrote.
+    /// The operator's note.
     note: Option<String>,
     approval: Option<String>,
     status: Option<&'static str>,
 }
 
-/// What still stands, then `ready`; after that `halt`, `pause`, `resume`, `abort` and `approval` as they happen.
+/// Watch a session's control events
+///
+/// Sends an event for each condition that currently applies, followed by `ready`. It then sends
+/// `halt`, `pause`, `resume`, `abort` and `approval` events as they occur.
 #[utoipa::path(
     get, path = "/v1/sessions/{session}/events", params(("session" = String, Path)),
     responses((status = OK, body = Control, content_type = "text/event-stream"),
         (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn follow(
+pub async fn watch_session(
     State(cluster): State<RpcClient>,
     Path(session): Path<String>,
     asked: RequestMeta,
@@ -44,15 +47,15 @@ pub async fn follow(
     let watch = proto::WatchControlRequest {
         session_ids: vec![session],
     };
-    let told = cluster.follow(&asked, watch).await?;
-    // Whoever loses the stream opens it again, and misses nothing that stands.
-    let events = told.take_while(|told| std::future::ready(told.is_ok()));
-    let events = events.filter_map(|told| std::future::ready(told.ok().and_then(event).map(Ok)));
-    Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(COMMENT)))
+    let updates = cluster.follow(&asked, watch).await?;
+    // An error ends the stream. The client reconnects and receives the current state again.
+    let events = updates.take_while(|update| std::future::ready(update.is_ok()));
+    let events = events.filter_map(|update| std::future::ready(update.ok().and_then(event).map(Ok)));
+    Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)))
 }
 
-fn event(told: proto::WatchControlResponse) -> Option<Event> {
-    let name = match told.kind() {
+fn event(update: proto::WatchControlResponse) -> Option<Event> {
+    let name = match update.kind() {
         proto::ControlKind::Unspecified => return None,
         proto::ControlKind::Ready => "ready",
         proto::ControlKind::Halt => "halt",
@@ -62,11 +65,11 @@ fn event(told: proto::WatchControlResponse) -> Option<Event> {
         proto::ControlKind::Approval => "approval",
     };
     let control = Control {
-        status: approvals::word(told.approval_status()),
-        session: some(told.session_id),
-        reason: some(told.reason),
-        note: some(told.note),
-        approval: some(told.approval_id),
+        status: approvals::word(update.approval_status()),
+        session: some(update.session_id),
+        reason: some(update.reason),
+        note: some(update.note),
+        approval: some(update.approval_id),
     };
     Event::default().event(name).json_data(control).ok()
 }

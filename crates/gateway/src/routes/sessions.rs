@@ -1,4 +1,4 @@
-//! Sessions: opened or found again, looked at, kept alive, ended.
+//! Opens, reads and ends sessions, and receives their heartbeats.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,82 +15,88 @@ use crate::json_types::{Amount, Uint64String, pairs, some};
 use crate::problem::{Problem, Written};
 use crate::rpc_client::RpcClient;
 
-/// One run of an agent.
+/// The settings of the session for one run of an agent.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Run {
-    /// May be left out by an agent's own key.
+    /// The agent ID. It can be omitted if the API key belongs to the agent.
     pub agent: String,
-    /// The agent's own name of this run: whoever names it again finds its session.
+    /// The agent's own name for this run. Requests with the same key use the same session.
     pub session_key: String,
-    /// It stands for many runs that nobody tells apart: equal calls are no loop, and a question to people stops its call alone.
+    /// Whether many runs share this session. In a shared session, repeated calls are not treated as
+    /// a loop, and an approval request pauses only its own call.
     pub shared_session: bool,
-    /// A named guard of the organization.
+    /// The name of one of the organization's guards to apply to the session.
     pub guard: String,
-    /// `crewai`, `langgraph`, …
+    /// The agent framework, such as `crewai` or `langgraph`.
     pub framework: String,
-    /// At most 32.
+    /// Up to 32 key-value pairs that describe the session.
     #[serde(deserialize_with = "pairs")]
     pub metadata: HashMap<String, String>,
 }
 
+/// The ID of a session.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Session {
     session: String,
 }
 
-/// A session as it stands.
+/// The current state of a session.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct SessionState {
     session: String,
     agent: String,
     organization: String,
-    /// `ACTIVE`, `PAUSED`, `STALE` or `TERMINATED`
+    /// `ACTIVE`, `PAUSED`, `STALE` or `TERMINATED`.
     status: &'static str,
-    /// What is left of the session's own account; none where it has none.
+    /// The remaining budget of the session's own account, or null if it has none.
     budget: Option<Amount>,
     total_calls: Uint64String,
-    /// Why its circuit tripped.
+    /// The reason why the circuit breaker tripped, if it has.
     circuit: Option<String>,
-    /// The halt or pause that holds its calls back.
+    /// The halt or pause that blocks the session's calls, if any.
     halted_by: Option<String>,
-    /// What it has touched, and how often.
+    /// The session's labels, with the number of times that each was added.
     labels: BTreeMap<String, u32>,
 }
 
+/// The response to a heartbeat.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct HeartbeatResponse {
     session: String,
-    /// Ask for nothing until it is released.
+    /// Whether the session is halted. If so, make no calls until the halt is released.
     halted: bool,
     halt_reason: Option<String>,
 }
 
-/// Opens a session, or finds the one of a `session_key`.
+/// Open a session
+///
+/// Returns the existing session if one has the same `session_key`.
 #[utoipa::path(
     post, path = "/v1/sessions", request_body = Run,
-    params(("Idempotency-Key" = Option<String>, Header, description = "Needed without a `session_key`")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "Required if there is no `session_key`.")),
     responses((status = OK, body = Session), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn open(
+pub async fn open_session(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Body(run): Body<Run>,
 ) -> Result<Json<Session>, Problem> {
     let request_id = match run.session_key.is_empty() {
         true => asked.needed_id()?,
-        // Not needed, but it must be one.
+        // The idempotency key is not used in this case, but it is still validated.
         false => asked.request_id().map(|_| String::new())?,
     };
     let session = register(&cluster, &asked, run, request_id).await?;
     Ok(Json(Session { session }))
 }
 
-/// The session of whoever names none: that of its `session_key`. Without one, the same request sent again would be another call.
+/// Finds or opens the session for `session_key`. The key is required, because a retry would
+/// otherwise open a new session and count as a new call.
 pub async fn find(cluster: &RpcClient, asked: &RequestMeta, run: Run) -> Result<String, RpcError> {
     if run.session_key.is_empty() {
-        let why = "is needed here: a name for this run, such as run-42, that all its calls have";
-        return Err(ValidationError::new("session_key", why).into());
+        let message = "is required: choose a name for this run, such as run-42, and send it with every call";
+        return Err(ValidationError::new("session_key", message).into());
     }
     register(cluster, asked, run, String::new()).await
 }
@@ -114,37 +120,39 @@ async fn register(
     Ok(cluster.ask(asked, register).await?.session_id)
 }
 
-/// How a session stands.
+/// Get the state of a session
 #[utoipa::path(
     get, path = "/v1/sessions/{session}", params(("session" = String, Path)),
     responses((status = OK, body = SessionState), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn look(
+pub async fn get_session(
     State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
     asked: RequestMeta,
 ) -> Result<Json<SessionState>, Problem> {
-    let asks = proto::GetSessionStateRequest {
+    let request = proto::GetSessionStateRequest {
         session_id,
         allow_stale: false,
     };
-    let found = cluster.ask(&asked, asks).await?;
-    let has_account = found.budget_initial_usd > 0.0;
-    let left = wire::money::signed("budget", found.budget_remaining_usd)?;
+    let state = cluster.ask(&asked, request).await?;
+    let has_account = state.budget_initial_usd > 0.0;
+    let remaining = wire::money::signed("budget", state.budget_remaining_usd)?;
     Ok(Json(SessionState {
-        status: found.status().as_str_name(),
-        budget: has_account.then_some(Amount(left)),
-        session: found.session_id,
-        agent: found.agent_id,
-        organization: found.organization_id,
-        total_calls: Uint64String(found.total_calls),
-        circuit: some(found.circuit_trip_reason),
-        halted_by: some(found.halted_by),
-        labels: found.labels.into_iter().collect(),
+        status: state.status().as_str_name(),
+        budget: has_account.then_some(Amount(remaining)),
+        session: state.session_id,
+        agent: state.agent_id,
+        organization: state.organization_id,
+        total_calls: Uint64String(state.total_calls),
+        circuit: some(state.circuit_trip_reason),
+        halted_by: some(state.halted_by),
+        labels: state.labels.into_iter().collect(),
     }))
 }
 
-/// A sign of life: every 30 s, or the session goes stale.
+/// Send a heartbeat
+///
+/// Send one every 30 seconds to prevent the session from becoming stale.
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/heartbeat", params(("session" = String, Path)),
     responses((status = OK, body = HeartbeatResponse), (status = "default", body = Written, content_type = "application/problem+json"))
@@ -154,24 +162,26 @@ pub async fn heartbeat(
     Path(session_id): Path<String>,
     asked: RequestMeta,
 ) -> Result<Json<HeartbeatResponse>, Problem> {
-    let pulse = proto::Heartbeat {
+    let request = proto::Heartbeat {
         session_id,
         ..proto::Heartbeat::default()
     };
-    let heard = cluster.ask(&asked, pulse).await?;
+    let response = cluster.ask(&asked, request).await?;
     Ok(Json(HeartbeatResponse {
-        session: heard.session_id,
-        halted: heard.halted,
-        halt_reason: some(heard.halt_reason),
+        session: response.session_id,
+        halted: response.halted,
+        halt_reason: some(response.halt_reason),
     }))
 }
 
-/// Ends a session. What its calls hold is settled as its guard says.
+/// End a session
+///
+/// Outstanding holds are settled according to the session's guard.
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/end", params(("session" = String, Path)),
     responses((status = OK, body = Session), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn end(
+pub async fn end_session(
     State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
     asked: RequestMeta,

@@ -1,4 +1,5 @@
-//! Tickets: used up by whoever runs the call.
+//! Redeems and verifies tickets. A ticket is a signed, single-use authorization to execute one
+//! call.
 
 use axum::Json;
 use axum::extract::State;
@@ -14,74 +15,80 @@ use crate::json_types::some;
 use crate::problem::{Problem, Written};
 use crate::rpc_client::RpcClient;
 
-/// As an answer had it.
+/// A ticket from an ALLOW decision.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ticket {
-    /// Base64.
+    /// The ticket, in Base64.
     ticket: String,
 }
 
+/// The result of redeeming a ticket.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Redeemed {
-    /// The call may run, now and once, only on true.
+    /// Run the call only if this is true. Run it immediately, and only once.
     redeemed: bool,
     reason: Option<String>,
 }
 
+/// The result of verifying a ticket.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Redeemable {
     redeemable: bool,
     reason: Option<String>,
 }
 
-/// Uses a ticket up, before its call runs.
+/// Redeem a ticket
+///
+/// Consumes the ticket. Call this immediately before you run the tool.
 #[utoipa::path(
     post, path = "/v1/tickets/redeem", request_body = Ticket,
     params(("Idempotency-Key" = String, Header)),
     responses((status = OK, body = Redeemed), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn redeem(
+pub async fn redeem_ticket(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemed>, Problem> {
     let redeem = proto::RedeemRequest {
-        authorization: bytes(&ticket)?,
+        authorization: decode(&ticket)?,
         request_id: asked.needed_id()?,
     };
-    let told = cluster.ask(&asked, redeem).await?;
+    let response = cluster.ask(&asked, redeem).await?;
     Ok(Json(Redeemed {
-        redeemed: told.redeemed,
-        reason: some(told.reason),
+        redeemed: response.redeemed,
+        reason: some(response.reason),
     }))
 }
 
-/// Says whether a ticket could be redeemed now.
+/// Verify a ticket
+///
+/// Checks whether the ticket can be redeemed now, without consuming it.
 #[utoipa::path(
     post, path = "/v1/tickets/verify", request_body = Ticket,
     responses((status = OK, body = Redeemable), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
-pub async fn verify(
+pub async fn verify_ticket(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemable>, Problem> {
     let verify = proto::VerifyAuthorizationRequest {
-        authorization: bytes(&ticket)?,
+        authorization: decode(&ticket)?,
     };
-    let told = cluster.ask(&asked, verify).await?;
+    let response = cluster.ask(&asked, verify).await?;
     Ok(Json(Redeemable {
-        redeemable: told.redeemable,
-        reason: some(told.reason),
+        redeemable: response.redeemable,
+        reason: some(response.reason),
     }))
 }
 
-pub fn text(ticket: &[u8]) -> String {
+pub fn encode(ticket: &[u8]) -> String {
     Base64::encode_string(ticket)
 }
 
-fn bytes(Ticket { ticket }: &Ticket) -> Result<Vec<u8>, ValidationError> {
+fn decode(Ticket { ticket }: &Ticket) -> Result<Vec<u8>, ValidationError> {
     Base64::decode_vec(ticket)
-        .map_err(|_| ValidationError::new("ticket", "must be the ticket of an answer, in base64"))
+        .map_err(|_| ValidationError::new("ticket", "must be the Base64 ticket from an ALLOW decision"))
 }
