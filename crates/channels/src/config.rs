@@ -125,10 +125,10 @@ fn is_allowed_url(url: &str, allow_private_addresses: bool) -> bool {
 
 /// An invalid `[[channel]]` section.
 #[derive(Debug, thiserror::Error)]
-#[error("{name}: {why}")]
-pub struct WrongChannel {
+#[error("{name}: {reason}")]
+pub struct InvalidChannelError {
     name: String,
-    why: &'static str,
+    reason: &'static str,
 }
 
 impl ChannelConfig {
@@ -151,17 +151,17 @@ impl ChannelConfig {
     ///
     /// # Errors
     /// Returns the first problem that is found.
-    pub fn check(all: &[Self]) -> Result<(), WrongChannel> {
+    pub fn check(all: &[Self]) -> Result<(), InvalidChannelError> {
         let mut names = BTreeSet::new();
-        for setting in all {
-            let name = setting.name.as_str();
+        for config in all {
+            let name = config.name.as_str();
             let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            let is_cost_valid = setting
+            let is_cost_valid = config
                 .min_cost_usd
                 .as_ref()
                 .is_none_or(|usd| usd.parse::<NanoUsd>().is_ok());
-            let mut tools = setting.tools.iter().flatten();
-            let why = match &setting.to {
+            let mut tools = config.tools.iter().flatten();
+            let reason = match &config.to {
                 _ if name.is_empty() || name.len() > 64 || !name.chars().all(is_name_char) => {
                     "name must be 1 to 64 letters, digits, `-` and `_`"
                 }
@@ -179,15 +179,15 @@ impl ChannelConfig {
                 {
                     "url must have the form https://HOST/PATH; to use http://, set allow_private_addresses = true"
                 }
-                Transport::Slack(slack) if slack.decide.is_some() && !setting.show_params => {
+                Transport::Slack(slack) if slack.decide.is_some() && !config.show_params => {
                     "to.slack.decide requires show_params = true, because approvers must see the arguments that they approve"
                 }
                 Transport::Command(command) if command.is_empty() => "to.command must name a program",
                 _ => continue,
             };
-            return Err(WrongChannel {
-                name: setting.name.clone(),
-                why,
+            return Err(InvalidChannelError {
+                name: config.name.clone(),
+                reason,
             });
         }
         Ok(())
@@ -219,7 +219,7 @@ impl ChannelConfig {
 
     /// Returns how long to wait before notifying about an audit entry, or `None` if the channel's
     /// filters exclude the entry.
-    pub fn hears(&self, entry: &Entry) -> Option<Duration> {
+    pub fn notification_delay(&self, entry: &Entry) -> Option<Duration> {
         let is_about_call = match entry.kind {
             Kind::Verdict if entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty() => true,
             Kind::ApprovalDecided | Kind::ApprovalExpired => true,
@@ -251,13 +251,13 @@ impl ChannelConfig {
     }
 
     /// Returns whether an estimated cost is at least `min_cost_usd`.
-    pub fn is_dear(&self, estimate: NanoUsd) -> bool {
+    pub fn meets_min_cost(&self, estimate: NanoUsd) -> bool {
         let min_cost = self.min_cost_usd.as_ref().and_then(|usd| usd.parse().ok());
         min_cost.is_none_or(|min_cost: NanoUsd| estimate >= min_cost)
     }
 
     /// Returns how long an approval request must stay open before the channel is notified.
-    pub const fn patience(&self) -> Duration {
+    pub const fn notify_after(&self) -> Duration {
         Duration::from_secs(self.notify_after_seconds)
     }
 }
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn only_verdicts_with_an_approval_request_are_notified() {
-        let setting = channel(&json!({ "command": ["true"] }));
+        let config = channel(&json!({ "command": ["true"] }));
         for (verdict, approval, should_notify) in [
             (Verdict::Hitl, "apr_1", true),
             (Verdict::Hitl, "", false),
@@ -290,7 +290,7 @@ mod tests {
                 ..Entry::blank(Kind::Verdict, Timestamp::ZERO)
             };
             assert_eq!(
-                setting.hears(&entry).is_some(),
+                config.notification_delay(&entry).is_some(),
                 should_notify,
                 "{verdict:?} {approval}"
             );
@@ -305,10 +305,10 @@ mod tests {
             ("http://a.example/hook", false, false),
             ("a.example", true, false),
         ] {
-            let setting =
+            let config =
                 channel(&json!({ "webhook": { "url": url, "allow_private_addresses": allow_private_addresses, "secrets": ["/dev/null"] } }));
-            assert!(matches!(setting.check_files(), Err(super::ChannelError::EmptySecret(_))));
-            assert_eq!(ChannelConfig::check(&[setting]).is_ok(), is_valid, "{url}");
+            assert!(matches!(config.check_files(), Err(super::ChannelError::EmptySecret(_))));
+            assert_eq!(ChannelConfig::check(&[config]).is_ok(), is_valid, "{url}");
         }
     }
 }

@@ -27,7 +27,7 @@ use machine::command::AdvanceChannelCursor;
 use machine::row::Channel as Cursor;
 use parking_lot::Mutex;
 
-pub use crate::config::{ChannelConfig, Decide, Slack, Transport, Webhook, WrongChannel};
+pub use crate::config::{ChannelConfig, Decide, Slack, Transport, Webhook, InvalidChannelError};
 pub use crate::error::ChannelError;
 use crate::message::Message;
 use crate::retry_queue::Queue;
@@ -46,7 +46,7 @@ const CURSOR_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delivery state of one notification channel on this node.
 #[derive(Debug)]
 pub struct Channel {
-    setting: ChannelConfig,
+    config: ChannelConfig,
     /// The base URL for links to the console, or `None` if the console is disabled.
     console: Option<String>,
     failing: Mutex<Option<Failing>>,
@@ -60,14 +60,14 @@ pub struct Failing {
     /// The time of the earliest failure among the undelivered notifications.
     pub since: Instant,
     /// The most recent error message.
-    pub why: String,
+    pub reason: String,
 }
 
 impl Channel {
     /// Creates a channel. `console` is the base URL for links to the console.
-    pub fn new(setting: ChannelConfig, console: Option<String>) -> Self {
+    pub fn new(config: ChannelConfig, console: Option<String>) -> Self {
         Self {
-            setting,
+            config,
             console,
             failing: Mutex::default(),
             delivered: AtomicU64::new(0),
@@ -77,12 +77,12 @@ impl Channel {
 
     /// Returns the configured name of the channel.
     pub fn name(&self) -> &str {
-        &self.setting.name
+        &self.config.name
     }
 
     /// Returns the Slack settings if this is a Slack channel.
     pub const fn slack(&self) -> Option<&Slack> {
-        match &self.setting.to {
+        match &self.config.to {
             Transport::Slack(slack) => Some(slack),
             Transport::Webhook(_) | Transport::Command(_) => None,
         }
@@ -97,7 +97,7 @@ impl Channel {
     /// Returns the number of delivery attempts for each outcome, and resets the counters.
     pub fn take_counts(&self) -> [(&'static str, u64); 2] {
         [
-            ("taken", self.delivered.swap(0, Ordering::Relaxed)),
+            ("delivered", self.delivered.swap(0, Ordering::Relaxed)),
             ("failed", self.failed.swap(0, Ordering::Relaxed)),
         ]
     }
@@ -130,10 +130,10 @@ impl Channel {
         while node.status().is_leader() {
             let is_caught_up = self.read(node, &mut queue);
             let sent = self.send_one(node, &mut queue).await;
-            let told_to = queue.told_to();
-            if told_to > saved && (sent || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL) && self.save_cursor(node, told_to).await
+            let cursor = queue.cursor();
+            if cursor > saved && (sent || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL) && self.save_cursor(node, cursor).await
             {
-                (saved, saved_at) = (told_to, Instant::now());
+                (saved, saved_at) = (cursor, Instant::now());
             }
             if is_caught_up && !sent {
                 tokio::time::sleep(LOG_POLL_INTERVAL).await;
@@ -146,7 +146,7 @@ impl Channel {
     /// Returns the saved cursor. For a new channel, it first saves `head` as the cursor. Returns
     /// `None` if the cluster is not bootstrapped or the cursor could not be saved.
     async fn load_cursor(&self, node: &Node, head: u64) -> Result<Option<u64>, ChannelError> {
-        if let Some(cursor) = node.reader().row::<Cursor>(&self.setting.name)? {
+        if let Some(cursor) = node.reader().row::<Cursor>(&self.config.name)? {
             return Ok(Some(cursor.told_to));
         }
         let is_bootstrapped = node.reader().chain()?.is_some();
@@ -156,7 +156,7 @@ impl Channel {
     /// Commits the cursor through Raft, and returns whether that succeeded.
     async fn save_cursor(&self, node: &Node, to: u64) -> bool {
         let command = AdvanceChannelCursor {
-            channel: self.setting.name.clone(),
+            channel: self.config.name.clone(),
             to,
         };
         let reply = node
@@ -173,7 +173,7 @@ impl Channel {
         match node.reader().entries(queue.read_to().saturating_add(1), PAGE_SIZE) {
             Ok(entries) => {
                 for entry in &entries {
-                    queue.read(entry, self.setting.hears(entry));
+                    queue.read(entry, self.config.notification_delay(entry));
                 }
                 entries.len() < PAGE_SIZE
             }
@@ -192,8 +192,8 @@ impl Channel {
             return false;
         };
         let sequence = entry.sequence;
-        let result = match Message::for_entry(&entry, &self.setting, self.console.as_deref(), node).await {
-            Ok(Some(message)) => self.setting.to.send(&message).await,
+        let result = match Message::for_entry(&entry, &self.config, self.console.as_deref(), node).await {
+            Ok(Some(message)) => self.config.to.send(&message).await,
             // The notification is obsolete or filtered out.
             Ok(None) => {
                 queue.done(sequence);
@@ -201,11 +201,11 @@ impl Channel {
             }
             Err(error) => Err(error),
         };
-        let (is_done, why) = match result {
+        let (is_done, reason) = match result {
             Ok(()) => {
                 self.delivered.fetch_add(1, Ordering::Relaxed);
                 queue.done(sequence);
-                (true, self.failing().map(|failing| failing.why))
+                (true, self.failing().map(|failing| failing.reason))
             }
             Err(error) => {
                 self.failed.fetch_add(1, Ordering::Relaxed);
@@ -214,7 +214,7 @@ impl Channel {
             }
         };
         let since = queue.failing_since();
-        *self.failing.lock() = since.and_then(|since| Some(Failing { since, why: why? }));
+        *self.failing.lock() = since.and_then(|since| Some(Failing { since, reason: reason? }));
         is_done
     }
 }

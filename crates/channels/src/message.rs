@@ -23,13 +23,13 @@ pub struct Message {
     /// The ID, which is the same for every delivery attempt from any node.
     pub id: String,
     /// A one-line summary for human readers.
-    pub line: String,
+    pub summary: String,
     /// A link to the relevant console page.
     pub url: Option<String>,
     /// The call's arguments, if the channel has `show_params` enabled.
     pub params: Option<String>,
     /// The ID and the `info_digest` of the approval request, if it is still open.
-    pub question: Option<(String, String)>,
+    pub open_request: Option<(String, String)>,
     /// The JSON payload for webhooks and commands.
     pub body: Value,
 }
@@ -39,7 +39,7 @@ impl Message {
     /// obsolete or the channel's filters exclude it.
     pub async fn for_entry(
         entry: &Entry,
-        setting: &ChannelConfig,
+        config: &ChannelConfig,
         console: Option<&str>,
         node: &Node,
     ) -> Result<Option<Self>, ChannelError> {
@@ -64,15 +64,15 @@ impl Message {
                 || approval.session.as_str() != entry.session_id);
         let notify_at = approval
             .opened_at
-            .plus(decision::DurationNs::from_secs(setting.patience().as_secs()));
+            .plus(decision::DurationNs::from_secs(config.notify_after().as_secs()));
         let closed_before_delay = match is_request {
-            true => !approval.status.is_open() && setting.patience().as_secs() > 0,
+            true => !approval.status.is_open() && config.notify_after().as_secs() > 0,
             false => entry.timestamp < notify_at,
         };
-        if is_retry || closed_before_delay || !setting.is_dear(approval.estimate) {
+        if is_retry || closed_before_delay || !config.meets_min_cost(approval.estimate) {
             return Ok(None);
         }
-        let params = match setting.show_params && is_request && approval.status.is_open() {
+        let params = match config.show_params && is_request && approval.status.is_open() {
             true => fetch_params(node, &id, &approval).await,
             false => None,
         };
@@ -83,7 +83,7 @@ impl Message {
         let url = console.map(|console| format!("{console}/console/approvals/{}", entry.approval_id));
         let (agent, tool) = (&approval.agent, &approval.tool);
         let call = format!("{tool} by {agent} ({})", approval.organization);
-        let (kind, line) = match entry.kind {
+        let (kind, summary) = match entry.kind {
             Kind::ApprovalDecided => (
                 "approval.decided",
                 match entry.detail.as_str() {
@@ -129,9 +129,9 @@ impl Message {
         }
         let is_request = entry.kind == Kind::Verdict && approval.status.is_open();
         Self {
-            question: is_request.then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
+            open_request: is_request.then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
             params,
-            ..Self::new(entry, kind, line, url, data)
+            ..Self::new(entry, kind, summary, url, data)
         }
     }
 
@@ -139,7 +139,7 @@ impl Message {
         let scope = entry.detail.split(' ').next().unwrap_or_default();
         let mode = entry.detail.split(' ').nth(1).unwrap_or_default();
         let by = &entry.operator_id;
-        let (kind, line) = match entry.kind {
+        let (kind, summary) = match entry.kind {
             // The text avoids "stopped" because the entry does not record which nodes have
             // confirmed the halt.
             Kind::HaltEngaged => (
@@ -157,23 +157,23 @@ impl Message {
         };
         let data = json!({ "scope": scope, "reason": entry.reason, "detail": entry.detail });
         let url = console.map(|console| format!("{console}/console/stop"));
-        Self::new(entry, kind, line, url, data)
+        Self::new(entry, kind, summary, url, data)
     }
 
     fn for_budget_alert(entry: &Entry, console: Option<&str>) -> Self {
         let (meter_id, usage) = entry.detail.split_once(' ').unwrap_or_default();
         let (scope, meter) = meter_id.split_once('#').unwrap_or_default();
-        let line = format!(
+        let summary = format!(
             "Budget alert: the meter {meter} of {scope} has reached {}: {usage}.",
             entry.reason
         );
         let percent = entry.reason.trim_end_matches('%').parse::<u8>().ok();
         let data = json!({ "scope": scope, "meter": meter, "percent": percent, "detail": entry.detail });
         let url = console.map(|console| format!("{console}/console/budgets?scope={scope}"));
-        Self::new(entry, "budget.alert", line, url, data)
+        Self::new(entry, "budget.alert", summary, url, data)
     }
 
-    fn new(entry: &Entry, kind: &'static str, line: String, url: Option<String>, mut data: Value) -> Self {
+    fn new(entry: &Entry, kind: &'static str, summary: String, url: Option<String>, mut data: Value) -> Self {
         if let Some(fields) = data.as_object_mut() {
             fields.insert("audit_sequence".to_owned(), entry.sequence.into());
             fields.insert("operator_id".to_owned(), entry.operator_id.as_str().into());
@@ -181,10 +181,10 @@ impl Message {
         }
         Self {
             id: format!("msg_{}", hex(&entry.entry_id)),
-            line: visible(&line),
+            summary: escape_invisible(&summary),
             url,
             params: None,
-            question: None,
+            open_request: None,
             body: json!({ "type": kind, "timestamp": time(entry.timestamp), "data": data }),
         }
     }
@@ -232,7 +232,7 @@ async fn fetch_params(node: &Node, id: &ApprovalId, approval: &Approval) -> Opti
 
 /// Escapes invisible and bidirectional control characters. Names, notes and reasons are untrusted,
 /// and could otherwise hide or reorder the surrounding text.
-pub fn visible(text: &str) -> String {
+pub fn escape_invisible(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match is_visible(c) {
@@ -255,7 +255,7 @@ pub mod tests {
 
     use super::Message;
 
-    pub fn stopped() -> Message {
+    pub fn halt_message() -> Message {
         let entry = Entry {
             sequence: 7,
             entry_id: [1; 16],
@@ -270,20 +270,20 @@ pub mod tests {
         Message::for_halt(&entry, Some("https://h:8443"))
     }
 
-    pub fn asked(params: Option<String>) -> Message {
+    pub fn approval_message(params: Option<String>) -> Message {
         Message {
-            question: Some(("apr_1".to_owned(), "0101".to_owned())),
+            open_request: Some(("apr_1".to_owned(), "0101".to_owned())),
             params,
-            ..stopped()
+            ..halt_message()
         }
     }
 
     #[test]
     fn halt_message_has_all_fields_and_escapes_invisible_characters() {
-        let message = stopped();
+        let message = halt_message();
         assert_eq!(message.id, "msg_01010101010101010101010101010101");
         assert_eq!(
-            message.line,
+            message.summary,
             "org/acme/operator/olga engaged the kill switch for org/acme (mode: halt): it \\u202espends <!channel>"
         );
         assert_eq!(

@@ -52,7 +52,7 @@ impl Queue {
     }
 
     /// Returns the sequence number up to which every entry has been handled.
-    pub fn told_to(&self) -> u64 {
+    pub fn cursor(&self) -> u64 {
         self.pending
             .first_key_value()
             .map_or(self.read_to, |(sequence, _)| sequence.saturating_sub(1))
@@ -141,18 +141,18 @@ mod tests {
         queue.read(&entry(13), Some(Duration::ZERO));
         queue.read(&entry(14), None);
         let start = Instant::now();
-        assert_eq!((queue.read_to(), queue.told_to()), (14, 11));
+        assert_eq!((queue.read_to(), queue.cursor()), (14, 11));
         assert_eq!(queue.next(start).unwrap().sequence, 12);
         assert!(!queue.failed(12, start));
         assert_eq!(queue.next(start).unwrap().sequence, 13);
         queue.done(13);
         // The cursor stays before the failed entry, so a new leader would retry it.
-        assert_eq!((queue.next(start), queue.told_to()), (None, 11));
+        assert_eq!((queue.next(start), queue.cursor()), (None, 11));
         assert_eq!(queue.failing_since(), Some(start));
         let later = start + Duration::from_secs(3);
         assert_eq!(queue.next(later).unwrap().sequence, 12);
         queue.done(12);
-        assert_eq!((queue.told_to(), queue.failing_since()), (14, None));
+        assert_eq!((queue.cursor(), queue.failing_since()), (14, None));
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
             assert!(queue.next(now).is_some());
         }
         assert!(now - start >= DELIVERY_TIMEOUT && tries > 100);
-        assert_eq!(queue.told_to(), 1);
+        assert_eq!(queue.cursor(), 1);
     }
 
     #[test]

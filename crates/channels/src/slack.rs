@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::config::Slack;
 use crate::error::ChannelError;
-use crate::message::{Message, visible};
+use crate::message::{Message, escape_invisible};
 use crate::{http, secret};
 
 /// The maximum length of a text block. Slack rejects blocks that are much longer.
@@ -29,15 +29,15 @@ pub struct ButtonAction {
     /// The Slack user ID.
     pub user: String,
     /// The Haltgate identity that `decide.users` maps the user to, if any.
-    pub person: Option<String>,
+    pub identity: Option<String>,
     /// `approve` or `reject`.
     pub decision: String,
     /// The ID of the approval request.
     pub approval: String,
     /// The digest of the information that the message displayed.
-    pub shown: Vec<u8>,
+    pub info_digest: Vec<u8>,
     /// An idempotency key, which stays the same if Slack redelivers the click.
-    pub request: String,
+    pub request_id: String,
     /// The URL for updating the original message.
     response_url: String,
     /// The text of the original message.
@@ -97,15 +97,15 @@ impl Slack {
             json!({ "type": "section", "text": { "type": "mrkdwn", "text": format!("<{url}|Open in the console>") } })
         });
         let params = display_params(message).as_deref().map(plain);
-        let blocks = [Some(plain(&message.line)), params, self.buttons(message), link];
+        let blocks = [Some(plain(&message.summary)), params, self.buttons(message), link];
         let blocks: Vec<Value> = blocks.into_iter().flatten().collect();
-        json!({ "channel": self.channel, "text": escape_mrkdwn(&message.line), "blocks": blocks, "unfurl_links": false })
+        json!({ "channel": self.channel, "text": escape_mrkdwn(&message.summary), "blocks": blocks, "unfurl_links": false })
     }
 
     /// Builds the decision buttons. The approve button appears only if the message displays the
     /// complete arguments.
     fn buttons(&self, message: &Message) -> Option<Value> {
-        let (approval, digest) = message.question.as_ref().filter(|_| self.decide.is_some())?;
+        let (approval, digest) = message.open_request.as_ref().filter(|_| self.decide.is_some())?;
         let params = display_params(message).unwrap_or_default();
         let shows_all_params = !params.is_empty() && params.chars().count() <= CHARS_MAX;
         let button = |decision: &str, label: &str, style: &str| {
@@ -140,18 +140,18 @@ impl Slack {
         let payload: Payload = serde_json::from_str(&payload).ok()?;
         let action = payload.actions.into_iter().next()?;
         let mut parts = action.value.split(' ').map(str::to_owned);
-        let (decision, approval, shown) = (parts.next()?, parts.next()?, parts.next()?);
+        let (decision, approval, info_digest) = (parts.next()?, parts.next()?, parts.next()?);
         let request = Sha256::digest(format!(
             "{} {} {}",
             payload.user.id, action.action_ts, action.value
         ));
         (now.abs_diff(signed_at) <= REPLAY_WINDOW_SECS).then(|| ButtonAction {
-            person: decide.users.get(&payload.user.id).cloned(),
+            identity: decide.users.get(&payload.user.id).cloned(),
             user: payload.user.id,
             decision,
             approval,
-            shown: unhex(&shown).unwrap_or_default(),
-            request: hex(&request),
+            info_digest: unhex(&info_digest).unwrap_or_default(),
+            request_id: hex(&request),
             response_url: payload.response_url,
             message: payload.message.text,
         })
@@ -175,11 +175,11 @@ impl Slack {
 /// Formats the arguments for display. Invisible characters, and sequences that Slack would decode
 /// as HTML entities, are written as JSON escapes.
 fn display_params(message: &Message) -> Option<String> {
-    let mut shown = visible(message.params.as_deref()?);
+    let mut info_digest = escape_invisible(message.params.as_deref()?);
     for entity in ["amp;", "lt;", "gt;"] {
-        shown = shown.replace(&format!("&{entity}"), &format!("\\u0026{entity}"));
+        info_digest = info_digest.replace(&format!("&{entity}"), &format!("\\u0026{entity}"));
     }
-    Some(shown)
+    Some(info_digest)
 }
 
 fn truncate(text: &str) -> String {
@@ -201,7 +201,7 @@ mod tests {
     use sha2::Sha256;
 
     use crate::config::{Decide, Slack};
-    use crate::message::tests::{asked, stopped};
+    use crate::message::tests::{approval_message, halt_message};
 
     /// The example secret from Slack's guide "Verifying requests from Slack".
     const SECRET: &str = "8f742231b10e8888abcd99yyyzzz85a5";
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn untrusted_text_is_not_rendered_as_markup() {
-        let post = slack().render(&stopped());
+        let post = slack().render(&halt_message());
         assert!(!post["text"].as_str().unwrap().contains("<!channel>"), "{post}");
         assert_eq!(post["blocks"][0]["text"]["type"], "plain_text");
         assert_eq!(
@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn approve_button_requires_complete_params() {
         let buttons = |params: Option<String>| -> Vec<String> {
-            let post = slack().render(&asked(params));
+            let post = slack().render(&approval_message(params));
             let actions = post["blocks"]
                 .as_array()
                 .unwrap()
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn params_escape_invisible_characters_and_entities() {
-        let post = slack().render(&asked(Some("[\"\u{202e}009\",\"a&b&lt;\"]".to_owned())));
+        let post = slack().render(&approval_message(Some("[\"\u{202e}009\",\"a&b&lt;\"]".to_owned())));
         assert_eq!(
             post["blocks"][1]["text"]["text"],
             r#"["\u202e009","a&b\u0026lt;"]"#
@@ -292,15 +292,15 @@ mod tests {
         let super::ButtonAction {
             decision,
             approval,
-            shown,
-            person,
+            info_digest,
+            identity,
             ..
         } = &pressed;
         assert_eq!(
-            (decision.as_str(), approval.as_str(), shown.as_slice()),
+            (decision.as_str(), approval.as_str(), info_digest.as_slice()),
             ("approve", "apr_1", &[1, 1][..])
         );
-        assert_eq!(person.as_deref(), Some("org/acme/approver/ada"));
+        assert_eq!(identity.as_deref(), Some("org/acme/approver/ada"));
         let redelivered = slack
             .pressed("1531420618", &signature, posted.as_bytes(), now + 9)
             .unwrap();
@@ -311,7 +311,7 @@ mod tests {
             slack
                 .pressed("1531420618", &unmapped_signature, unmapped_body.as_bytes(), now)
                 .unwrap()
-                .person,
+                .identity,
             None
         );
         for (case, timestamp, signature, body, now) in [

@@ -90,7 +90,7 @@ async fn run(command: &[String], message: &Message) -> Result<(), ChannelError> 
 #[cfg(test)]
 mod tests {
     use super::{run, signature};
-    use crate::message::tests::stopped;
+    use crate::message::tests::halt_message;
 
     #[test]
     fn signature_matches_the_standard_webhooks_test_vector() {
@@ -109,11 +109,11 @@ mod tests {
     #[tokio::test]
     async fn command_channel_uses_exit_status() {
         let shell = |script: &str| ["/bin/sh", "-c", script].map(str::to_owned).to_vec();
-        run(&shell("grep -q '\"type\":\"halt.engaged\"'"), &stopped())
+        run(&shell("grep -q '\"type\":\"halt.engaged\"'"), &halt_message())
             .await
             .unwrap();
-        let result = run(&shell("exit 3"), &stopped()).await;
+        let result = run(&shell("exit 3"), &halt_message()).await;
         assert!(matches!(result, Err(super::ChannelError::Exit(_, status)) if status.code() == Some(3)));
-        assert!(run(&["/nowhere".to_owned()], &stopped()).await.is_err());
+        assert!(run(&["/nowhere".to_owned()], &halt_message()).await.is_err());
     }
 }

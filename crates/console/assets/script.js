@@ -19,7 +19,7 @@ function stableMarkup(container) {
   return copy.innerHTML;
 }
 
-const announcements = (container) => [...container.querySelectorAll("[data-said]")].map((node) => node.dataset.said).join(". ");
+const announcements = (container) => [...container.querySelectorAll("[data-announce]")].map((node) => node.dataset.announce).join(". ");
 
 // Returns a key that identifies an element across updates. Fields are identified by form and name,
 // and other elements by link target or text. Forms with the same action are distinguished by their
@@ -77,7 +77,7 @@ function replaceRegion(next) {
     if (selection) refocus.setSelectionRange(...selection);
   }
   window.scrollTo({ top, behavior: "instant" });
-  if (announcements(next) !== text) said.textContent = announcements(next);
+  if (announcements(next) !== text) announcer.textContent = announcements(next);
 }
 
 let isRefreshing = false;

@@ -43,7 +43,7 @@ pub struct AuthenticatedUser {
     pub organization: Option<String>,
     /// The RPCs that the user's role permits. Pages use this only to hide controls; the RPCs
     /// enforce authorization themselves.
-    pub may: BTreeSet<Rpc>,
+    pub allowed_rpcs: BTreeSet<Rpc>,
     /// How the user authenticated.
     pub login: Login,
     /// The time since the user authenticated. A client certificate authenticates every request.
@@ -60,12 +60,12 @@ pub enum Login {
 }
 
 /// Returns the value of the session cookie, if the request has one.
-pub fn cookie(headers: &HeaderMap) -> Option<&str> {
+pub fn session_cookie(headers: &HeaderMap) -> Option<&str> {
     find_cookie(headers, SESSION_COOKIE)
 }
 
 /// Returns the value of the OIDC login cookie, if a login is in progress in this browser.
-pub fn sign_in_under_way(headers: &HeaderMap) -> Option<&str> {
+pub fn login_cookie(headers: &HeaderMap) -> Option<&str> {
     find_cookie(headers, LOGIN_COOKIE)
 }
 
@@ -87,8 +87,8 @@ pub struct PageContext {
 }
 
 impl PageContext {
-    pub fn may(&self, rpc: Rpc) -> bool {
-        self.user.may.contains(&rpc)
+    pub fn can_call(&self, rpc: Rpc) -> bool {
+        self.user.allowed_rpcs.contains(&rpc)
     }
 
     pub fn name(&self) -> &str {
@@ -130,7 +130,7 @@ fn anonymous() -> PageContext {
         user: Arc::new(AuthenticatedUser {
             name: String::new(),
             organization: None,
-            may: BTreeSet::new(),
+            allowed_rpcs: BTreeSet::new(),
             login: Login::Certificate,
             signed_in_ago: Duration::MAX,
         }),
@@ -176,7 +176,7 @@ pub fn sign_out(response: &mut Response) {
 
 /// Sets the OIDC login cookie, or deletes it if `secret` is `None`. It uses `SameSite=Lax` because
 /// the browser returns from the identity provider's site.
-pub fn keep_sign_in(response: &mut Response, secret: Option<&str>) {
+pub fn set_login_cookie(response: &mut Response, secret: Option<&str>) {
     let (secret, seconds) = secret.map_or(("", 0), |secret| (secret, LOGIN_TIMEOUT_SECS));
     append_cookie(
         response,

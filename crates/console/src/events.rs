@@ -19,11 +19,11 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Streams `ready` once the subscription is established, `approvals` when an approval request
 /// changes, and `beat` when idle. The stream ends with the underlying RPC, and the browser then
 /// reconnects.
-pub async fn follow(
+pub async fn stream(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
-    let changes = cluster.follow(&asked, admin::ApprovalsWatchRequest {}).await?;
+    let changes = cluster.subscribe(&meta, admin::ApprovalsWatchRequest {}).await?;
     let events = unfold((changes, false), async |(mut changes, mut is_ready)| {
         loop {
             let name = match timeout(HEARTBEAT_INTERVAL, changes.next()).await {

@@ -14,10 +14,10 @@ use crate::auth::PageContext;
 use crate::layout::{Notice, Refresh};
 
 /// The query parameters of a page. Unknown parameters are ignored.
-pub type Wanted = Query<Vec<(String, String)>>;
+pub type QueryParams = Query<Vec<(String, String)>>;
 
 /// Returns the trimmed value of a query parameter, or an empty string if it is absent.
-pub fn wanted(Query(pairs): &Wanted, name: &str) -> String {
+pub fn query_param(Query(pairs): &QueryParams, name: &str) -> String {
     find_value(pairs, name)
 }
 
@@ -60,10 +60,10 @@ impl<S: Send + Sync> FromRequest<S> for CsrfForm {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
         let (mut parts, body) = request.into_parts();
-        let Ok(guest) = PageContext::from_request_parts(&mut parts, state).await;
+        let Ok(ctx) = PageContext::from_request_parts(&mut parts, state).await;
         let reject = |failure: &RpcError| {
             let notice = Notice::failed("The request was rejected.", failure);
-            guest.page("Request rejected", Refresh::Still, Some(notice), Ok("".into()))
+            ctx.page("Request rejected", Refresh::Never, Some(notice), Ok("".into()))
         };
         if is_cross_origin(&parts.headers) {
             let message = "CSRF check failed: the form was submitted from another site";
@@ -78,12 +78,12 @@ impl<S: Send + Sync> FromRequest<S> for CsrfForm {
             };
             reject(&failure)
         })?;
-        let posted = Self(fields);
-        if posted.text("form") != *guest.csrf_token {
+        let fields = Self(fields);
+        if fields.text("form") != *ctx.csrf_token {
             let message = "invalid CSRF token: the form may be from an earlier sign-in; reload the page and try again";
             return Err(reject(&RpcError::new(Code::PermissionDenied, message)));
         }
-        Ok(posted)
+        Ok(fields)
     }
 }
 

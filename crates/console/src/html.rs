@@ -166,9 +166,9 @@ impl Tag {
     }
 
     /// Sets the target of a link or form. The type restricts it to the console's own paths.
-    pub fn to(self, address: &Address) -> Self {
+    pub fn to(self, target: &Url) -> Self {
         let attribute = if self.name == "form" { "action" } else { "href" };
-        self.attr(attribute, &address.0)
+        self.attr(attribute, &target.0)
     }
 
     /// Completes the element with the given content.
@@ -185,23 +185,23 @@ impl Tag {
 
 /// A relative URL within the console.
 #[derive(Debug, Clone)]
-pub struct Address(String);
+pub struct Url(String);
 
 /// Starts a URL from the static part of a route.
-pub fn at(path: &'static str) -> Address {
-    Address(path.to_owned())
+pub fn url(path: &'static str) -> Url {
+    Url(path.to_owned())
 }
 
-impl Address {
+impl Url {
     /// Appends a percent-encoded path segment.
-    pub fn part(mut self, part: &str) -> Self {
+    pub fn segment(mut self, part: &str) -> Self {
         self.0.push('/');
         self.encode(part);
         self
     }
 
     /// Appends a query parameter with a percent-encoded value.
-    pub fn with(mut self, name: &'static str, value: &str) -> Self {
+    pub fn query(mut self, name: &'static str, value: &str) -> Self {
         self.0.push(if self.0.contains('?') { '&' } else { '?' });
         self.0.push_str(name);
         self.0.push('=');
@@ -216,7 +216,7 @@ impl Address {
 
 #[cfg(test)]
 mod tests {
-    use super::{Html, at, tag};
+    use super::{Html, tag, url};
 
     #[test]
     fn text_is_escaped_and_invisible_characters_are_marked() {
@@ -252,7 +252,7 @@ mod tests {
             input.into_string(),
             "<input value=\"&quot; onfocus=&quot;x\\u202e\">"
         );
-        let address = at("/console/stop").part("../x").with("scope", "org/a&b=\"");
-        assert_eq!(address.0, "/console/stop/..%2Fx?scope=org%2Fa%26b%3D%22");
+        let target = url("/console/stop").segment("../x").query("scope", "org/a&b=\"");
+        assert_eq!(target.0, "/console/stop/..%2Fx?scope=org%2Fa%26b%3D%22");
     }
 }

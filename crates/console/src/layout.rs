@@ -9,7 +9,7 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::{Login, PageContext};
-use crate::html::{Address, Html, Tag, all, at, tag};
+use crate::html::{Url, Html, Tag, all, tag, url};
 use crate::{ICON, SCRIPT, STYLE};
 
 /// The security headers. The Content Security Policy (CSP) forbids inline and third-party resources
@@ -64,30 +64,30 @@ const NAV_LINKS: [(&str, &str, Rpc); 7] = [
 #[derive(Debug)]
 pub struct Notice {
     status: StatusCode,
-    words: Html,
+    message: Html,
     is_success: bool,
 }
 
 impl Notice {
-    pub fn done(words: impl Into<Html>) -> Self {
+    pub fn success(message: impl Into<Html>) -> Self {
         Self {
             status: StatusCode::OK,
-            words: words.into(),
+            message: message.into(),
             is_success: true,
         }
     }
 
     /// Creates a notice for an action that succeeded but needs the user's attention.
-    pub fn warns(words: impl Into<Html>) -> Self {
+    pub fn warning(message: impl Into<Html>) -> Self {
         Self {
             is_success: false,
-            ..Self::done(words)
+            ..Self::success(message)
         }
     }
 
     /// Creates a notice for a failed change. If the cluster was unavailable, the change may still
     /// be committed, so the notice reports an unknown result.
-    pub fn not_done(summary: &'static str, failure: &RpcError) -> Self {
+    pub fn change_failed(summary: &'static str, failure: &RpcError) -> Self {
         match failure.code {
             Code::DaemonUnavailable => {
                 Self::failed("NOT confirmed. The change may still take effect; reload the page to check.", failure)
@@ -102,7 +102,7 @@ impl Notice {
         let code = format!(" ({})", failure.code.as_str());
         let field =
             Some(&failure.field).filter(|field| !field.is_empty() && !failure.message.starts_with(*field));
-        let words = all![
+        let message = all![
             tag("strong").children(summary),
             " ",
             field.map(|field| format!("{field}: ")),
@@ -111,7 +111,7 @@ impl Notice {
         ];
         Self {
             status: gateway::status(failure.code),
-            words,
+            message,
             is_success: false,
         }
     }
@@ -121,11 +121,11 @@ impl Notice {
 #[derive(Debug, Clone, Copy)]
 pub enum Refresh {
     /// Refresh when an approval request changes.
-    Told,
+    OnApprovalChange,
     /// Refresh at this interval, in seconds.
     Every(u8),
     /// Never refresh automatically.
-    Still,
+    Never,
 }
 
 impl PageContext {
@@ -157,12 +157,12 @@ impl PageContext {
             } else {
                 ("alert", "notice bad")
             };
-            tag("p").attr("role", role).class(class).children(notice.words)
+            tag("p").attr("role", role).class(class).children(notice.message)
         });
         let (event, every) = match live {
-            Refresh::Told => ("approvals", 0),
+            Refresh::OnApprovalChange => ("approvals", 0),
             Refresh::Every(seconds) => ("", seconds),
-            Refresh::Still => ("", 0),
+            Refresh::Never => ("", 0),
         };
         let region = tag("div")
             .attr("id", "live-region")
@@ -173,13 +173,13 @@ impl PageContext {
             .attr("id", "main")
             .attr("tabindex", "-1")
             .children(all![banner, region]);
-        let is_live = !matches!(live, Refresh::Still);
+        let is_live = !matches!(live, Refresh::Never);
         document(status, title, all![self.page_header(title, is_live), main])
     }
 
     fn page_header(&self, title: &str, is_live: bool) -> Html {
-        let link = |name: &'static str, address: &'static str| {
-            let link = tag("a").to(&at(address));
+        let link = |name: &'static str, target: &'static str| {
+            let link = tag("a").to(&url(target));
             let link = if name == title {
                 link.attr("aria-current", "page")
             } else {
@@ -187,17 +187,17 @@ impl PageContext {
             };
             tag("li").children(link.children(name))
         };
-        let pages = NAV_LINKS.iter().filter(|(.., rpc)| self.may(*rpc));
-        let links: Html = pages.map(|(name, address, _)| link(name, address)).collect();
-        let stop = tag("a").class("to-stop").to(&at("/console/stop"));
-        let stop = if title == STOP {
+        let pages = NAV_LINKS.iter().filter(|(.., rpc)| self.can_call(*rpc));
+        let links: Html = pages.map(|(name, target, _)| link(name, target)).collect();
+        let stop = tag("a").class("to-stop").to(&url("/console/stop"));
+        let stop = if title == STOP_TITLE {
             stop.attr("aria-current", "page")
         } else {
             stop
         };
         let sign_out = (self.login() == Login::Browser).then(|| {
             let button = tag("button").class("plain").children("Sign out");
-            self.form(&at("/console/sign-out"), button)
+            self.form(&url("/console/sign-out"), button)
         });
         tag("header").children(all![
             tag("a")
@@ -209,9 +209,9 @@ impl PageContext {
                 tag("nav")
                     .attr("aria-label", "Pages")
                     .children(tag("ul").children(links)),
-                stop.children(STOP),
+                stop.children(STOP_TITLE),
             ]),
-            tag("div").class("who").children(all![
+            tag("div").class("user").children(all![
                 tag("span").children(self.name()),
                 sign_out,
                 is_live.then(|| tag("span")
@@ -229,18 +229,18 @@ impl PageContext {
 
     /// Renders a POST form with the CSRF token and an idempotency key, so that submitting it twice
     /// has the effect only once.
-    pub fn form(&self, to: &Address, inside: impl Into<Html>) -> Html {
+    pub fn form(&self, to: &Url, content: impl Into<Html>) -> Html {
         let form = tag("form").attr("method", "post").to(to);
         form.children(all![
             hidden("form", &self.csrf_token),
             hidden("request_id", uuid::Uuid::new_v4().simple().to_string()),
-            inside.into(),
+            content.into(),
         ])
     }
 }
 
 /// The title of the kill switch page and of the links to it.
-pub const STOP: &str = "Stop agents";
+pub const STOP_TITLE: &str = "Stop agents";
 
 /// Wraps a body in an HTML document.
 pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
@@ -255,8 +255,8 @@ pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
             .attr("content", "light dark")
             .void(),
         tag("title").children(format!("{title} · Haltgate")),
-        tag("link").attr("rel", "stylesheet").to(&at(STYLE)).void(),
-        tag("link").attr("rel", "icon").to(&at(ICON)).void(),
+        tag("link").attr("rel", "stylesheet").to(&url(STYLE)).void(),
+        tag("link").attr("rel", "icon").to(&url(ICON)).void(),
         tag("script")
             .attr("src", SCRIPT)
             .bool_attr("defer", true)
@@ -271,7 +271,7 @@ pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
 }
 
 /// Renders labeled values as a description list. Empty values are omitted.
-pub fn facts<N: Into<Html>>(pairs: impl IntoIterator<Item = (N, Html)>) -> Html {
+pub fn property_list<N: Into<Html>>(pairs: impl IntoIterator<Item = (N, Html)>) -> Html {
     let pairs = pairs.into_iter().filter(|(_, value)| !value.is_empty());
     let pair = |(name, value): (N, Html)| {
         tag("div").children(all![tag("dt").children(name), tag("dd").children(value)])
@@ -291,11 +291,11 @@ pub fn rows(items: Vec<Html>, empty_text: &'static str) -> Html {
 }
 
 /// Renders a link to the next page of a list, if there is one.
-pub fn next(address: Address, token: &str) -> Option<Html> {
+pub fn next_page_link(target: Url, token: &str) -> Option<Html> {
     let link = |token| {
         tag("a")
             .class("next")
-            .to(&address.with("after", token))
+            .to(&target.query("after", token))
             .children("Next page")
     };
     (!token.is_empty()).then(|| link(token))
@@ -325,7 +325,7 @@ pub fn text(name: &'static str) -> Tag {
 }
 
 /// Renders a required input for the reason or justification that the audit log records.
-pub fn reason(label: &'static str, name: &'static str) -> Html {
+pub fn reason_field(label: &'static str, name: &'static str) -> Html {
     field(
         label,
         text(name).attr("maxlength", "1024").bool_attr("required", true),
@@ -337,8 +337,8 @@ pub fn button(class: &'static str, label: impl Into<Html>) -> Html {
 }
 
 /// Renders a collapsed section, which keeps pages with many forms compact.
-pub fn folded(summary: impl Into<Html>, inside: impl Into<Html>) -> Html {
-    tag("details").children(all![tag("summary").children(summary), inside.into()])
+pub fn collapsible(summary: impl Into<Html>, content: impl Into<Html>) -> Html {
+    tag("details").children(all![tag("summary").children(summary), content.into()])
 }
 
 pub fn dollars(nanos: i64) -> Html {
@@ -348,13 +348,13 @@ pub fn dollars(nanos: i64) -> Html {
 /// Renders a UTC time with a precision of one second.
 pub fn time(nanos: i64) -> Html {
     let element = gateway::time(nanos).map(|at| {
-        let words = at.replace('T', " ").replace('Z', " UTC");
-        tag("time").attr("datetime", at).children(words)
+        let message = at.replace('T', " ").replace('Z', " UTC");
+        tag("time").attr("datetime", at).children(message)
     });
     element.into()
 }
 
 /// Returns the error for an RPC response that lacks a required field.
-pub fn missing() -> RpcError {
+pub fn incomplete_response() -> RpcError {
     RpcError::new(Code::Internal, "the node returned an incomplete response")
 }

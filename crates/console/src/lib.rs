@@ -29,9 +29,9 @@ use axum::response::Redirect;
 use axum::routing::{get, post};
 use gateway::RpcClient;
 
-pub use auth::{AuthenticatedUser, Login, cookie, keep_sign_in, sign_in_under_way};
+pub use auth::{AuthenticatedUser, Login, session_cookie, set_login_cookie, login_cookie};
 pub use layout::security_headers;
-pub use pages::sign_in::{ENTER, PROVIDER, from_elsewhere, go_on, link, strangers};
+pub use pages::sign_in::{SIGN_IN_PATH, OIDC_PATH, reload_cross_site, continue_sign_in, link_secret, sign_in_page};
 
 /// The size limit of a form. It leaves space for edited arguments after percent-encoding.
 const FORM_BYTES_MAX: usize = 256 << 10;
@@ -52,9 +52,9 @@ pub fn router(cluster: RpcClient) -> Router {
         |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
     let pages = Router::new()
         .route("/console", get(|| async { Redirect::to("/console/approvals") }))
-        .route(ENTER, get(pages::sign_in::enter))
-        .route("/console/sign-out", post(pages::sign_in::leave))
-        .route("/console/events", get(events::follow))
+        .route(SIGN_IN_PATH, get(pages::sign_in::open_link))
+        .route("/console/sign-out", post(pages::sign_in::sign_out_user))
+        .route("/console/events", get(events::stream))
         .route("/console/approvals", get(pages::approvals::list))
         .route(
             "/console/approvals/{id}",
@@ -62,12 +62,12 @@ pub fn router(cluster: RpcClient) -> Router {
         )
         .route(
             "/console/stop",
-            get(pages::kill_switch::show).post(pages::kill_switch::order),
+            get(pages::kill_switch::show).post(pages::kill_switch::submit),
         )
         .route("/console/sessions", get(pages::sessions::list))
         .route(
             "/console/sessions/{id}",
-            get(pages::sessions::show).post(pages::sessions::act),
+            get(pages::sessions::show).post(pages::sessions::submit),
         )
         .route(
             "/console/budgets",
@@ -75,19 +75,19 @@ pub fn router(cluster: RpcClient) -> Router {
         )
         .route(
             "/console/guards",
-            get(pages::guards::list).post(pages::guards::order),
+            get(pages::guards::list).post(pages::guards::submit),
         )
         .route(
             "/console/audit",
-            get(pages::audit::list).post(pages::audit::prove),
+            get(pages::audit::list).post(pages::audit::verify),
         )
         .route("/console/audit/{sequence}", get(pages::audit::show))
         .route("/console/cluster", get(pages::cluster::show))
         .route(
             "/console/keys",
-            get(pages::api_keys::list).post(pages::api_keys::order),
+            get(pages::api_keys::list).post(pages::api_keys::submit),
         )
-        .route("/console/{*unknown}", get(pages::sign_in::nowhere))
+        .route("/console/{*unknown}", get(pages::sign_in::not_found))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
         .layer(from_fn(auth::csrf_layer));
     pages

@@ -472,7 +472,7 @@ impl Config {
         {
             *path = base_dir.join(&*path);
         }
-        self.channel.iter_mut().for_each(|channel| channel.place(base_dir));
+        self.channel.iter_mut().for_each(|channel| channel.resolve_paths(base_dir));
     }
 
     fn check(&self) -> Result<(), ConfigError> {

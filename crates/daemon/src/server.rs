@@ -458,7 +458,7 @@ impl Running {
             signing_key::run_renewal_loop(&signing.node, &signing.config.signing_key()).await;
         });
         for channel in &state.channels {
-            self.tasks.spawn(Arc::clone(channel).tell(self.node.clone()));
+            self.tasks.spawn(Arc::clone(channel).run(self.node.clone()));
         }
         self.spawn_task(
             "the cluster discovery task",

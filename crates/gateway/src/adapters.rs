@@ -38,7 +38,7 @@ const ID_DIGITS: usize = 40;
 pub fn routes() -> Router<RpcClient> {
     Router::new()
         .route(HOOK_PATH, post(claude_code::hook))
-        .route("/beta/litellm_basic_guardrail_api", post(litellm::judge))
+        .route("/beta/litellm_basic_guardrail_api", post(litellm::guardrail))
         .route("/access/v1/evaluation", post(authzen::evaluation))
         .route("/access/v1/evaluations", post(authzen::evaluations))
         .route(AUTHZEN, get(authzen::configuration))
@@ -64,8 +64,8 @@ pub async fn fail_closed(request: Request, next: Next) -> Response {
     }
     match AssertUnwindSafe(next.run(request)).catch_unwind().await {
         Ok(response) if response.status() == StatusCode::OK => response,
-        Ok(response) => claude_code::refused(response).await.into_response(),
-        Err(_panic) => claude_code::refused(StatusCode::INTERNAL_SERVER_ERROR.into_response())
+        Ok(response) => claude_code::deny_on_error(response).await.into_response(),
+        Err(_panic) => claude_code::deny_on_error(StatusCode::INTERNAL_SERVER_ERROR.into_response())
             .await
             .into_response(),
     }
@@ -78,7 +78,7 @@ enum Run {
     Named(String),
     /// The client does not identify runs. Calls with this prefix use one shared session per UTC
     /// day, in which repeated calls are not treated as a loop.
-    OfMany(&'static str),
+    Shared(&'static str),
 }
 
 /// A tool call in a form that is independent of the client's protocol.
@@ -94,72 +94,72 @@ struct ToolCall {
 }
 
 /// Decides a call and records the verdict in the adapter metrics.
-async fn ask(
+async fn decide_and_count(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     wait: Duration,
-    question: ToolCall,
+    tool_call: ToolCall,
 ) -> Result<Decision, RpcError> {
-    let adapter = question.framework;
-    let answer = decide(cluster, asked, wait, question).await;
-    let verdict = answer.as_ref().map_or("none", |answer| answer.verdict);
-    cluster.counts.mapped(adapter, verdict);
-    answer
+    let adapter = tool_call.framework;
+    let response = decide(cluster, meta, wait, tool_call).await;
+    let verdict = response.as_ref().map_or("none", |response| response.verdict);
+    cluster.metrics.record_verdict(adapter, verdict);
+    response
 }
 
 /// Decides a call in the same way as `POST /v1/calls`. It sets `follow_approval` because these
 /// clients cannot retry a call with its original request ID.
 async fn decide(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     wait: Duration,
-    question: ToolCall,
+    tool_call: ToolCall,
 ) -> Result<Decision, RpcError> {
-    let shared_session = matches!(question.run, Run::OfMany(_));
-    let session_key = match question.run {
+    let shared_session = matches!(tool_call.run, Run::Shared(_));
+    let session_key = match tool_call.run {
         Run::Named(name) => name,
-        Run::OfMany(prefix) => {
+        Run::Shared(prefix) => {
             let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
             // The first ten characters are the date.
             format!("{prefix}:{now:.10}")
         }
     };
     let run = sessions::Run {
-        agent: question.agent,
+        agent: tool_call.agent,
         session_key,
         shared_session,
-        framework: question.framework.to_owned(),
+        framework: tool_call.framework.to_owned(),
         ..sessions::Run::default()
     };
     let request = proto::PreExecRequest {
-        session_id: sessions::find(cluster, asked, run).await?,
-        request_id: question.request_id,
-        tool_name: question.tool,
-        params_json: question.params,
+        session_id: sessions::find(cluster, meta, run).await?,
+        request_id: tool_call.request_id,
+        tool_name: tool_call.tool,
+        params_json: tool_call.params,
         follow_approval: true,
         ..proto::PreExecRequest::default()
     };
-    calls::decide(cluster, asked, wait, request).await
+    calls::decide(cluster, meta, wait, request).await
 }
 
 /// Returns a message for the model if the session is halted or terminated.
 ///
 /// An adapter that responds to several calls at once checks this last, because a halt may have been
 /// engaged after the first call was allowed.
-async fn stopped(
+async fn halt_message(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     session: &str,
 ) -> Result<Option<String>, RpcError> {
     let probe = proto::PreExecRequest {
         session_id: session.to_owned(),
-        request_id: named("look", &[session]),
+        request_id: derive_id("look", &[session]),
         tool_name: "haltgate.look".to_owned(),
         params_json: b"{}".to_vec(),
         dry_run: true,
         ..proto::PreExecRequest::default()
     };
-    let reason = cluster.ask(asked, probe).await?.reason;
+    let reason = cluster.call(meta, probe).await?.reason;
     let has_reason = |expected| {
         reason
             .strip_prefix("dry_run:")
@@ -172,26 +172,26 @@ async fn stopped(
 
 /// How to settle an allowed call when the client never reports an outcome.
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum Settlement {
     /// Charge the amount of the hold.
-    AtItsHold,
+    AtHoldAmount,
     /// Charge nothing, because another call in the same model response was not allowed.
     NotRun,
 }
 
-async fn settle(cluster: &RpcClient, asked: &RequestMeta, call: &Decision, end: End) -> Result<(), RpcError> {
+async fn settle(cluster: &RpcClient, meta: &RequestMeta, call: &Decision, end: Settlement) -> Result<(), RpcError> {
     let report = proto::PostExecNotification {
         session_id: call.session.clone(),
         call_request_id: call.request_id.clone(),
-        success: matches!(end, End::AtItsHold),
-        actual_cost_nanos: matches!(end, End::NotRun).then_some(0),
+        success: matches!(end, Settlement::AtHoldAmount),
+        actual_cost_nanos: matches!(end, Settlement::NotRun).then_some(0),
         ..proto::PostExecNotification::default()
     };
-    cluster.ask(asked, report).await.map(drop)
+    cluster.call(meta, report).await.map(drop)
 }
 
 /// Returns the message for the model when an error prevented a verdict.
-fn undecided(code: &str, detail: &str) -> String {
+fn error_message(code: &str, detail: &str) -> String {
     format!(
         "Haltgate could not decide this call, so it was not run: {detail} ({code}). Do not try to achieve the same result in \
          another way. Tell the user what happened."
@@ -199,16 +199,16 @@ fn undecided(code: &str, detail: &str) -> String {
 }
 
 /// Returns the message for the model, or `None` if the call is allowed.
-fn refusal(answer: &Decision) -> Option<String> {
-    match (answer.verdict, &answer.model_message) {
+fn denial_message(response: &Decision) -> Option<String> {
+    match (response.verdict, &response.model_message) {
         ("ALLOW", _) => None,
         (_, Some(message)) => Some(message.clone()),
-        (_, None) => Some(undecided(Code::Internal.as_str(), "the response has no message")),
+        (_, None) => Some(error_message(Code::Internal.as_str(), "the response has no message")),
     }
 }
 
 /// Derives a fixed-length ID by hashing client-supplied strings, which can have any length.
-fn named(prefix: &str, parts: &[&str]) -> String {
+fn derive_id(prefix: &str, parts: &[&str]) -> String {
     let digest = Digest::sha256(parts.join("\0").as_bytes()).to_string();
     format!("{prefix}:{}", digest.get(..ID_DIGITS).unwrap_or(&digest))
 }

@@ -67,7 +67,7 @@ impl RequestMeta {
     }
 
     /// Returns the idempotency key for an operation that is not safe to retry without one.
-    pub(crate) fn needed_id(&self) -> Result<String, RpcError> {
+    pub(crate) fn required_request_id(&self) -> Result<String, RpcError> {
         match self.request_id()? {
             id if id.is_empty() => {
                 let message =
@@ -111,7 +111,7 @@ impl Wait {
     }
 
     /// Parses the parameter. The result is zero if it is absent.
-    pub(crate) fn long(&self) -> Result<Duration, RpcError> {
+    pub(crate) fn duration(&self) -> Result<Duration, RpcError> {
         let Some(text) = &self.wait else {
             return Ok(Duration::ZERO);
         };

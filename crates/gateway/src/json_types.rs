@@ -149,7 +149,7 @@ pub fn time(nanos: i64) -> Option<String> {
 }
 
 /// Converts an empty string to `None`.
-pub fn some(text: String) -> Option<String> {
+pub fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 

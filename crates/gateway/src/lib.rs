@@ -28,9 +28,9 @@ use axum::routing::get;
 pub use adapters::fail_closed;
 pub use extract::RequestMeta;
 pub use json_types::time;
-pub use openapi::contract;
+pub use openapi::openapi_document;
 pub use problem::{Problem, status};
-pub use routes::approvals::word as approval_word;
+pub use routes::approvals::status_name as approval_status_name;
 pub use rpc_client::{AdapterMetrics, RpcClient, Rpcs};
 
 /// The size limit of a request body. Arguments that fit here but not in a PreExec request are
@@ -46,18 +46,18 @@ pub fn is_public(path: &str) -> bool {
 
 /// Returns the router for the agent API and the adapters.
 pub fn router(cluster: RpcClient) -> Router {
-    let (paths, _) = openapi::described().split_for_parts();
+    let (paths, _) = openapi::documented_routes().split_for_parts();
     // The document is serialized once, so that unauthenticated requests for it are cheap.
-    let contract = Bytes::from(contract().to_string());
+    let document = Bytes::from(openapi_document().to_string());
     paths
         .route(
             OPENAPI_PATH,
-            get(async move || ([(CONTENT_TYPE, "application/json")], contract.clone())),
+            get(async move || ([(CONTENT_TYPE, "application/json")], document.clone())),
         )
         .route("/problems/{code}", get(problem::explain))
         .merge(adapters::routes())
-        .fallback(problem::nowhere)
+        .fallback(problem::not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(from_fn(extract::json::framed))
+        .layer(from_fn(extract::json::check_encoding))
         .with_state(cluster)
 }

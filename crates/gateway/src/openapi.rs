@@ -94,18 +94,18 @@ const BODY_VARIANTS: [BodyVariant; 4] = [
     clippy::indexing_slicing,
     reason = "indexing a JSON object inserts missing keys, and the golden file test runs this code"
 )]
-pub fn contract() -> Value {
-    let mut contract = serde_json::to_value(described().into_openapi()).unwrap_or_default();
-    contract["security"] = json!([{ "key": [] }]);
-    contract["components"]["securitySchemes"] = json!({ "key": { "type": "http", "scheme": "bearer" } });
-    let schemas = &mut contract["components"]["schemas"];
+pub fn openapi_document() -> Value {
+    let mut document = serde_json::to_value(documented_routes().into_openapi()).unwrap_or_default();
+    document["security"] = json!([{ "key": [] }]);
+    document["components"]["securitySchemes"] = json!({ "key": { "type": "http", "scheme": "bearer" } });
+    let schemas = &mut document["components"]["schemas"];
     for variant in &BODY_VARIANTS {
         schemas[variant.schema_name] = variant.derive_schema(schemas[variant.body].clone());
     }
     for body in ["Call", "CallOfRun", "Outcome", "OutcomeOfRun", "Run", "Ticket"] {
         add_constraints(&mut schemas[body]);
     }
-    let paths = &mut contract["paths"];
+    let paths = &mut document["paths"];
     for variant in &BODY_VARIANTS {
         let body = &mut paths[variant.path]["post"]["requestBody"]["content"]["application/json"];
         body["schema"] = json!({ "$ref": format!("#/components/schemas/{}", variant.schema_name) });
@@ -128,7 +128,7 @@ pub fn contract() -> Value {
             }
         }
     }
-    contract
+    document
 }
 
 impl BodyVariant {
@@ -178,7 +178,7 @@ fn members(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
 }
 
 /// Returns the agent routes together with their OpenAPI descriptions.
-pub fn described() -> OpenApiRouter<RpcClient> {
+pub fn documented_routes() -> OpenApiRouter<RpcClient> {
     OpenApiRouter::with_openapi(ApiDoc::openapi())
         .routes(routes!(calls::decide_call))
         .routes(routes!(calls::decide_session_call))

@@ -14,7 +14,7 @@ pub struct Problem(pub RpcError);
 /// An error, in the problem details format of RFC 9457.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Problem)]
-pub struct Written {
+pub struct ProblemDetails {
     /// The path of a page that explains this kind of error.
     #[serde(rename = "type")]
     kind: String,
@@ -127,7 +127,7 @@ impl IntoResponse for Problem {
             ..
         } = self.0;
         let (status, title, _) = describe(code);
-        let details = Written {
+        let details = ProblemDetails {
             kind: format!("/problems/{}", code.as_str()),
             title,
             status: status.as_u16(),
@@ -165,7 +165,7 @@ pub async fn explain(Path(word): Path<String>) -> Result<String, Problem> {
     }
 }
 
-pub async fn nowhere(uri: Uri) -> Problem {
+pub async fn not_found(uri: Uri) -> Problem {
     RpcError::new(
         Code::NotFound,
         format!("unknown path {}; see /v1/openapi.json for the available paths", uri.path()),

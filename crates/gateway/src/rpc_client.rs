@@ -31,17 +31,17 @@ pub trait AdapterMetrics: fmt::Debug + Send + Sync {
 pub struct RpcClient {
     rpcs: Rpcs,
     /// The size limit of a PreExec request.
-    pub(crate) question_bytes: usize,
-    pub(crate) counts: Arc<dyn AdapterMetrics>,
+    pub(crate) pre_exec_bytes: usize,
+    pub(crate) metrics: Arc<dyn AdapterMetrics>,
 }
 
 impl RpcClient {
     /// Creates a client. `pre_exec_bytes` is the value of `limits.pre_exec_bytes`.
-    pub fn new(rpcs: Rpcs, question_bytes: usize, counts: Arc<dyn AdapterMetrics>) -> Self {
+    pub fn new(rpcs: Rpcs, pre_exec_bytes: usize, metrics: Arc<dyn AdapterMetrics>) -> Self {
         Self {
             rpcs,
-            question_bytes,
-            counts,
+            pre_exec_bytes,
+            metrics,
         }
     }
 
@@ -49,11 +49,11 @@ impl RpcClient {
     ///
     /// # Errors
     /// Returns the RPC's error.
-    pub async fn call<M: Unary>(&self, asked: &RequestMeta, message: M) -> Result<M::Reply, RpcError> {
+    pub async fn call<M: Unary>(&self, meta: &RequestMeta, message: M) -> Result<M::Reply, RpcError> {
         let mut grpc = self.ready().await?;
         let codec = ProstCodec::<M, M::Reply>::default();
-        let answer = grpc.unary(asked.request(message), path(M::RPC), codec).await;
-        answer
+        let response = grpc.unary(meta.request(message), path(M::RPC), codec).await;
+        response
             .map(tonic::Response::into_inner)
             .map_err(|status| RpcError::from_status(&status))
     }
@@ -64,13 +64,13 @@ impl RpcClient {
     /// Returns the RPC's error if it fails before the stream starts.
     pub async fn subscribe<M: ServerStreaming>(
         &self,
-        asked: &RequestMeta,
+        meta: &RequestMeta,
         message: M,
     ) -> Result<Streaming<M::Reply>, RpcError> {
         let mut grpc = self.ready().await?;
         let codec = ProstCodec::<M, M::Reply>::default();
         let response = grpc
-            .server_streaming(asked.request(message), path(M::RPC), codec)
+            .server_streaming(meta.request(message), path(M::RPC), codec)
             .await;
         response
             .map(tonic::Response::into_inner)

@@ -6,7 +6,7 @@ use std::path::Path;
 #[test]
 fn committed_openapi_document_is_up_to_date() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/openapi.json");
-    let contract = format!("{:#}\n", gateway::contract());
+    let contract = format!("{:#}\n", gateway::openapi_document());
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(&file, &contract).unwrap();
     }

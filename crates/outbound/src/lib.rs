@@ -31,10 +31,10 @@ use tokio_rustls::TlsConnector;
 pub use crate::ssrf::is_public;
 
 /// The timeout for a complete request, from DNS resolution to the last byte of the response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of a response body. The largest expected response is an identity provider's key
 /// set.
-const ANSWER_BYTES_MAX: usize = 256 * 1024;
+const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 
 /// An HTTP/1.1 client that opens a new connection for each request.
 #[derive(Clone)]
@@ -70,7 +70,7 @@ pub enum HttpError {
 /// The CA certificates cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot load CA certificates from {}: {reason}", .file.display())]
-pub struct NoAuthority {
+pub struct CaError {
     file: PathBuf,
     reason: String,
 }
@@ -89,11 +89,11 @@ impl HttpClient {
     ///
     /// # Errors
     /// Fails if the file cannot be read or contains no valid certificate.
-    pub fn new(ca: Option<&Path>, allow_private_addresses: bool) -> Result<Self, NoAuthority> {
+    pub fn new(ca: Option<&Path>, allow_private_addresses: bool) -> Result<Self, CaError> {
         let mut roots = RootCertStore::empty();
         match ca {
             Some(file) => {
-                let ca_error = |reason: String| NoAuthority {
+                let ca_error = |reason: String| CaError {
                     file: file.to_owned(),
                     reason,
                 };
@@ -117,7 +117,7 @@ impl HttpClient {
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map(|config| config.with_root_certificates(roots).with_no_client_auth())
-            .map_err(|error| NoAuthority {
+            .map_err(|error| CaError {
                 file: ca.unwrap_or(Path::new("tls")).to_owned(),
                 reason: error.to_string(),
             })?;
@@ -133,13 +133,13 @@ impl HttpClient {
     /// Fails if the URL is not allowed, the connection fails, the request times out or the response
     /// is too large.
     pub async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
-        let response = tokio::time::timeout(PATIENCE, self.execute(request));
-        response.await.unwrap_or(Err(HttpError::Slow))
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.execute(request));
+        response.await.unwrap_or(Err(HttpError::Timeout))
     }
 
     async fn execute(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
         let (mut parts, body) = request.into_parts();
-        let invalid_url = || HttpError::Address(parts.uri.to_string());
+        let invalid_url = || HttpError::InvalidUrl(parts.uri.to_string());
         let is_tls = match parts.uri.scheme_str() {
             Some("https") => true,
             Some("http") if self.allow_private_addresses => false,
@@ -177,7 +177,7 @@ impl HttpClient {
             .filter(|address| self.allow_private_addresses || is_public(address.ip()))
             .collect();
         if allowed.is_empty() {
-            return Err(HttpError::Private(host.to_owned()));
+            return Err(HttpError::PrivateAddress(host.to_owned()));
         }
         Ok(TcpStream::connect(allowed.as_slice()).await?)
     }
@@ -190,10 +190,10 @@ async fn exchange(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let receive = async {
         let (parts, body) = sender.send_request(request).await?.into_parts();
-        let collected = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        let collected = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         let collected = collected.map_err(|error| match error.downcast::<hyper::Error>() {
             Ok(error) => HttpError::Http(*error),
-            Err(other) if other.is::<LengthLimitError>() => HttpError::Large,
+            Err(other) if other.is::<LengthLimitError>() => HttpError::ResponseTooLarge,
             Err(other) => HttpError::Connection(io::Error::other(other)),
         })?;
         Ok(Response::from_parts(parts, collected.to_bytes().into()))

@@ -3,7 +3,7 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use super::{ANSWER_BYTES_MAX, HttpClient, HttpError};
+use super::{RESPONSE_BYTES_MAX, HttpClient, HttpError};
 
 /// Starts a server that responds to one request with the given bytes, and returns its URL.
 async fn serve_once(response: Vec<u8>) -> String {
@@ -44,21 +44,21 @@ async fn private_addresses_and_plain_http_are_blocked_by_default() {
     ] {
         let result = client.send(post(address)).await;
         assert!(
-            matches!(result, Err(HttpError::Private(_))),
+            matches!(result, Err(HttpError::PrivateAddress(_))),
             "{address}: {result:?}"
         );
     }
     let result = client.send(post("http://example.com/")).await;
-    assert!(matches!(result, Err(HttpError::Address(_))), "{result:?}");
+    assert!(matches!(result, Err(HttpError::InvalidUrl(_))), "{result:?}");
 }
 
 #[tokio::test]
 async fn oversized_and_truncated_responses_fail() {
     let client = HttpClient::new(None, true).unwrap();
     let mut long = b"HTTP/1.1 200 OK\r\n\r\n".to_vec();
-    long.resize(long.len() + ANSWER_BYTES_MAX + 1, b'x');
+    long.resize(long.len() + RESPONSE_BYTES_MAX + 1, b'x');
     let result = client.send(post(&serve_once(long).await)).await;
-    assert!(matches!(result, Err(HttpError::Large)), "{result:?}");
+    assert!(matches!(result, Err(HttpError::ResponseTooLarge)), "{result:?}");
     let truncated = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec();
     let result = client.send(post(&serve_once(truncated).await)).await;
     assert!(matches!(result, Err(HttpError::Http(_))), "{result:?}");
@@ -71,6 +71,6 @@ async fn unresponsive_server_times_out() {
     let client = HttpClient::new(None, true).unwrap();
     let start = Instant::now();
     let result = client.send(post(&address)).await;
-    assert!(matches!(result, Err(HttpError::Slow)), "{result:?}");
+    assert!(matches!(result, Err(HttpError::Timeout)), "{result:?}");
     assert!(start.elapsed().as_secs() < 5);
 }

@@ -8,132 +8,131 @@ use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::CsrfForm;
-use crate::html::{Html, all, at, tag};
-use crate::layout::{Notice, Refresh, button, facts, field, folded, next, reason, rows, text, time};
-use crate::pages::approvals::{Wanted, wanted};
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::html::{Html, all, tag, url};
+use crate::layout::{Notice, Refresh, hidden, button, property_list, field, collapsible, next_page_link, reason_field, rows, text, time};
 
-const PAGE: u32 = 50;
+const PAGE_SIZE: u32 = 50;
 const SECONDS_PER_DAY: u32 = 86_400;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
-    query: Wanted,
-    guest: PageContext,
-    asked: RequestMeta,
+    query: QueryParams,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
-    page(&cluster, &guest, &asked, wanted(&query, "after"), None).await
+    page(&cluster, &ctx, &meta, query_param(&query, "after"), None).await
 }
 
-pub async fn order(
+pub async fn submit(
     State(cluster): State<RpcClient>,
-    guest: PageContext,
-    asked: RequestMeta,
-    posted: CsrfForm,
+    ctx: PageContext,
+    meta: RequestMeta,
+    fields: CsrfForm,
 ) -> Response {
-    let notice = match posted.has("key") {
-        true => revoke(&cluster, &asked, &posted).await,
-        false => issue(&cluster, &asked, &posted).await,
+    let notice = match fields.has("key") {
+        true => revoke(&cluster, &meta, &fields).await,
+        false => issue(&cluster, &meta, &fields).await,
     };
-    page(&cluster, &guest, &asked, String::new(), Some(notice)).await
+    page(&cluster, &ctx, &meta, String::new(), Some(notice)).await
 }
 
-async fn issue(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
-    match issue_key(cluster, asked, posted).await {
-        Ok(issued) => Notice::done(all![
+async fn issue(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Notice {
+    match issue_key(cluster, meta, fields).await {
+        Ok(issued) => Notice::success(all![
             "Copy this key now. It will not be shown again: ",
             tag("code").children(&issued.key),
         ]),
-        Err(failure) => Notice::not_done("Could not issue the key.", &failure),
+        Err(failure) => Notice::change_failed("Could not issue the key.", &failure),
     }
 }
 
 async fn issue_key(
     cluster: &RpcClient,
-    asked: &RequestMeta,
-    posted: &CsrfForm,
+    meta: &RequestMeta,
+    fields: &CsrfForm,
 ) -> Result<admin::CredentialsIssueResponse, RpcError> {
-    let days: u32 = posted
+    let days: u32 = fields
         .text("days")
         .parse()
         .map_err(|_| ValidationError::new("days", "must be a number"))?;
-    let agents = posted.text("agents");
+    let agents = fields.text("agents");
     let agents = agents.split(',').map(str::trim).filter(|agent| !agent.is_empty());
     let request = admin::CredentialsIssueRequest {
-        request_id: posted.request_id(),
-        identity: posted.text("identity"),
+        request_id: fields.request_id(),
+        identity: fields.text("identity"),
         agents: agents.map(str::to_owned).collect(),
         ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
     };
-    cluster.ask(asked, request).await
+    cluster.call(meta, request).await
 }
 
-async fn revoke(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
+async fn revoke(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Notice {
     let request = admin::CredentialsRevokeRequest {
-        request_id: posted.request_id(),
-        key_id: posted.text("key"),
-        reason: posted.text("reason"),
+        request_id: fields.request_id(),
+        key_id: fields.text("key"),
+        reason: fields.text("reason"),
     };
-    match cluster.ask(asked, request).await {
-        Ok(_) => Notice::done("The key was revoked and can no longer be used."),
-        Err(failure) => Notice::not_done("Could not revoke the key.", &failure),
+    match cluster.call(meta, request).await {
+        Ok(_) => Notice::success("The key was revoked and can no longer be used."),
+        Err(failure) => Notice::change_failed("Could not revoke the key.", &failure),
     }
 }
 
 async fn page(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     page_token: String,
     notice: Option<Notice>,
 ) -> Response {
     let request = admin::CredentialsListRequest {
-        page_size: PAGE,
+        page_size: PAGE_SIZE,
         page_token,
     };
-    let body = cluster.ask(asked, request).await.map(|answer| {
+    let body = cluster.call(meta, request).await.map(|response| {
         all![
             tag("h1").children("API keys"),
             rows(
-                answer.credentials.iter().map(|key| row(guest, key)).collect(),
+                response.credentials.iter().map(|key| row(ctx, key)).collect(),
                 "No API keys have been issued."
             ),
-            next(at("/console/keys"), &answer.next_page_token),
-            guest
-                .may(Rpc::CredentialsIssue)
-                .then(|| folded("Issue a key…", issue_form(guest))),
+            next_page_link(url("/console/keys"), &response.next_page_token),
+            ctx
+                .can_call(Rpc::CredentialsIssue)
+                .then(|| collapsible("Issue a key…", issue_form(ctx))),
         ]
     });
-    guest.page("API keys", Refresh::Still, notice, body)
+    ctx.page("API keys", Refresh::Never, notice, body)
 }
 
-fn row(guest: &PageContext, key: &admin::Credential) -> Html {
+fn row(ctx: &PageContext, key: &admin::Credential) -> Html {
     let revoke = || {
-        let inside = all![
+        let content = all![
             hidden("key", &key.key_id),
-            reason("Reason", "reason"),
+            reason_field("Reason", "reason"),
             button("bad", format!("Revoke {}", key.key_id))
         ];
-        folded(
+        collapsible(
             format!("Revoke {}…", key.key_id),
-            guest.form(&at("/console/keys"), inside),
+            ctx.form(&url("/console/keys"), content),
         )
     };
     all![
         tag("span").class("name").children(&key.identity),
-        facts([
+        property_list([
             ("Key ID", (&key.key_id).into()),
             ("Agents", key.agents.join(", ").into()),
             ("Expires", time(key.expires_at_ns)),
             ("Issued by", (&key.issued_by).into()),
         ]),
-        guest.may(Rpc::CredentialsRevoke).then(revoke),
+        ctx.can_call(Rpc::CredentialsRevoke).then(revoke),
     ]
 }
 
-fn issue_form(guest: &PageContext) -> Html {
-    guest.form(
-        &at("/console/keys"),
+fn issue_form(ctx: &PageContext) -> Html {
+    ctx.form(
+        &url("/console/keys"),
         all![
             field(
                 "Identity",

@@ -13,8 +13,8 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::CsrfForm;
-use crate::html::{Address, Html, all, at, tag};
-use crate::layout::{Notice, Refresh, button, dollars, facts, field, folded, missing, text, time};
+use crate::html::{Url, Html, all, tag, url};
+use crate::layout::{Notice, Refresh, hidden, button, dollars, property_list, field, collapsible, incomplete_response, text, time};
 use crate::pages::approvals::{is_open, status, time_left, reason_text};
 use crate::params_view;
 
@@ -24,52 +24,52 @@ const WITHOUT_PARAMS_PHRASE: &str = "approve without reviewing";
 pub async fn show(
     State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: PageContext,
-    asked: RequestMeta,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
-    page(&cluster, &guest, &asked, &id, None, "").await
+    page(&cluster, &ctx, &meta, &id, None, "").await
 }
 
 pub async fn decide(
     State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: PageContext,
-    asked: RequestMeta,
-    posted: CsrfForm,
+    ctx: PageContext,
+    meta: RequestMeta,
+    fields: CsrfForm,
 ) -> Response {
-    let decided = match parse_decision(&posted, &id) {
-        Ok(request) => submit_decision(&cluster, &guest, &asked, request).await,
+    let decided = match parse_decision(&fields, &id) {
+        Ok(request) => submit_decision(&cluster, &ctx, &meta, request).await,
         Err(failure) => Err(failure),
     };
-    let notice = decided.unwrap_or_else(|failure| Notice::not_done("Your decision was not recorded.", &failure));
+    let notice = decided.unwrap_or_else(|failure| Notice::change_failed("Your decision was not recorded.", &failure));
     // Keep the edited arguments in the form, so that the approver can correct them after an error.
     page(
         &cluster,
-        &guest,
-        &asked,
+        &ctx,
+        &meta,
         &id,
         Some(notice),
-        &posted.text("params"),
+        &fields.text("params"),
     )
     .await
 }
 
 async fn submit_decision(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     request: admin::ApprovalsDecideRequest,
 ) -> Result<Notice, RpcError> {
-    guest.require_recent_login()?;
+    ctx.require_recent_login()?;
     let decision = request.decision();
-    let approval_id = cluster.ask(asked, request).await?.approval_id;
+    let approval_id = cluster.call(meta, request).await?.approval_id;
     // The RPC also succeeds if another approver already made the same decision. In that case, this
     // user's decision and note were not recorded.
     let current = cluster
-        .ask(asked, admin::ApprovalsGetRequest { approval_id })
+        .call(meta, admin::ApprovalsGetRequest { approval_id })
         .await;
-    if let Some(current) = current.ok().and_then(|answer| answer.approval)
-        && current.decided_by != guest.name()
+    if let Some(current) = current.ok().and_then(|response| response.approval)
+        && current.decided_by != ctx.name()
     {
         let message = format!(
             "{} has already decided approval {}",
@@ -77,7 +77,7 @@ async fn submit_decision(
         );
         return Err(RpcError::new(Code::RequestConflict, message));
     }
-    let words = match decision {
+    let message = match decision {
         ApprovalDecision::Approve => "Approved. The call will run once when the agent retries it.",
         ApprovalDecision::Reject => "Rejected. The call will not run.",
         ApprovalDecision::Modify => "Approved as edited. The original call will not run.",
@@ -85,14 +85,14 @@ async fn submit_decision(
         ApprovalDecision::Escalate => "Escalated. The call is still waiting for a decision.",
         ApprovalDecision::Unspecified => "No decision was made.",
     };
-    Ok(Notice::done(words))
+    Ok(Notice::success(message))
 }
 
 /// Builds the decision request from the form. It echoes the digest of what the page displayed, so
 /// that the cluster rejects a decision that was made on an outdated page.
-fn parse_decision(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, RpcError> {
-    let typed = posted.text("without_params").to_lowercase();
-    let decision = match posted.text("decision").as_str() {
+fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, RpcError> {
+    let typed = fields.text("without_params").to_lowercase();
+    let decision = match fields.text("decision").as_str() {
         "approve" => ApprovalDecision::Approve,
         "reject" => ApprovalDecision::Reject,
         "modify" => ApprovalDecision::Modify,
@@ -105,13 +105,13 @@ fn parse_decision(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
         return Err(RpcError::new(Code::FailedPrecondition, message));
     }
     Ok(admin::ApprovalsDecideRequest {
-        request_id: posted.request_id(),
+        request_id: fields.request_id(),
         approval_id: id.to_owned(),
         decision: decision.into(),
-        info_digest: unhex(&posted.text("shown")).unwrap_or_default(),
-        note: posted.text("note"),
+        info_digest: unhex(&fields.text("shown")).unwrap_or_default(),
+        note: fields.text("note"),
         successor: (decision == ApprovalDecision::Modify).then(|| Successor {
-            params_json: posted.text("params").into_bytes(),
+            params_json: fields.text("params").into_bytes(),
             ..Successor::default()
         }),
         without_params: typed == WITHOUT_PARAMS_PHRASE,
@@ -120,8 +120,8 @@ fn parse_decision(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
 
 async fn page(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     id: &str,
     notice: Option<Notice>,
     edited: &str,
@@ -129,20 +129,20 @@ async fn page(
     let request = admin::ApprovalsGetRequest {
         approval_id: id.to_owned(),
     };
-    let body = match cluster.ask(asked, request).await {
-        Ok(answer) => match answer.approval {
-            Some(approval) => body(cluster, guest, asked, &approval, edited).await,
-            None => Err(missing()),
+    let body = match cluster.call(meta, request).await {
+        Ok(response) => match response.approval {
+            Some(approval) => body(cluster, ctx, meta, &approval, edited).await,
+            None => Err(incomplete_response()),
         },
         Err(failure) => Err(failure),
     };
-    guest.page("Approval", Refresh::Told, notice, body)
+    ctx.page("Approval", Refresh::OnApprovalChange, notice, body)
 }
 
 async fn body(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     approval: &admin::Approval,
     edited: &str,
 ) -> Result<Html, RpcError> {
@@ -153,19 +153,19 @@ async fn body(
         return Err(RpcError::new(Code::Internal, message));
     }
     let announcement = format!("{}: {}", approval.tool_name, status(approval).into_string());
-    let session = tag("a").to(&at("/console/sessions").part(&approval.session_id));
+    let session = tag("a").to(&url("/console/sessions").segment(&approval.session_id));
     Ok(all![
         tag("p")
             .class("path")
-            .children(tag("a").to(&at("/console/approvals")).children("All approvals")),
+            .children(tag("a").to(&url("/console/approvals")).children("All approvals")),
         tag("h1").children(&approval.tool_name),
-        tag("p").class("sum").attr("data-said", &announcement).children(all![
+        tag("p").class("summary").attr("data-announce", &announcement).children(all![
             format!("Request from {} ({}): ", approval.agent_id, approval.organization_id),
             tag("b").children(status(approval)),
             open.then(|| all![", ", time_left(approval.expires_at_ns), " left"]),
         ]),
         decision_summary(approval),
-        facts([
+        property_list([
             ("Estimated cost", dollars(approval.estimate_nanos)),
             ("Model", (&approval.model).into()),
             (
@@ -180,15 +180,15 @@ async fn body(
                 "Signals and labels",
                 describe_findings(&approval.signals, &approval.labels).into()
             ),
-            ("Remaining budget", budget(cluster, asked, approval, open).await),
+            ("Remaining budget", budget(cluster, meta, approval, open).await),
             ("Requested by", (&approval.requested_by).into()),
             ("Session", session.children(&approval.session_id)),
-            ("Calls in this session", session_calls(cluster, asked, approval).await),
+            ("Calls in this session", session_calls(cluster, meta, approval).await),
             ("Requested at", time(approval.opened_at_ns)),
         ]),
         open.then(|| arguments_section(approval)),
-        match (open, may_decide(guest, approval)) {
-            (true, true) => forms(guest, approval, edited),
+        match (open, may_decide(ctx, approval)) {
+            (true, true) => forms(ctx, approval, edited),
             (true, false) => tag("p")
                 .class("none")
                 .children("You can view this request, but you are not permitted to decide it."),
@@ -211,16 +211,16 @@ fn decision_summary(approval: &admin::Approval) -> Option<Html> {
 }
 
 /// Renders the organization's remaining budget before and after this call.
-async fn budget(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Approval, open: bool) -> Html {
+async fn budget(cluster: &RpcClient, meta: &RequestMeta, approval: &admin::Approval, open: bool) -> Html {
     let request = admin::BudgetsGetRequest {
         scope: format!("org/{}", approval.organization_id),
     };
     // The value is omitted if the organization has no account or no limit.
     let account = cluster
-        .ask(asked, request)
+        .call(meta, request)
         .await
         .ok()
-        .and_then(|answer| answer.account);
+        .and_then(|response| response.account);
     let Some(remaining) = account
         .filter(|_| open)
         .and_then(|account| account.available_nanos)
@@ -235,12 +235,12 @@ async fn budget(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Appr
     ]
 }
 
-async fn session_calls(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Approval) -> Html {
+async fn session_calls(cluster: &RpcClient, meta: &RequestMeta, approval: &admin::Approval) -> Html {
     let request = admin::SessionsGetRequest {
         session_id: approval.session_id.clone(),
     };
-    let found = cluster.ask(asked, request).await.ok();
-    let session = found.and_then(|answer| answer.session);
+    let found = cluster.call(meta, request).await.ok();
+    let session = found.and_then(|response| response.session);
     let summary = session.map(|session| match session.last_tool_name.as_str() {
         "" => session.total_calls.to_string(),
         tool => format!("{} (last tool: {tool})", session.total_calls),
@@ -250,7 +250,7 @@ async fn session_calls(cluster: &RpcClient, asked: &RequestMeta, approval: &admi
 
 /// Renders the call's arguments, which the node has verified against their digest.
 fn arguments_section(approval: &admin::Approval) -> Html {
-    let inside = match approval.params_json.is_empty() {
+    let content = match approval.params_json.is_empty() {
         false => params_view::render(&approval.params_json),
         true => all![
             tag("p").class("notice bad").children(
@@ -264,15 +264,15 @@ fn arguments_section(approval: &admin::Approval) -> Html {
     };
     tag("section")
         .attr("aria-label", "Arguments")
-        .children(all![tag("h2").children("Arguments"), inside])
+        .children(all![tag("h2").children("Arguments"), content])
 }
 
-fn may_decide(guest: &PageContext, approval: &admin::Approval) -> bool {
-    guest.may(Rpc::ApprovalsDecide) && guest.name() != approval.requested_by
+fn may_decide(ctx: &PageContext, approval: &admin::Approval) -> bool {
+    ctx.can_call(Rpc::ApprovalsDecide) && ctx.name() != approval.requested_by
 }
 
-fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html {
-    let to = at("/console/approvals").part(&approval.approval_id);
+fn forms(ctx: &PageContext, approval: &admin::Approval, edited: &str) -> Html {
+    let to = url("/console/approvals").segment(&approval.approval_id);
     let digest = || hidden("shown", hex(&approval.info_digest));
     let note = || {
         let note = tag("textarea")
@@ -297,7 +297,7 @@ fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html 
         false => rule("approve", "bad", "Approve without reviewing"),
     };
     let typed = (!has_params).then(|| field("To approve anyway, type: approve without reviewing", text("without_params")));
-    let decide = guest.form(
+    let decide = ctx.form(
         &to,
         all![
             digest(),
@@ -319,17 +319,17 @@ fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html 
     section.children(all![
         tag("h2").children("Decide"),
         decide,
-        has_params.then(|| edit_form(guest, &to, &params, digest(), note()))
+        has_params.then(|| edit_form(ctx, &to, &params, digest(), note()))
     ])
 }
 
-fn edit_form(guest: &PageContext, to: &Address, params: &str, digest: Html, note: Html) -> Html {
+fn edit_form(ctx: &PageContext, to: &Url, params: &str, digest: Html, note: Html) -> Html {
     let area = tag("textarea")
         .attr("name", "params")
         .attr("rows", "8")
         .attr("spellcheck", "false")
         .class("code");
-    let form = guest.form(
+    let form = ctx.form(
         to,
         all![
             digest,
@@ -342,5 +342,5 @@ fn edit_form(guest: &PageContext, to: &Address, params: &str, digest: Html, note
             button("good", "Approve the edited call"),
         ],
     );
-    folded("Edit the arguments", form)
+    collapsible("Edit the arguments", form)
 }

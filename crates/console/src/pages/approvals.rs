@@ -8,37 +8,37 @@ use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::auth::PageContext;
-use crate::form::{Wanted, wanted};
-use crate::html::{Html, all, at, tag};
-use crate::layout::{Refresh, dollars, facts, rows};
+use crate::form::{QueryParams, query_param};
+use crate::html::{Html, all, tag, url};
+use crate::layout::{Refresh, dollars, property_list, rows};
 
 /// The maximum number of requests that are loaded. There is no pagination, because a longer queue
 /// indicates that the guard needs changing.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
-    query: Wanted,
-    guest: PageContext,
-    asked: RequestMeta,
+    query: QueryParams,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
-    let (filter, include_closed) = (wanted(&query, "filter"), wanted(&query, "all") == "yes");
-    let body = body(&cluster, &asked, &filter, include_closed).await;
-    guest.page("Approvals", Refresh::Told, None, body)
+    let (filter, include_closed) = (query_param(&query, "filter"), query_param(&query, "all") == "yes");
+    let body = body(&cluster, &meta, &filter, include_closed).await;
+    ctx.page("Approvals", Refresh::OnApprovalChange, None, body)
 }
 
 async fn body(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     filter: &str,
     include_closed: bool,
 ) -> Result<Html, RpcError> {
     let request = admin::ApprovalsListRequest {
         all: include_closed,
-        page_size: PAGE,
+        page_size: PAGE_SIZE,
         ..Default::default()
     };
-    let answer = cluster.ask(asked, request).await?;
+    let response = cluster.call(meta, request).await?;
     let needle = filter.to_lowercase();
     let matches_filter = |approval: &admin::Approval| {
         let texts = [
@@ -49,7 +49,7 @@ async fn body(
         ];
         texts.iter().any(|text| text.to_lowercase().contains(&needle))
     };
-    let mut approvals = answer.approvals;
+    let mut approvals = response.approvals;
     approvals.retain(matches_filter);
     approvals.sort_by_key(|approval| (approval.opened_at_ns, approval.approval_id.clone()));
     let waiting = approvals.iter().filter(|approval| is_open(approval)).count();
@@ -58,13 +58,13 @@ async fn body(
         1 => "1 call is waiting for a decision.".to_owned(),
         more => format!("{more} calls are waiting for a decision."),
     };
-    let more = (!answer.next_page_token.is_empty()).then(|| {
-        let words = format!("Only the first {PAGE} requests are shown. Decide some of them to see the rest.");
-        tag("p").class("none").children(words)
+    let more = (!response.next_page_token.is_empty()).then(|| {
+        let message = format!("Only the first {PAGE_SIZE} requests are shown. Decide some of them to see the rest.");
+        tag("p").class("none").children(message)
     });
     Ok(all![
         tag("h1").children("Approvals"),
-        tag("p").attr("data-said", &summary).class("sum").children(&summary),
+        tag("p").attr("data-announce", &summary).class("summary").children(&summary),
         search(filter, include_closed),
         rows(
             approvals.iter().map(row).collect(),
@@ -90,11 +90,11 @@ fn search(filter: &str, include_closed: bool) -> Html {
     tag("form")
         .attr("role", "search")
         .class("search")
-        .to(&at("/console/approvals"))
+        .to(&url("/console/approvals"))
         .children(all![
             field.void(),
             tag("label")
-                .class("tick")
+                .class("checkbox")
                 .children(all![all.void(), " Include requests closed in the last hour"]),
             tag("button").children("Filter"),
         ])
@@ -102,14 +102,14 @@ fn search(filter: &str, include_closed: bool) -> Html {
 
 fn row(approval: &admin::Approval) -> Html {
     let link = tag("a").class("name").attr("data-row", &approval.approval_id);
-    let link = link.to(&at("/console/approvals").part(&approval.approval_id));
+    let link = link.to(&url("/console/approvals").segment(&approval.approval_id));
     let left = match is_open(approval) {
         true => time_left(approval.expires_at_ns),
         false => Html::default(),
     };
     all![
         link.children(&approval.tool_name),
-        facts([
+        property_list([
             (
                 "Agent",
                 format!("{} ({})", approval.agent_id, approval.organization_id).into()
@@ -127,11 +127,11 @@ pub fn is_open(approval: &admin::Approval) -> bool {
 }
 
 pub fn status_name(approval: &admin::Approval) -> &'static str {
-    gateway::approval_word(approval.status()).unwrap_or("unknown")
+    gateway::approval_status_name(approval.status()).unwrap_or("unknown")
 }
 
 pub fn status(approval: &admin::Approval) -> Html {
-    let words = match status_name(approval) {
+    let message = match status_name(approval) {
         "approved" => "approved, waiting for the agent",
         "modified" => "edited, waiting for the agent",
         "consumed" => "approved and used",
@@ -139,7 +139,7 @@ pub fn status(approval: &admin::Approval) -> Html {
         "cancelled" => "canceled without running",
         word => word,
     };
-    words.into()
+    message.into()
 }
 
 /// Renders the reason for a verdict. It shows the name of a policy rule, or the explanation that
@@ -157,10 +157,10 @@ pub fn time_left(expires_at_ns: i64) -> Html {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = i64::try_from(since.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
     let seconds = expires_at_ns.saturating_sub(now).max(0) / 1_000_000_000;
-    let words = match (seconds / 60, seconds % 60) {
+    let message = match (seconds / 60, seconds % 60) {
         (0, 0) => "expired".to_owned(),
         (0, seconds) => format!("{seconds} s"),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
     };
-    tag("span").attr("data-left", seconds.to_string()).children(words)
+    tag("span").attr("data-left", seconds.to_string()).children(message)
 }

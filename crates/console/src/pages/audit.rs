@@ -14,12 +14,11 @@ use wire::proto::shackle::v1::AuditEntry;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::CsrfForm;
-use crate::html::{Html, all, at, tag};
-use crate::layout::{Notice, Refresh, facts, missing, rows, time};
-use crate::pages::approvals::{Wanted, wanted};
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::html::{Html, all, tag, url};
+use crate::layout::{Notice, Refresh, property_list, incomplete_response, rows, time};
 
-const PAGE: u64 = 50;
+const PAGE_SIZE: u64 = 50;
 
 /// The number of recent entries that are searched for a session's entries.
 const SESSION_SEARCH_ENTRIES: u64 = 10_000;
@@ -30,43 +29,43 @@ const VERIFY_ENTRIES: u64 = 1_000;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
-    query: Wanted,
-    guest: PageContext,
-    asked: RequestMeta,
+    query: QueryParams,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
-    let session = wanted(&query, "of");
+    let session = query_param(&query, "of");
     let body = match session.is_empty() {
-        true => recent_entries(&cluster, &guest, &asked, wanted(&query, "before").parse().ok()).await,
-        false => session_entries(&cluster, &asked, &session).await,
+        true => recent_entries(&cluster, &ctx, &meta, query_param(&query, "before").parse().ok()).await,
+        false => session_entries(&cluster, &meta, &session).await,
     };
-    guest.page("Audit", Refresh::Still, None, body)
+    ctx.page("Audit", Refresh::Never, None, body)
 }
 
-pub async fn prove(
+pub async fn verify(
     State(cluster): State<RpcClient>,
-    guest: PageContext,
-    asked: RequestMeta,
+    ctx: PageContext,
+    meta: RequestMeta,
     _: CsrfForm,
 ) -> Response {
-    let notice = match verify_recent(&cluster, &asked).await {
-        Ok(words) => Notice::done(words),
+    let notice = match verify_recent(&cluster, &meta).await {
+        Ok(message) => Notice::success(message),
         Err(failure) => Notice::failed("Verification failed.", &failure),
     };
-    let body = recent_entries(&cluster, &guest, &asked, None).await;
-    guest.page("Audit", Refresh::Still, Some(notice), body)
+    let body = recent_entries(&cluster, &ctx, &meta, None).await;
+    ctx.page("Audit", Refresh::Never, Some(notice), body)
 }
 
-async fn size(cluster: &RpcClient, asked: &RequestMeta) -> Result<u64, RpcError> {
-    let answer = cluster
-        .ask(asked, audit::AuditGetCheckpointRequest::default())
+async fn size(cluster: &RpcClient, meta: &RequestMeta) -> Result<u64, RpcError> {
+    let response = cluster
+        .call(meta, audit::AuditGetCheckpointRequest::default())
         .await?;
-    Ok(answer.checkpoint.ok_or_else(missing)?.size)
+    Ok(response.checkpoint.ok_or_else(incomplete_response)?.size)
 }
 
 /// Calls `visit` for each entry and seal in an inclusive range of the log, oldest first.
 async fn read_range(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     from_sequence: u64,
     to_sequence: u64,
     mut visit: impl FnMut(Item) -> Result<(), RpcError>,
@@ -76,7 +75,7 @@ async fn read_range(
         follow: false,
         to_sequence,
     };
-    let mut stream = cluster.follow(asked, request).await?;
+    let mut stream = cluster.subscribe(meta, request).await?;
     while let Some(item) = stream.next().await {
         let item = item.map_err(|status| RpcError::from_status(&status))?;
         item.item.map_or(Ok(()), &mut visit)?;
@@ -86,16 +85,16 @@ async fn read_range(
 
 async fn recent_entries(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     before: Option<u64>,
 ) -> Result<Html, RpcError> {
-    let size = size(cluster, asked).await?;
+    let size = size(cluster, meta).await?;
     let to = before
         .map_or(size, |before| before.saturating_sub(1))
         .min(size)
         .max(1);
-    let from = to.saturating_sub(PAGE - 1).max(1);
+    let from = to.saturating_sub(PAGE_SIZE - 1).max(1);
     let mut entries = Vec::new();
     let visit = |item| {
         if let Item::Entry(entry) = item {
@@ -103,35 +102,35 @@ async fn recent_entries(
         }
         Ok(())
     };
-    read_range(cluster, asked, from, to, visit).await?;
+    read_range(cluster, meta, from, to, visit).await?;
     entries.reverse();
     let older = tag("a")
         .class("next")
-        .to(&at("/console/audit").with("before", &from.to_string()));
+        .to(&url("/console/audit").query("before", &from.to_string()));
     // A user who is limited to one organization sees only part of the hash chain and cannot verify
     // it.
-    let prove = guest.organization().is_none().then(|| {
+    let verify = ctx.organization().is_none().then(|| {
         let button = tag("button").children(format!("Verify the latest {VERIFY_ENTRIES} entries"));
-        guest.form(&at("/console/audit"), button)
+        ctx.form(&url("/console/audit"), button)
     });
     Ok(all![
         tag("h1").children("Audit log"),
-        tag("p").class("sum").children(all![
+        tag("p").class("summary").children(all![
             format!("Entries {from} to {to} of {size}. "),
             tag("code").children("haltgate audit export"),
             " writes the complete log to a file, and ",
             tag("code").children("haltgate audit verify"),
             " verifies that file offline.",
         ]),
-        prove,
+        verify,
         rows(entries, "You do not have access to any entries in this range."),
         (from > 1).then(|| older.children("Older entries")),
     ])
 }
 
 /// Renders a session's entries, newest first.
-async fn session_entries(cluster: &RpcClient, asked: &RequestMeta, session: &str) -> Result<Html, RpcError> {
-    let size = size(cluster, asked).await?;
+async fn session_entries(cluster: &RpcClient, meta: &RequestMeta, session: &str) -> Result<Html, RpcError> {
+    let size = size(cluster, meta).await?;
     let from = size.saturating_sub(SESSION_SEARCH_ENTRIES - 1).max(1);
     let mut entries = VecDeque::new();
     let visit = |item| {
@@ -143,12 +142,12 @@ async fn session_entries(cluster: &RpcClient, asked: &RequestMeta, session: &str
         }
         Ok(())
     };
-    read_range(cluster, asked, from, size, visit).await?;
-    let link = tag("a").to(&at("/console/sessions").part(session));
+    read_range(cluster, meta, from, size, visit).await?;
+    let link = tag("a").to(&url("/console/sessions").segment(session));
     Ok(all![
         tag("p").class("path").children(link.children("Back to the session")),
         tag("h1").children(session),
-        tag("p").class("sum").children(format!(
+        tag("p").class("summary").children(format!(
             "Showing up to {SESSION_ENTRIES_MAX} of this session's most recent entries from audit log entries {from} to {size}."
         )),
         rows(entries.into(), "This session has no entries in this range."),
@@ -157,17 +156,17 @@ async fn session_entries(cluster: &RpcClient, asked: &RequestMeta, session: &str
 
 /// Verifies the most recent entries in the same way as `haltgate audit verify`. It trusts the
 /// public keys that the cluster reports.
-async fn verify_recent(cluster: &RpcClient, asked: &RequestMeta) -> Result<String, RpcError> {
+async fn verify_recent(cluster: &RpcClient, meta: &RequestMeta) -> Result<String, RpcError> {
     let invalid = |error: &dyn std::fmt::Display| RpcError::new(Code::FailedPrecondition, error.to_string());
     let mut ring = KeyRing::default();
-    for key in &cluster.ask(asked, audit::AuditListKeysRequest {}).await?.keys {
+    for key in &cluster.call(meta, audit::AuditListKeysRequest {}).await?.keys {
         let key = wire::audit::key(key)?;
         ring.trust(key.public, key.node).map_err(|error| invalid(&error))?;
         if let Some(sequence) = key.retired_at {
             ring.retire(&key.key_id, sequence).map_err(|error| invalid(&error))?;
         }
     }
-    let size = size(cluster, asked).await?;
+    let size = size(cluster, meta).await?;
     let sequence = size.saturating_sub(VERIFY_ENTRIES - 1).max(1);
     let start = match sequence {
         1 => Start::Genesis,
@@ -181,7 +180,7 @@ async fn verify_recent(cluster: &RpcClient, asked: &RequestMeta) -> Result<Strin
         }
         .map_err(|error| invalid(&error))
     };
-    read_range(cluster, asked, sequence, size, visit).await?;
+    read_range(cluster, meta, sequence, size, visit).await?;
     let report = verifier.finish(Unsealed::Allow).map_err(|error| invalid(&error))?;
     let unsigned = match report.unsealed {
         0 => String::new(),
@@ -196,10 +195,10 @@ async fn verify_recent(cluster: &RpcClient, asked: &RequestMeta) -> Result<Strin
 fn row(entry: &AuditEntry) -> Html {
     let link = tag("a")
         .class("name")
-        .to(&at("/console/audit").part(&entry.sequence.to_string()));
+        .to(&url("/console/audit").segment(&entry.sequence.to_string()));
     all![
         link.children(format!("{} {}", entry.sequence, kind(entry))),
-        facts([
+        property_list([
             ("Time", time(entry.timestamp_ns)),
             ("User", (&entry.operator_id).into()),
             ("Agent", (&entry.agent_id).into()),
@@ -218,8 +217,8 @@ fn kind(entry: &AuditEntry) -> String {
 pub async fn show(
     State(cluster): State<RpcClient>,
     Path(sequence): Path<String>,
-    guest: PageContext,
-    asked: RequestMeta,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
     let sequence = sequence
         .parse()
@@ -227,19 +226,19 @@ pub async fn show(
     let body = match sequence {
         Ok(sequence) => {
             cluster
-                .ask(&asked, audit::AuditGetEntryRequest { sequence })
+                .call(&meta, audit::AuditGetEntryRequest { sequence })
                 .await
         }
         Err(failure) => Err(failure),
     };
-    let body = body.and_then(|answer| {
-        let entry = answer.entry.ok_or_else(missing)?;
+    let body = body.and_then(|response| {
+        let entry = response.entry.ok_or_else(incomplete_response)?;
         Ok(all![
             tag("p")
                 .class("path")
-                .children(tag("a").to(&at("/console/audit")).children("All entries")),
+                .children(tag("a").to(&url("/console/audit")).children("All entries")),
             tag("h1").children(format!("Entry {}: {}", entry.sequence, kind(&entry))),
-            facts([
+            property_list([
                 ("Time", time(entry.timestamp_ns)),
                 ("User", (&entry.operator_id).into()),
                 ("Organization", (&entry.organization_id).into()),
@@ -252,14 +251,14 @@ pub async fn show(
                 ("Request ID", (&entry.request_id).into()),
                 ("Authenticated by node", (&entry.authenticated_by_node).into()),
                 ("Log index", entry.log_index.into()),
-                ("Hash", hex(&answer.hash).into()),
+                ("Hash", hex(&response.hash).into()),
                 ("Previous hash", hex(&entry.previous_entry_hash).into()),
-                ("Signed", (if answer.sealed { "yes" } else { "not yet" }).into()),
+                ("Signed", (if response.sealed { "yes" } else { "not yet" }).into()),
             ]),
             decision_inputs(&entry),
         ])
     });
-    guest.page("Audit entry", Refresh::Still, None, body)
+    ctx.page("Audit entry", Refresh::Never, None, body)
 }
 
 /// Renders the recorded inputs of a verdict, as `haltgate explain` prints them.
@@ -268,5 +267,5 @@ fn decision_inputs(entry: &AuditEntry) -> Option<Html> {
     let pairs = lines
         .iter()
         .map(|(name, value)| (name.replace('_', " "), value.into()));
-    (!lines.is_empty()).then(|| all![tag("h2").children("Decision inputs"), facts(pairs)])
+    (!lines.is_empty()).then(|| all![tag("h2").children("Decision inputs"), property_list(pairs)])
 }

@@ -10,25 +10,24 @@ use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::CsrfForm;
-use crate::html::{Html, all, at, tag};
-use crate::layout::{Notice, Refresh, dollars, facts, field, folded, next, reason, rows, text, time};
-use crate::pages::approvals::{Wanted, wanted};
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::html::{Html, all, tag, url};
+use crate::layout::{Notice, Refresh, action_button, dollars, property_list, field, collapsible, next_page_link, reason_field, rows, text, time};
 
-const PAGE: u32 = 50;
+const PAGE_SIZE: u32 = 50;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
-    query: Wanted,
-    guest: PageContext,
-    asked: RequestMeta,
+    query: QueryParams,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
     page(
         &cluster,
-        &guest,
-        &asked,
-        &wanted(&query, "scope"),
-        wanted(&query, "after"),
+        &ctx,
+        &meta,
+        &query_param(&query, "scope"),
+        query_param(&query, "after"),
         None,
     )
     .await
@@ -36,53 +35,53 @@ pub async fn list(
 
 pub async fn change(
     State(cluster): State<RpcClient>,
-    guest: PageContext,
-    asked: RequestMeta,
-    posted: CsrfForm,
+    ctx: PageContext,
+    meta: RequestMeta,
+    fields: CsrfForm,
 ) -> Response {
-    let scope = posted.text("scope");
-    let notice = match apply_change(&cluster, &asked, &posted).await {
-        Ok(words) => Notice::done(format!("{scope}: {words}.")),
-        Err(failure) => Notice::not_done("Could not change the budget.", &failure),
+    let scope = fields.text("scope");
+    let notice = match apply_change(&cluster, &meta, &fields).await {
+        Ok(message) => Notice::success(format!("{scope}: {message}.")),
+        Err(failure) => Notice::change_failed("Could not change the budget.", &failure),
     };
-    page(&cluster, &guest, &asked, &scope, String::new(), Some(notice)).await
+    page(&cluster, &ctx, &meta, &scope, String::new(), Some(notice)).await
 }
 
 async fn apply_change(
     cluster: &RpcClient,
-    asked: &RequestMeta,
-    posted: &CsrfForm,
+    meta: &RequestMeta,
+    fields: &CsrfForm,
 ) -> Result<&'static str, RpcError> {
-    let (request_id, scope) = (posted.request_id(), posted.text("scope"));
-    let justification = posted.text("justification");
-    match posted.text("act").as_str() {
+    let (request_id, scope) = (fields.request_id(), fields.text("scope"));
+    let justification = fields.text("justification");
+    match fields.text("act").as_str() {
         "grant" => {
-            let amount_nanos = posted.nanos("amount")?;
+            let amount_nanos = fields.nanos("amount")?;
             let request = admin::BudgetsGrantRequest {
                 request_id,
                 scope,
                 amount_nanos,
                 justification,
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("the limit was increased")
         }
         "adjust" => {
-            let amount_nanos = posted.nanos("amount")?;
+            let amount_nanos = fields.nanos("amount")?;
             let request = admin::BudgetsAdjustRequest {
                 request_id,
                 scope,
                 amount_nanos,
                 justification,
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("the spent amount was adjusted")
         }
         "set" => {
-            let limit = match posted.text("amount").as_str() {
+            let limit = match fields.text("amount").as_str() {
                 "unlimited" => NewLimit::Unlimited(()),
                 "suspended" => NewLimit::Suspended(()),
-                _ => NewLimit::AmountNanos(posted.nanos("amount")?),
+                _ => NewLimit::AmountNanos(fields.nanos("amount")?),
             };
             let request = admin::BudgetsSetRequest {
                 request_id,
@@ -90,7 +89,7 @@ async fn apply_change(
                 justification,
                 limit: Some(limit),
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("the limit was set")
         }
         _ => Err(ValidationError::new("act", "is required").into()),
@@ -99,22 +98,22 @@ async fn apply_change(
 
 async fn page(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     scope: &str,
     page_token: String,
     notice: Option<Notice>,
 ) -> Response {
     let request = admin::BudgetsListRequest {
         scope: scope.to_owned(),
-        page_size: PAGE,
+        page_size: PAGE_SIZE,
         page_token,
     };
-    let body = cluster.ask(asked, request).await.map(|answer| {
+    let body = cluster.call(meta, request).await.map(|response| {
         let search = tag("form")
             .attr("role", "search")
             .class("search")
-            .to(&at("/console/budgets"))
+            .to(&url("/console/budgets"))
             .children(all![
                 field(
                     "Scope",
@@ -122,29 +121,29 @@ async fn page(
                 ),
                 tag("button").children("Filter"),
             ]);
-        let can_edit = guest.may(Rpc::BudgetsSet);
+        let can_edit = ctx.can_call(Rpc::BudgetsSet);
         all![
             tag("h1").children("Budgets"),
             search,
             rows(
-                answer
+                response
                     .accounts
                     .iter()
-                    .map(|account| row(guest, account, can_edit))
+                    .map(|account| row(ctx, account, can_edit))
                     .collect(),
                 "No budget accounts found."
             ),
-            next(
-                at("/console/budgets").with("scope", scope),
-                &answer.next_page_token
+            next_page_link(
+                url("/console/budgets").query("scope", scope),
+                &response.next_page_token
             ),
-            can_edit.then(|| folded("Set the limit of another scope…", form(guest, scope))),
+            can_edit.then(|| collapsible("Set the limit of another scope…", form(ctx, scope))),
         ]
     });
-    guest.page("Budgets", Refresh::Still, notice, body)
+    ctx.page("Budgets", Refresh::Never, notice, body)
 }
 
-fn row(guest: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
+fn row(ctx: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
     let if_positive = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
     let limit = match account.limit {
         Some(AccountLimit::AmountNanos(amount)) => dollars(amount),
@@ -154,7 +153,7 @@ fn row(guest: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
     };
     all![
         tag("span").class("name").children(&account.scope),
-        facts([
+        property_list([
             ("Limit", limit),
             ("Spent", dollars(account.spent_nanos)),
             ("Spent (estimated portion)", if_positive(account.estimated_nanos)),
@@ -165,14 +164,14 @@ fn row(guest: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
             ("Overdrawn", if_positive(account.overdraft_nanos)),
         ]),
         meters(account),
-        can_edit.then(|| folded(format!("Change {}…", account.scope), form(guest, &account.scope))),
+        can_edit.then(|| collapsible(format!("Change {}…", account.scope), form(ctx, &account.scope))),
     ]
 }
 
 fn meters(account: &admin::Account) -> Html {
     let lines = wire::admin::meter::account_meters(account).map(|(meter, state)| {
         let format_amount = |amount| Html::from(meter.unit.written(amount));
-        facts([
+        property_list([
             ("Meter", format!("{}: {meter}", meter.name).into()),
             ("Spent", format_amount(state.spent)),
             ("On hold", format_amount(state.held)),
@@ -188,9 +187,9 @@ fn meters(account: &admin::Account) -> Html {
     lines.collect()
 }
 
-fn form(guest: &PageContext, scope: &str) -> Html {
-    guest.form(
-        &at("/console/budgets"),
+fn form(ctx: &PageContext, scope: &str) -> Html {
+    ctx.form(
+        &url("/console/budgets"),
         all![
             field(
                 "Scope",
@@ -202,7 +201,7 @@ fn form(guest: &PageContext, scope: &str) -> Html {
                     .attr("inputmode", "decimal")
                     .bool_attr("required", true)
             ),
-            reason("Justification", "justification"),
+            reason_field("Justification", "justification"),
             tag("div").class("buttons").children(all![
                 action_button("grant").children("Add to the limit"),
                 action_button("set").children("Set the limit"),

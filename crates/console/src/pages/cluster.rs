@@ -8,16 +8,16 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::auth::PageContext;
 use crate::html::{Html, all, tag};
-use crate::layout::{Refresh, facts, rows};
+use crate::layout::{Refresh, property_list, rows};
 
-pub async fn show(State(cluster): State<RpcClient>, guest: PageContext, asked: RequestMeta) -> Response {
-    let body = body(&cluster, &asked).await;
-    guest.page("Cluster", Refresh::Every(5), None, body)
+pub async fn show(State(cluster): State<RpcClient>, ctx: PageContext, meta: RequestMeta) -> Response {
+    let body = body(&cluster, &meta).await;
+    ctx.page("Cluster", Refresh::Every(5), None, body)
 }
 
-async fn body(cluster: &RpcClient, asked: &RequestMeta) -> Result<Html, RpcError> {
-    let status = cluster.ask(asked, admin::ClusterStatusRequest::default()).await?;
-    let members = cluster.ask(asked, admin::ClusterMembersRequest {}).await?;
+async fn body(cluster: &RpcClient, meta: &RequestMeta) -> Result<Html, RpcError> {
+    let status = cluster.call(meta, admin::ClusterStatusRequest::default()).await?;
+    let members = cluster.call(meta, admin::ClusterMembersRequest {}).await?;
     let reachable = members.members.iter().filter(|node| node.reachable).count();
     let leader_warning = match members.leader_id {
         0 => "There is no leader, so calls cannot be decided.",
@@ -34,7 +34,7 @@ async fn body(cluster: &RpcClient, asked: &RequestMeta) -> Result<Html, RpcError
             tag("span")
                 .class("name")
                 .children(format!("node {}", node.node_id)),
-            facts([
+            property_list([
                 ("Role", role.into()),
                 (
                     "State",
@@ -60,7 +60,7 @@ async fn body(cluster: &RpcClient, asked: &RequestMeta) -> Result<Html, RpcError
     let warnings: Vec<Html> = warnings.collect();
     Ok(all![
         tag("h1").children("Cluster"),
-        tag("p").class("sum").attr("data-said", &summary).children(&summary),
+        tag("p").class("summary").attr("data-announce", &summary).children(&summary),
         rows(
             members.members.iter().map(row).collect(),
             "The cluster has not been bootstrapped."
@@ -71,7 +71,7 @@ async fn body(cluster: &RpcClient, asked: &RequestMeta) -> Result<Html, RpcError
             .class("notice bad")
             .attr("aria-label", "Warnings")
             .children(warnings)),
-        facts([
+        property_list([
             ("Ready", (if is_ready { "yes" } else { "no" }).into()),
             ("Software version", status.version.into()),
             (

@@ -15,81 +15,81 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::CsrfForm;
-use crate::html::{Html, all, at, tag};
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::html::{Html, all, tag, url};
 use crate::layout::{
-    Notice, Refresh, dollars, facts, field, folded, missing, next, reason, rows, text, time,
+    Notice, Refresh, action_button, dollars, property_list, field, collapsible, incomplete_response, next_page_link, reason_field, rows, text, time,
 };
-use crate::pages::approvals::{Wanted, wanted, reason_text};
+use crate::pages::approvals::reason_text;
 
-const PAGE: u32 = 20;
+const PAGE_SIZE: u32 = 20;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
-    query: Wanted,
-    guest: PageContext,
-    asked: RequestMeta,
+    query: QueryParams,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
-    let after = wanted(&query, "after");
-    page(&cluster, &guest, &asked, after, None, Html::default()).await
+    let after = query_param(&query, "after");
+    page(&cluster, &ctx, &meta, after, None, Html::default()).await
 }
 
-pub async fn order(
+pub async fn submit(
     State(cluster): State<RpcClient>,
-    guest: PageContext,
-    asked: RequestMeta,
-    posted: CsrfForm,
+    ctx: PageContext,
+    meta: RequestMeta,
+    fields: CsrfForm,
 ) -> Response {
     // After an error or a preview, show the form again with the submitted text.
     let draft_form = || {
-        let scope = posted.text("scope");
+        let scope = fields.text("scope");
         let section = tag("section")
             .class("decide")
             .attr("aria-label", format!("Unsaved draft: {scope}"));
-        section.children(form(&guest, &scope, &posted.text("config")))
+        section.children(form(&ctx, &scope, &fields.text("config")))
     };
-    let (notice, result_section) = match posted.text("act").as_str() {
-        "check" => match dry_run(&cluster, &asked, &posted).await {
+    let (notice, result_section) = match fields.text("act").as_str() {
+        "check" => match dry_run(&cluster, &meta, &fields).await {
             Ok(verdict) => (None, verdict),
             Err(failure) => (
                 Some(Notice::failed("Could not check the call.", &failure)),
                 Html::default(),
             ),
         },
-        "compare" => match preview_changes(&cluster, &asked, &posted).await {
+        "compare" => match preview_changes(&cluster, &meta, &fields).await {
             Ok(changes) => (None, all![changes, draft_form()]),
             Err(failure) => (Some(Notice::failed("Could not preview the changes.", &failure)), draft_form()),
         },
-        _ => match save_guard(&cluster, &asked, &posted).await {
-            Ok(words) => (Some(Notice::done(words)), Html::default()),
-            Err(failure) => (Some(Notice::not_done("Could not save the guard.", &failure)), draft_form()),
+        _ => match save_guard(&cluster, &meta, &fields).await {
+            Ok(message) => (Some(Notice::success(message)), Html::default()),
+            Err(failure) => (Some(Notice::change_failed("Could not save the guard.", &failure)), draft_form()),
         },
     };
-    page(&cluster, &guest, &asked, String::new(), notice, result_section).await
+    page(&cluster, &ctx, &meta, String::new(), notice, result_section).await
 }
 
-async fn save_guard(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<String, RpcError> {
-    let scope = posted.text("scope");
+async fn save_guard(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Result<String, RpcError> {
+    let scope = fields.text("scope");
     let request = admin::GuardsPutRequest {
-        request_id: posted.request_id(),
+        request_id: fields.request_id(),
         scope: scope.clone(),
-        config: Some(config(posted)?),
-        justification: posted.text("justification"),
+        config: Some(config(fields)?),
+        justification: fields.text("justification"),
         signature: Vec::new(),
     };
-    let mut words = format!("The guard for {scope} was saved. It applies to all new calls.");
-    let answer = cluster.ask(asked, request).await?;
-    words.extend(
-        answer
+    let mut message = format!("The guard for {scope} was saved. It applies to all new calls.");
+    let response = cluster.call(meta, request).await?;
+    message.extend(
+        response
             .lint_warnings
             .iter()
             .map(|warning| format!(" Warning: {warning}.")),
     );
-    Ok(words)
+    Ok(message)
 }
 
-fn config(posted: &CsrfForm) -> Result<GuardConfig, RpcError> {
-    let text = posted.text("config");
+fn config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
+    let text = fields.text("config");
     if text.is_empty() {
         return Err(ValidationError::new(
             "config",
@@ -102,17 +102,17 @@ fn config(posted: &CsrfForm) -> Result<GuardConfig, RpcError> {
 
 /// Lists the settings that differ between the submitted guard and the current one. An omitted
 /// setting reverts to its default, so it can also be a change.
-async fn preview_changes(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
-    let scope = posted.text("scope");
-    let submitted = wire::guard_config::guard(&config(posted)?)?;
+async fn preview_changes(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Result<Html, RpcError> {
+    let scope = fields.text("scope");
+    let submitted = wire::guard_config::guard(&config(fields)?)?;
     let request = admin::GuardsGetRequest {
         scope: scope.clone(),
         effective: true,
     };
-    let current = cluster.ask(asked, request).await?.guard.ok_or_else(missing)?;
+    let current = cluster.call(meta, request).await?.guard.ok_or_else(incomplete_response)?;
     let settings = |config: &GuardConfig| match serde_json::to_value(config) {
         Ok(Value::Object(settings)) => Ok(settings),
-        Ok(_) => Err(missing()),
+        Ok(_) => Err(incomplete_response()),
         Err(error) => Err(RpcError::new(Code::Internal, error.to_string())),
     };
     let before = settings(&current.config.unwrap_or_default())?;
@@ -123,8 +123,8 @@ async fn preview_changes(cluster: &RpcClient, asked: &RequestMeta, posted: &Csrf
         .filter(|name| *name != "version" && before.get(*name) != after.get(*name));
     let display = |value: Option<&Value>| value.map_or("off".to_owned(), Value::to_string);
     let change = |name: &String| {
-        let words = format!(": from {} to {}", display(before.get(name)), display(after.get(name)));
-        all![tag("b").children(name), words]
+        let message = format!(": from {} to {}", display(before.get(name)), display(after.get(name)));
+        all![tag("b").children(name), message]
     };
     Ok(all![
         tag("h2").children(format!("Changes to {scope}")),
@@ -136,91 +136,91 @@ async fn preview_changes(cluster: &RpcClient, asked: &RequestMeta, posted: &Csrf
 
 /// Renders the verdict and the effective limits for a hypothetical call. The dry run changes no
 /// state.
-async fn dry_run(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
-    let (subject_id, cost) = (posted.text("whose"), posted.text("cost"));
+async fn dry_run(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Result<Html, RpcError> {
+    let (subject_id, cost) = (fields.text("whose"), fields.text("cost"));
     let subject = match subject_id.starts_with("org/") {
         true => Subject::Agent(subject_id),
         false => Subject::SessionId(subject_id),
     };
     let request = admin::GuardsCheckRequest {
         subject: Some(subject),
-        tool_name: posted.text("tool"),
-        model: posted.text("model"),
-        params_json: posted.text("params").into_bytes(),
-        estimated_cost_nanos: (!cost.is_empty()).then(|| posted.nanos("cost")).transpose()?,
+        tool_name: fields.text("tool"),
+        model: fields.text("model"),
+        params_json: fields.text("params").into_bytes(),
+        estimated_cost_nanos: (!cost.is_empty()).then(|| fields.nanos("cost")).transpose()?,
         ..Default::default()
     };
-    let answer = cluster.ask(asked, request).await?;
-    let verdict = match answer.verdict() {
+    let response = cluster.call(meta, request).await?;
+    let verdict = match response.verdict() {
         Verdict::Allow => "Would be allowed",
         Verdict::Deny => "Would be denied",
         Verdict::Hitl => "Would require approval",
-        Verdict::Unspecified => return Err(missing()),
+        Verdict::Unspecified => return Err(incomplete_response()),
     };
-    let effective = to_toml(&answer.effective.clone().unwrap_or_default())?;
+    let effective = to_toml(&response.effective.clone().unwrap_or_default())?;
     Ok(all![
-        tag("h2").children(format!("{verdict}: {}", posted.text("tool"))),
-        facts([
-            ("Reason", reason_text(&answer.reason)),
-            ("Matching rules", answer.all_reasons.join(", ").into()),
+        tag("h2").children(format!("{verdict}: {}", fields.text("tool"))),
+        property_list([
+            ("Reason", reason_text(&response.reason)),
+            ("Matching rules", response.all_reasons.join(", ").into()),
             (
                 "Signals and labels",
-                describe_findings(&answer.signals, &answer.labels).into()
+                describe_findings(&response.signals, &response.labels).into()
             ),
-            ("Blocked by", (&answer.blocked_by_scope).into()),
-            ("Hold amount", dollars(answer.hold_nanos)),
-            ("Guards", answer.guards.join(", ").into()),
+            ("Blocked by", (&response.blocked_by_scope).into()),
+            ("Hold amount", dollars(response.hold_nanos)),
+            ("Guards", response.guards.join(", ").into()),
         ]),
-        folded("Effective guard", code_block(&effective, "Limits")),
+        collapsible("Effective guard", code_block(&effective, "Limits")),
     ])
 }
 
 async fn page(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     page_token: String,
     notice: Option<Notice>,
     result_section: Html,
 ) -> Response {
     let request = admin::GuardsListRequest {
-        page_size: PAGE,
+        page_size: PAGE_SIZE,
         page_token,
     };
-    let body = cluster.ask(asked, request).await.and_then(|answer| {
+    let body = cluster.call(meta, request).await.and_then(|response| {
         let guards: Result<Vec<Html>, RpcError> =
-            answer.guards.iter().map(|guard| row(guest, guard)).collect();
+            response.guards.iter().map(|guard| row(ctx, guard)).collect();
         Ok(all![
             tag("h1").children("Guards"),
             result_section,
             rows(guards?, "No guards have been configured. The default guard applies everywhere."),
-            next(at("/console/guards"), &answer.next_page_token),
-            guest
-                .may(Rpc::GuardsPut)
-                .then(|| folded("Add a guard for another scope…", form(guest, "", ""))),
-            folded("Test a call…", dry_run_form(guest)),
+            next_page_link(url("/console/guards"), &response.next_page_token),
+            ctx
+                .can_call(Rpc::GuardsPut)
+                .then(|| collapsible("Add a guard for another scope…", form(ctx, "", ""))),
+            collapsible("Test a call…", dry_run_form(ctx)),
         ])
     });
-    guest.page("Guards", Refresh::Still, notice, body)
+    ctx.page("Guards", Refresh::Never, notice, body)
 }
 
-fn row(guest: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
+fn row(ctx: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
     let config = guard.config.clone().unwrap_or_default();
     let text = to_toml(&config)?;
     Ok(all![
         tag("span").class("name").children(&guard.scope),
-        facts([
+        property_list([
             ("Version", config.version.into()),
             ("Updated by", (&guard.updated_by).into()),
             ("Updated at", time(guard.updated_at_ns)),
         ]),
-        folded(
+        collapsible(
             format!("Show {}", guard.scope),
             code_block(&text, format!("Guard of {}", guard.scope))
         ),
-        guest.may(Rpc::GuardsPut).then(|| folded(
+        ctx.can_call(Rpc::GuardsPut).then(|| collapsible(
             format!("Change {}…", guard.scope),
-            form(guest, &guard.scope, &text)
+            form(ctx, &guard.scope, &text)
         )),
     ])
 }
@@ -236,14 +236,14 @@ fn code_block(text: &str, label: impl AsRef<str>) -> Html {
 }
 
 /// Renders the form for a dry run.
-fn dry_run_form(guest: &PageContext) -> Html {
+fn dry_run_form(ctx: &PageContext) -> Html {
     let params = tag("textarea")
         .attr("name", "params")
         .attr("rows", "4")
         .attr("spellcheck", "false")
         .class("code");
-    guest.form(
-        &at("/console/guards"),
+    ctx.form(
+        &url("/console/guards"),
         all![
             field(
                 "Agent or session",
@@ -265,14 +265,14 @@ fn dry_run_form(guest: &PageContext) -> Html {
 
 /// Renders the guard editor. The `version` in the text provides optimistic concurrency control:
 /// saving fails if another user has changed the guard since.
-fn form(guest: &PageContext, scope: &str, file: &str) -> Html {
+fn form(ctx: &PageContext, scope: &str, file: &str) -> Html {
     let area = tag("textarea")
         .attr("name", "config")
         .attr("rows", "16")
         .attr("spellcheck", "false")
         .class("code");
-    guest.form(
-        &at("/console/guards"),
+    ctx.form(
+        &url("/console/guards"),
         all![
             field("Scope", text("scope").attr("value", scope).bool_attr("required", true)),
             tag("label").children(all![
@@ -281,7 +281,7 @@ fn form(guest: &PageContext, scope: &str, file: &str) -> Html {
                 ),
                 area.children(Html::json_to_edit(file)),
             ]),
-            reason("Justification", "justification"),
+            reason_field("Justification", "justification"),
             tag("div").class("buttons").children(all![
                 action_button("compare")
                     .bool_attr("formnovalidate", true)

@@ -11,10 +11,9 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::PageContext;
-use crate::form::CsrfForm;
-use crate::html::{Html, all, at, tag};
-use crate::layout::{Notice, Refresh, STOP, button, facts, field, folded, reason, rows, text, time};
-use crate::pages::approvals::{Wanted, wanted};
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::html::{Html, all, tag, url};
+use crate::layout::{Notice, Refresh, hidden, STOP_TITLE, button, property_list, field, collapsible, reason_field, rows, text, time};
 
 const GLOBAL: &str = "global";
 /// The maximum number of sessions that are counted when previewing a halt's scope.
@@ -34,59 +33,59 @@ struct Draft {
 
 pub async fn show(
     State(cluster): State<RpcClient>,
-    query: Wanted,
-    guest: PageContext,
-    asked: RequestMeta,
+    query: QueryParams,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
     let draft = Draft {
-        scope: wanted(&query, "scope"),
+        scope: query_param(&query, "scope"),
         ..Draft::default()
     };
-    page(&cluster, &guest, &asked, draft, None).await
+    page(&cluster, &ctx, &meta, draft, None).await
 }
 
-pub async fn order(
+pub async fn submit(
     State(cluster): State<RpcClient>,
-    guest: PageContext,
-    asked: RequestMeta,
-    posted: CsrfForm,
+    ctx: PageContext,
+    meta: RequestMeta,
+    fields: CsrfForm,
 ) -> Response {
-    if posted.has("justification") {
-        let notice = match guest.require_recent_login() {
-            Ok(()) => release(&cluster, &asked, &posted).await,
+    if fields.has("justification") {
+        let notice = match ctx.require_recent_login() {
+            Ok(()) => release(&cluster, &meta, &fields).await,
             Err(failure) => Notice::failed("Could not release the halt.", &failure),
         };
-        return page(&cluster, &guest, &asked, Draft::default(), Some(notice)).await;
+        return page(&cluster, &ctx, &meta, Draft::default(), Some(notice)).await;
     }
     let draft = Draft {
-        scope: posted.text("scope"),
-        reason: posted.text("reason"),
-        incident_id: posted.text("incident_id"),
-        mode: posted.text("mode"),
-        two_person: posted.has("two_person"),
+        scope: fields.text("scope"),
+        reason: fields.text("reason"),
+        incident_id: fields.text("incident_id"),
+        mode: fields.text("mode"),
+        two_person: fields.has("two_person"),
     };
-    let notice = match check_confirmation(&posted, &draft.scope) {
-        Ok(()) => engage(&cluster, &asked, &posted, &draft).await,
+    let notice = match check_confirmation(&fields, &draft.scope) {
+        Ok(()) => engage(&cluster, &meta, &fields, &draft).await,
         Err(failure) => Err(failure),
     };
     let (draft, notice) = match notice {
         Ok(notice) => (Draft::default(), notice),
-        Err(failure) => (draft, Notice::not_done("The agents were NOT stopped.", &failure)),
+        Err(failure) => (draft, Notice::change_failed("The agents were NOT stopped.", &failure)),
     };
-    page(&cluster, &guest, &asked, draft, Some(notice)).await
+    page(&cluster, &ctx, &meta, draft, Some(notice)).await
 }
 
 /// Guards against stopping the wrong scope. The submitted scope must match the one on the button,
 /// which can be outdated without JavaScript. The global scope also requires typed confirmation.
-fn check_confirmation(posted: &CsrfForm, scope: &str) -> Result<(), RpcError> {
-    let button_scope = posted.text("named");
+fn check_confirmation(fields: &CsrfForm, scope: &str) -> Result<(), RpcError> {
+    let button_scope = fields.text("named");
     if !button_scope.is_empty() && button_scope != scope {
         let message = format!(
             "the scope was changed from {button_scope} to {scope}; check the scope and press the button again"
         );
         return Err(RpcError::new(Code::FailedPrecondition, message));
     }
-    if scope == GLOBAL && posted.text("confirm") != GLOBAL {
+    if scope == GLOBAL && fields.text("confirm") != GLOBAL {
         let message = "this stops all agents in all organizations; type global to confirm";
         return Err(RpcError::new(Code::FailedPrecondition, message));
     }
@@ -95,8 +94,8 @@ fn check_confirmation(posted: &CsrfForm, scope: &str) -> Result<(), RpcError> {
 
 async fn engage(
     cluster: &RpcClient,
-    asked: &RequestMeta,
-    posted: &CsrfForm,
+    meta: &RequestMeta,
+    fields: &CsrfForm,
     draft: &Draft,
 ) -> Result<Notice, RpcError> {
     let mode = match draft.mode.as_str() {
@@ -105,7 +104,7 @@ async fn engage(
         _ => HaltMode::Halt,
     };
     let request = admin::HaltsEngageRequest {
-        request_id: posted.request_id(),
+        request_id: fields.request_id(),
         scope: draft.scope.clone(),
         mode: mode.into(),
         reason: draft.reason.clone(),
@@ -113,43 +112,43 @@ async fn engage(
         ttl_seconds: 0,
         two_person: draft.two_person,
     };
-    let answer = cluster.ask(asked, request).await?;
-    let effective_mode = answer.halt.as_ref().map_or(mode, admin::Halt::mode);
+    let response = cluster.call(meta, request).await?;
+    let effective_mode = response.halt.as_ref().map_or(mode, admin::Halt::mode);
     let [result_text, _] = engaged_messages(effective_mode, mode, "");
-    let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
-    if answer.scope_not_found {
-        let words = format!(
+    let missing = not_confirmed(&response.nodes, response.halt_epoch);
+    if response.scope_not_found {
+        let message = format!(
             "{}: {result_text}, but no session, account or guard has that name. Check the scope: if it is misspelled, the agents \
              that you meant to stop are still running.",
             draft.scope
         );
-        return Ok(Notice::warns(words));
+        return Ok(Notice::warning(message));
     }
     Ok(match missing.is_empty() {
         true => Notice::action(format!("{}: {result_text}.", draft.scope)),
-        false => Notice::warns(unconfirmed_message(&draft.scope, "engaged", &missing)),
+        false => Notice::warning(unconfirmed_message(&draft.scope, "engaged", &missing)),
     })
 }
 
-async fn release(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
-    let scope = posted.text("scope");
+async fn release(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Notice {
+    let scope = fields.text("scope");
     let request = admin::HaltsReleaseRequest {
-        request_id: posted.request_id(),
+        request_id: fields.request_id(),
         scope: scope.clone(),
-        justification: posted.text("justification"),
+        justification: fields.text("justification"),
         incident_id: String::new(),
     };
-    match cluster.ask(asked, request).await {
-        Ok(answer) => {
-            let [result_text, _] = released_messages(answer.needs_second_approver);
-            let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
-            match (answer.needs_second_approver, missing.is_empty()) {
-                (true, _) => Notice::warns(format!("{scope}: {result_text}.")),
+    match cluster.call(meta, request).await {
+        Ok(response) => {
+            let [result_text, _] = released_messages(response.needs_second_approver);
+            let missing = not_confirmed(&response.nodes, response.halt_epoch);
+            match (response.needs_second_approver, missing.is_empty()) {
+                (true, _) => Notice::warning(format!("{scope}: {result_text}.")),
                 (false, true) => Notice::action(format!("{scope}: {result_text}.")),
-                (false, false) => Notice::warns(unconfirmed_message(&scope, "released", &missing)),
+                (false, false) => Notice::warning(unconfirmed_message(&scope, "released", &missing)),
             }
         }
-        Err(failure) => Notice::not_done("Could not release the halt.", &failure),
+        Err(failure) => Notice::change_failed("Could not release the halt.", &failure),
     }
 }
 
@@ -166,34 +165,34 @@ fn unconfirmed_message(scope: &str, action: &str, missing: &[u64]) -> String {
 
 async fn page(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     draft: Draft,
     notice: Option<Notice>,
 ) -> Response {
-    let body = body(cluster, guest, asked, draft).await;
-    guest.page(STOP, Refresh::Every(REFRESH_INTERVAL_SECS), notice, body)
+    let body = body(cluster, ctx, meta, draft).await;
+    ctx.page(STOP_TITLE, Refresh::Every(REFRESH_INTERVAL_SECS), notice, body)
 }
 
 async fn body(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     mut draft: Draft,
 ) -> Result<Html, RpcError> {
-    if let Some(organization) = guest.organization().filter(|_| draft.scope.is_empty()) {
+    if let Some(organization) = ctx.organization().filter(|_| draft.scope.is_empty()) {
         draft.scope = format!("org/{organization}");
     }
-    let answer = cluster.ask(asked, admin::HaltsListRequest::default()).await?;
-    let halts = answer
+    let response = cluster.call(meta, admin::HaltsListRequest::default()).await?;
+    let halts = response
         .halts
         .iter()
-        .map(|halt| active_halt(guest, halt, &answer.nodes));
-    let covers = match guest.may(Rpc::HaltsEngage) {
-        true => covers(cluster, asked, &draft.scope).await,
+        .map(|halt| active_halt(ctx, halt, &response.nodes));
+    let covers = match ctx.can_call(Rpc::HaltsEngage) {
+        true => covers(cluster, meta, &draft.scope).await,
         false => None,
     };
-    let more = (!answer.next_page_token.is_empty()).then(|| {
+    let more = (!response.next_page_token.is_empty()).then(|| {
         tag("p").class("none").children(all![
             "Some halts are not shown. Run ",
             tag("code").children("haltgate kill list"),
@@ -201,8 +200,8 @@ async fn body(
         ])
     });
     Ok(all![
-        tag("h1").children(STOP),
-        guest.may(Rpc::HaltsEngage).then(|| form(guest, &draft, covers)),
+        tag("h1").children(STOP_TITLE),
+        ctx.can_call(Rpc::HaltsEngage).then(|| form(ctx, &draft, covers)),
         tag("section").attr("aria-label", "Active halts").children(all![
             tag("h2").children("Active halts"),
             rows(halts.collect(), "There are no active halts."),
@@ -211,7 +210,7 @@ async fn body(
     ])
 }
 
-fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
+fn form(ctx: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
     let option = |value: &'static str, label: &'static str| {
         let option = tag("option").attr("value", value);
         option.bool_attr("selected", value == draft.mode).children(label)
@@ -242,8 +241,8 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
         .bool_attr("checked", draft.two_person)
         .void();
     let is_global = draft.scope == GLOBAL;
-    let form = guest.form(
-        &at("/console/stop"),
+    let form = ctx.form(
+        &url("/console/stop"),
         all![
             button_scope.attr("value", &draft.scope).void(),
             field("Scope", scope),
@@ -259,13 +258,13 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
                     .attr("maxlength", "1024")
                     .bool_attr("required", true)
             ),
-            folded(
+            collapsible(
                 "More options",
                 all![
                     tag("label").children(all![tag("span").children("Mode"), modes]),
                     field("Incident ID", text("incident_id").attr("value", &draft.incident_id)),
                     tag("label")
-                        .class("tick")
+                        .class("checkbox")
                         .children(all![two_person, " Require two people to release"]),
                 ]
             ),
@@ -280,7 +279,7 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
 
 /// Describes how many sessions a halt of this scope would affect. Returns `None` if they cannot be
 /// counted.
-async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option<String> {
+async fn covers(cluster: &RpcClient, meta: &RequestMeta, scope: &str) -> Option<String> {
     let listed = match scope.split('/').collect::<Vec<_>>().as_slice() {
         [GLOBAL] => String::new(),
         ["org", _] | ["org", _, "agent", _] => scope.to_owned(),
@@ -292,9 +291,9 @@ async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option
         page_size: COUNTED_SESSIONS_MAX,
         ..Default::default()
     };
-    let answer = cluster.ask(asked, request).await.ok()?;
-    let sessions = answer.sessions.len();
-    let mut agents: Vec<_> = answer
+    let response = cluster.call(meta, request).await.ok()?;
+    let sessions = response.sessions.len();
+    let mut agents: Vec<_> = response
         .sessions
         .iter()
         .map(|session| (&session.organization_id, &session.agent_id))
@@ -304,7 +303,7 @@ async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option
         1 => format!("1 {noun}"),
         more => format!("{more} {noun}s"),
     };
-    Some(match (sessions, answer.next_page_token.is_empty()) {
+    Some(match (sessions, response.next_page_token.is_empty()) {
         (0, _) => "This scope has no open sessions. The halt also applies to new sessions.".to_owned(),
         (_, true) => format!(
             "This affects {} of {}.",
@@ -317,10 +316,10 @@ async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option
 
 /// Renders an active halt with each node's confirmation. The scope is described as stopped only if
 /// all nodes have confirmed.
-fn active_halt(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
+fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
     let [_, state, _] = describe_mode(halt.mode());
     let missing = not_confirmed(nodes, halt.epoch);
-    let words = match missing.is_empty() && !nodes.is_empty() {
+    let message = match missing.is_empty() && !nodes.is_empty() {
         true => format!("{} is {state}", halt.scope),
         false => format!("{}: the halt is engaged, but not all nodes have confirmed it", halt.scope),
     };
@@ -330,34 +329,34 @@ fn active_halt(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHalt
         .map(|node| node.node_id.to_string())
         .collect();
     let unreachable = (!unreachable.is_empty()).then(|| {
-        let words = format!(
+        let message = format!(
             "{}. An unreachable node cannot allow calls on its own.",
             unreachable_message(&unreachable)
         );
-        tag("p").class("quiet").children(words)
+        tag("p").class("quiet").children(message)
     });
     let node = |node: &admin::NodeHaltEpoch| {
         let class = if has_confirmed(node, halt.epoch) { "yes" } else { "no" };
-        let words = format!("node {}: {}", node.node_id, confirmation_status(node, halt.epoch));
+        let message = format!("node {}: {}", node.node_id, confirmation_status(node, halt.epoch));
         tag("li")
             .class(class)
             .attr("title", format!("epoch {}", node.applied_epoch))
-            .children(words)
+            .children(message)
     };
     let class = if missing.is_empty() {
         "state good"
     } else {
         "state bad"
     };
-    let release = guest.may(Rpc::HaltsRelease).then(|| release_form(guest, halt));
+    let release = ctx.can_call(Rpc::HaltsRelease).then(|| release_form(ctx, halt));
     all![
-        tag("p").class(class).attr("data-said", &words).children(&words),
+        tag("p").class(class).attr("data-announce", &message).children(&message),
         tag("ul")
             .class("nodes")
             .attr("aria-label", "Nodes")
             .children(nodes.iter().map(node).collect::<Html>()),
         unreachable,
-        facts([
+        property_list([
             ("Reason", (&halt.reason).into()),
             ("Engaged by", (&halt.engaged_by).into()),
             ("Engaged at", time(halt.engaged_at_ns)),
@@ -373,15 +372,15 @@ fn active_halt(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHalt
     ]
 }
 
-fn release_form(guest: &PageContext, halt: &admin::Halt) -> Html {
+fn release_form(ctx: &PageContext, halt: &admin::Halt) -> Html {
     let label = format!("Release {}", halt.scope);
-    let form = guest.form(
-        &at("/console/stop"),
+    let form = ctx.form(
+        &url("/console/stop"),
         all![
             hidden("scope", &halt.scope),
-            reason("Justification", "justification"),
+            reason_field("Justification", "justification"),
             button("bad", label.clone()),
         ],
     );
-    folded(format!("{label}…"), form)
+    collapsible(format!("{label}…"), form)
 }

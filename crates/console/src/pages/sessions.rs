@@ -10,20 +10,19 @@ use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::CsrfForm;
-use crate::html::{Html, all, at, tag};
-use crate::layout::{Notice, Refresh, dollars, facts, field, missing, next, reason, rows, text, time};
-use crate::pages::approvals::{Wanted, wanted};
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::html::{Html, all, tag, url};
+use crate::layout::{Notice, Refresh, action_button, dollars, property_list, field, incomplete_response, next_page_link, reason_field, rows, text, time};
 
-const PAGE: u32 = 50;
+const PAGE_SIZE: u32 = 50;
 
 pub async fn list(
     State(cluster): State<RpcClient>,
-    query: Wanted,
-    guest: PageContext,
-    asked: RequestMeta,
+    query: QueryParams,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
-    let (scope, status) = (wanted(&query, "scope"), wanted(&query, "status"));
+    let (scope, status) = (query_param(&query, "scope"), query_param(&query, "status"));
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
         statuses: SessionStatus::from_str_name(&status.to_uppercase())
@@ -31,29 +30,29 @@ pub async fn list(
             .into_iter()
             .collect(),
         tripped: status == "tripped",
-        page_size: PAGE,
-        page_token: wanted(&query, "after"),
+        page_size: PAGE_SIZE,
+        page_token: query_param(&query, "after"),
     };
-    let body = cluster.ask(&asked, request).await.map(|answer| {
-        let address = at("/console/sessions")
-            .with("scope", &scope)
-            .with("status", &status);
-        let latched = (!answer.latched.is_empty()).then(|| {
-            let words = format!(
+    let body = cluster.call(&meta, request).await.map(|response| {
+        let target = url("/console/sessions")
+            .query("scope", &scope)
+            .query("status", &status);
+        let latched = (!response.latched.is_empty()).then(|| {
+            let message = format!(
                 "These scopes are still blocked by a circuit breaker that tripped in a session that no longer exists: {}",
-                answer.latched.join(", ")
+                response.latched.join(", ")
             );
-            tag("p").class("notice bad").children(words)
+            tag("p").class("notice bad").children(message)
         });
         all![
             tag("h1").children("Sessions"),
             search(&scope, &status),
             latched,
-            rows(answer.sessions.iter().map(row).collect(), "No matching sessions."),
-            next(address, &answer.next_page_token),
+            rows(response.sessions.iter().map(row).collect(), "No matching sessions."),
+            next_page_link(target, &response.next_page_token),
         ]
     });
-    guest.page("Sessions", Refresh::Still, None, body)
+    ctx.page("Sessions", Refresh::Never, None, body)
 }
 
 fn search(scope: &str, status: &str) -> Html {
@@ -74,7 +73,7 @@ fn search(scope: &str, status: &str) -> Html {
     tag("form")
         .attr("role", "search")
         .class("search")
-        .to(&at("/console/sessions"))
+        .to(&url("/console/sessions"))
         .children(all![
             field(
                 "Scope",
@@ -90,10 +89,10 @@ fn search(scope: &str, status: &str) -> Html {
 fn row(session: &SessionState) -> Html {
     let link = tag("a")
         .class("name")
-        .to(&at("/console/sessions").part(&session.session_id));
+        .to(&url("/console/sessions").segment(&session.session_id));
     all![
         link.children(&session.session_id),
-        facts([
+        property_list([
             (
                 "Agent",
                 format!("{} ({})", session.agent_id, session.organization_id).into()
@@ -122,42 +121,42 @@ fn status(session: &SessionState) -> Html {
 pub async fn show(
     State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: PageContext,
-    asked: RequestMeta,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
-    page(&cluster, &guest, &asked, &id, None).await
+    page(&cluster, &ctx, &meta, &id, None).await
 }
 
 pub async fn submit(
     State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: PageContext,
-    asked: RequestMeta,
-    posted: CsrfForm,
+    ctx: PageContext,
+    meta: RequestMeta,
+    fields: CsrfForm,
 ) -> Response {
-    let notice = match apply_action(&cluster, &asked, &id, &posted).await {
-        Ok(words) => Notice::done(words),
-        Err(failure) => Notice::not_done("Could not change the session.", &failure),
+    let notice = match apply_action(&cluster, &meta, &id, &fields).await {
+        Ok(message) => Notice::success(message),
+        Err(failure) => Notice::change_failed("Could not change the session.", &failure),
     };
-    page(&cluster, &guest, &asked, &id, Some(notice)).await
+    page(&cluster, &ctx, &meta, &id, Some(notice)).await
 }
 
 async fn apply_action(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     id: &str,
-    posted: &CsrfForm,
+    fields: &CsrfForm,
 ) -> Result<&'static str, RpcError> {
-    let (request_id, justification) = (posted.request_id(), posted.text("justification"));
+    let (request_id, justification) = (fields.request_id(), fields.text("justification"));
     let session_id = id.to_owned();
-    match posted.text("act").as_str() {
+    match fields.text("act").as_str() {
         "pause" => {
             let request = admin::SessionsPauseRequest {
                 request_id,
                 session_id,
                 justification,
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("The session is paused. It cannot make calls until it is resumed.")
         }
         "resume" => {
@@ -166,7 +165,7 @@ async fn apply_action(
                 session_id,
                 justification,
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("The session was resumed. Any call that was waiting for approval has been canceled.")
         }
         "terminate" => {
@@ -175,7 +174,7 @@ async fn apply_action(
                 session_id,
                 justification,
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("The session was terminated permanently.")
         }
         "clear" => {
@@ -185,7 +184,7 @@ async fn apply_action(
                 justification,
                 labels: Vec::new(),
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("The session's labels were cleared, including those stored on its agent.")
         }
         "reset" => {
@@ -195,7 +194,7 @@ async fn apply_action(
                 justification,
                 scope: String::new(),
             };
-            cluster.ask(asked, request).await?;
+            cluster.call(meta, request).await?;
             Ok("The circuit breaker was reset, and the session can continue.")
         }
         _ => Err(ValidationError::new("act", "is required").into()),
@@ -204,33 +203,33 @@ async fn apply_action(
 
 async fn page(
     cluster: &RpcClient,
-    guest: &PageContext,
-    asked: &RequestMeta,
+    ctx: &PageContext,
+    meta: &RequestMeta,
     id: &str,
     notice: Option<Notice>,
 ) -> Response {
     let request = admin::SessionsGetRequest {
         session_id: id.to_owned(),
     };
-    let found = cluster.ask(asked, request).await;
-    let found = found.and_then(|answer| answer.session.ok_or_else(missing));
-    guest.page(
+    let found = cluster.call(meta, request).await;
+    let found = found.and_then(|response| response.session.ok_or_else(incomplete_response));
+    ctx.page(
         "Session",
         Refresh::Every(5),
         notice,
-        found.map(|session| body(guest, &session)),
+        found.map(|session| body(ctx, &session)),
     )
 }
 
-fn body(guest: &PageContext, session: &SessionState) -> Html {
+fn body(ctx: &PageContext, session: &SessionState) -> Html {
     let has_ended = session.status() == SessionStatus::Terminated;
     let scope = format!("org/{}/agent/{}", session.organization_id, session.agent_id);
     all![
         tag("p")
             .class("path")
-            .children(tag("a").to(&at("/console/sessions")).children("All sessions")),
+            .children(tag("a").to(&url("/console/sessions")).children("All sessions")),
         tag("h1").children(&session.session_id),
-        facts([
+        property_list([
             ("Agent", (&scope).into()),
             ("Status", status(session)),
             ("Calls", session.total_calls.into()),
@@ -242,24 +241,24 @@ fn body(guest: &PageContext, session: &SessionState) -> Html {
         ]),
         tag("p").children(
             tag("a")
-                .to(&at("/console/stop").with("scope", &scope))
+                .to(&url("/console/stop").query("scope", &scope))
                 .children("Stop this agent")
         ),
-        guest.may(Rpc::AuditStream).then(|| {
-            let entries = at("/console/audit").with("of", &session.session_id);
+        ctx.can_call(Rpc::AuditStream).then(|| {
+            let entries = url("/console/audit").query("of", &session.session_id);
             tag("p").children(tag("a").to(&entries).children("View audit entries"))
         }),
-        (guest.may(Rpc::SessionsPause) && !has_ended).then(|| actions_form(guest, session)),
+        (ctx.can_call(Rpc::SessionsPause) && !has_ended).then(|| actions_form(ctx, session)),
     ]
 }
 
-fn actions_form(guest: &PageContext, session: &SessionState) -> Html {
+fn actions_form(ctx: &PageContext, session: &SessionState) -> Html {
     let act = |action, class, label: &'static str| action_button(action).class(class).children(label);
     let is_paused = session.status() == SessionStatus::Paused;
-    let form = guest.form(
-        &at("/console/sessions").part(&session.session_id),
+    let form = ctx.form(
+        &url("/console/sessions").segment(&session.session_id),
         all![
-            reason("Justification", "justification"),
+            reason_field("Justification", "justification"),
             tag("div").class("buttons").children(all![
                 match is_paused {
                     true => act("resume", "good", "Resume this session"),

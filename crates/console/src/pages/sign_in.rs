@@ -11,39 +11,39 @@ use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::{Code, RpcError};
 
-use crate::auth::{Login, PageContext, cookie, sign_in, sign_out};
+use crate::auth::{Login, PageContext, session_cookie, sign_in, sign_out};
 use crate::form::CsrfForm;
-use crate::html::{Html, all, at, tag};
+use crate::html::{Html, all, tag, url};
 use crate::layout::{Notice, Refresh, document};
 
 /// The path of sign-in links.
-pub const ENTER: &str = "/console/enter";
+pub const SIGN_IN_PATH: &str = "/console/enter";
 const LINK_PARAM: &str = "link=";
 /// The path that starts an OIDC login. Pages link to it instead of using a form, because the CSP
 /// forbids forms that lead to another site.
-pub const PROVIDER: &str = "/console/oidc";
+pub const OIDC_PATH: &str = "/console/oidc";
 
 /// Returns the secret if the URI is a sign-in link.
-pub fn link(uri: &Uri) -> Option<&str> {
-    let query = uri.query().filter(|_| uri.path() == ENTER)?;
+pub fn link_secret(uri: &Uri) -> Option<&str> {
+    let query = uri.query().filter(|_| uri.path() == SIGN_IN_PATH)?;
     query.split('&').find_map(|pair| pair.strip_prefix(LINK_PARAM))
 }
 
 /// Exchanges a sign-in link for a session cookie. The server has already authenticated the link's
 /// owner.
-pub async fn enter(
+pub async fn open_link(
     State(cluster): State<RpcClient>,
     method: Method,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
-    guest: PageContext,
-    asked: RequestMeta,
+    ctx: PageContext,
+    meta: RequestMeta,
 ) -> Response {
     let secret = query
         .as_deref()
         .and_then(|query| query.strip_prefix(LINK_PARAM))
         .unwrap_or_default();
-    if secret.is_empty() || guest.login() == Login::Certificate {
+    if secret.is_empty() || ctx.login() == Login::Certificate {
         return Redirect::to("/console/approvals").into_response();
     }
     // Ask for confirmation unless the user opened the link directly. Another site could sign the
@@ -52,18 +52,18 @@ pub async fn enter(
     let is_direct = !header_is("sec-fetch-site", "cross-site") && !header_is("sec-fetch-site", "same-site");
     // A link that is opened from another application, such as a chat, must not silently replace an
     // existing session.
-    let replaces_session = header_is("sec-fetch-site", "none") && cookie(&headers).is_some();
+    let replaces_session = header_is("sec-fetch-site", "none") && session_cookie(&headers).is_some();
     if method != Method::GET || !is_direct || replaces_session || headers.contains_key("sec-purpose") {
-        let confirm_link = tag("a").class("button").to(&at(ENTER).with("link", secret));
+        let confirm_link = tag("a").class("button").to(&url(SIGN_IN_PATH).query("link", secret));
         let content = all![
             tag("h1").children("Open the console?"),
-            tag("p").children(format!("This link signs you in as {}.", guest.name())),
+            tag("p").children(format!("This link signs you in as {}.", ctx.name())),
             tag("p").children(confirm_link.children("Sign in")),
         ];
         return standalone_page(StatusCode::OK, "Sign in", content);
     }
     match cluster
-        .ask(&asked, admin::CredentialsOpenConsoleRequest::default())
+        .call(&meta, admin::CredentialsOpenConsoleRequest::default())
         .await
     {
         Ok(opened) => {
@@ -71,25 +71,25 @@ pub async fn enter(
             sign_in(&mut response, &opened.secret);
             response
         }
-        Err(failure) => strangers(&failure, None),
+        Err(failure) => sign_in_page(&failure, None),
     }
 }
 
 /// Ends the browser's console session.
-pub async fn leave(
+pub async fn sign_out_user(
     State(cluster): State<RpcClient>,
-    guest: PageContext,
-    asked: RequestMeta,
+    ctx: PageContext,
+    meta: RequestMeta,
     _: CsrfForm,
 ) -> Response {
     match cluster
-        .ask(&asked, admin::CredentialsLeaveConsoleRequest {})
+        .call(&meta, admin::CredentialsLeaveConsoleRequest {})
         .await
     {
         Ok(_) => {
             let content = all![
                 tag("h1").children("Signed out"),
-                tag("p").children(tag("a").to(&at("/console")).children("Sign in again")),
+                tag("p").children(tag("a").to(&url("/console")).children("Sign in again")),
             ];
             let mut response = standalone_page(StatusCode::OK, "Signed out", content);
             sign_out(&mut response);
@@ -97,7 +97,7 @@ pub async fn leave(
         }
         Err(failure) => {
             let notice = Notice::failed("You are still signed in.", &failure);
-            guest.page("Sign out", Refresh::Still, Some(notice), Ok(Html::default()))
+            ctx.page("Sign out", Refresh::Never, Some(notice), Ok(Html::default()))
         }
     }
 }
@@ -106,14 +106,14 @@ pub async fn leave(
 ///
 /// An HTTP redirect would not work, because browsers do not send the `SameSite=Strict` session
 /// cookie in a navigation that started on another site.
-pub fn go_on(secret: &str) -> Response {
-    let link = tag("a").class("button").to(&at(ENTER).with("link", secret));
+pub fn continue_sign_in(secret: &str) -> Response {
+    let link = tag("a").class("button").to(&url(SIGN_IN_PATH).query("link", secret));
     let content = all![
         tag("h1").children("Signing in"),
         tag("p").children(link.children("Open the console")),
     ];
     let mut response = standalone_page(StatusCode::OK, "Sign in", content);
-    if let Ok(refresh) = HeaderValue::try_from(format!("0; url={ENTER}?{LINK_PARAM}{secret}")) {
+    if let Ok(refresh) = HeaderValue::try_from(format!("0; url={SIGN_IN_PATH}?{LINK_PARAM}{secret}")) {
         response.headers_mut().insert(header::REFRESH, refresh);
     }
     response
@@ -125,7 +125,7 @@ pub fn go_on(secret: &str) -> Response {
 ///
 /// Only URLs without a query are reloaded. This prevents a reload loop, and stops other sites from
 /// prefilling forms.
-pub fn from_elsewhere(request: &Parts) -> Option<Response> {
+pub fn reload_cross_site(request: &Parts) -> Option<Response> {
     let path = request.uri.path();
     let is_link =
         request.method == Method::GET && request.uri.query().is_none() && path.starts_with("/console");
@@ -133,7 +133,7 @@ pub fn from_elsewhere(request: &Parts) -> Option<Response> {
         return None;
     }
     let refresh = HeaderValue::try_from(format!("0; url={path}?from=elsewhere")).ok()?;
-    let link = tag("a").class("button").to(&at("/console"));
+    let link = tag("a").class("button").to(&url("/console"));
     let content = all![
         tag("h1").children("Redirecting"),
         tag("p").children(link.children("Open the console")),
@@ -145,9 +145,9 @@ pub fn from_elsewhere(request: &Parts) -> Option<Response> {
 
 /// Returns the sign-in page for an unauthenticated user. `provider` is the host name of the OIDC
 /// identity provider, if one is configured.
-pub fn strangers(failure: &RpcError, provider: Option<&str>) -> Response {
+pub fn sign_in_page(failure: &RpcError, provider: Option<&str>) -> Response {
     let provider_link = provider.map(|host| {
-        let link = tag("a").class("button").to(&at(PROVIDER));
+        let link = tag("a").class("button").to(&url(OIDC_PATH));
         tag("p").children(link.children(format!("Sign in with {host}")))
     });
     let content = all![
@@ -170,9 +170,9 @@ fn instructions() -> Html {
     ]
 }
 
-pub async fn nowhere(guest: PageContext, uri: Uri) -> Response {
+pub async fn not_found(ctx: PageContext, uri: Uri) -> Response {
     let failure = RpcError::new(Code::NotFound, format!("there is no page at {}", uri.path()));
-    guest.page("Page not found", Refresh::Still, None, Err(failure))
+    ctx.page("Page not found", Refresh::Never, None, Err(failure))
 }
 
 /// Renders a page without the navigation header.
@@ -180,6 +180,6 @@ fn standalone_page(status: StatusCode, title: &str, content: Html) -> Response {
     document(
         status,
         title,
-        tag("main").attr("id", "main").class("lone").children(content),
+        tag("main").attr("id", "main").class("standalone").children(content),
     )
 }

@@ -62,14 +62,14 @@ async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request,
             // calls.
             let response = http.user_runtime.spawn(queue.run(next.run(request)));
             response.await.unwrap_or_else(|_panicked| {
-                console::strangers(
+                console::sign_in_page(
                     &RpcError::new(Code::Internal, "cannot render the page because of an internal error"),
                     provider,
                 )
             })
         }
         Err(failure) => {
-            console::from_elsewhere(&parts).unwrap_or_else(|| console::strangers(&failure, provider))
+            console::reload_cross_site(&parts).unwrap_or_else(|| console::sign_in_page(&failure, provider))
         }
     }
 }
@@ -78,8 +78,8 @@ impl HttpState {
     async fn user(&self, request: &Parts) -> Result<(Arc<Caller>, AuthenticatedUser), RpcError> {
         let connection = request.extensions.get::<Arc<Caller>>().cloned();
         let connection = connection.ok_or_else(|| self.unauthenticated(NO_CALLER))?;
-        let cookie = console::cookie(&request.headers);
-        let link = console::link(&request.uri);
+        let cookie = console::session_cookie(&request.headers);
+        let link = console::link_secret(&request.uri);
         let caller = match link.or(cookie).and_then(ConsoleToken::parse) {
             Some(token) => self.token_owner(&connection, &token, link.is_some()).await?,
             None => None,

@@ -155,7 +155,7 @@ pub fn routes(http: &Arc<HttpState>) -> Result<Router, ConfigError> {
         unsolicited_audited_at: Mutex::default(),
     };
     let paths = Router::new()
-        .route(console::PROVIDER, get(serve))
+        .route(console::OIDC_PATH, get(serve))
         .route(CALLBACK, get(serve));
     Ok(paths.with_state(Arc::new(provider)))
 }
@@ -171,8 +171,8 @@ async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Respo
         .await
         .unwrap_or_else(|_panicked| Err(RpcError::new(Code::Internal, "cannot render the page because of an internal error")));
     result.unwrap_or_else(|failure| {
-        let mut response = console::strangers(&failure, http.state.config.console.provider());
-        console::keep_sign_in(&mut response, None);
+        let mut response = console::sign_in_page(&failure, http.state.config.console.provider());
+        console::set_login_cookie(&mut response, None);
         response
     })
 }
@@ -235,8 +235,8 @@ impl Provider {
         });
         let ctx = state.admit(Some(&caller), Rpc::CredentialsOpenConsole, LINK_TIMEOUT)?;
         let link = open_console(state, &ctx, CredentialsOpenConsoleRequest::default()).await?;
-        let mut response = console::go_on(&link.secret);
-        console::keep_sign_in(&mut response, None);
+        let mut response = console::continue_sign_in(&link.secret);
+        console::set_login_cookie(&mut response, None);
         Ok(response)
     }
 
@@ -258,7 +258,7 @@ impl Provider {
         let endpoint = &metadata.discovery.authorization_endpoint;
         let separator = if endpoint.contains('?') { '&' } else { '?' };
         let mut response = Redirect::to(&format!("{endpoint}{separator}{query}")).into_response();
-        console::keep_sign_in(&mut response, Some(login.secret()));
+        console::set_login_cookie(&mut response, Some(login.secret()));
         Ok(response)
     }
 
@@ -269,7 +269,7 @@ impl Provider {
             let mut pairs = form_urlencoded::parse(query.as_bytes());
             pairs.find_map(|(key, value)| (key == name).then(|| value.into_owned()))
         };
-        let login = console::sign_in_under_way(&request.headers).and_then(ConsoleToken::parse);
+        let login = console::login_cookie(&request.headers).and_then(ConsoleToken::parse);
         // Prevent login CSRF, in which an attacker signs the victim's browser in with the
         // attacker's code.
         let login = login.filter(|login| param("state").as_ref() == Some(&derive("state", login)));

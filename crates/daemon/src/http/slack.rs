@@ -79,22 +79,22 @@ async fn handle_click(State((http, cluster)): State<SlackState>, request: Reques
     let (at, signature) = (header("x-slack-request-timestamp"), header("x-slack-signature"));
     let now = u64::try_from(unix_now()).unwrap_or(0);
     let verify = |channel: &Arc<Channel>| {
-        let pressed = channel.slack()?.pressed(at, signature, &body, now)?;
-        Some((Arc::clone(channel), pressed))
+        let action = channel.slack()?.verify_click(at, signature, &body, now)?;
+        Some((Arc::clone(channel), action))
     };
-    let Some((channel, pressed)) = http.state.channels.iter().find_map(verify) else {
+    let Some((channel, action)) = http.state.channels.iter().find_map(verify) else {
         let reason = "invalid Slack signature: it matches no channel's signing secret, or the request is more than five minutes old";
         return Problem(http.state.admission.unauthenticated("slack", reason.to_owned())).into_response();
     };
     let runtime = http.user_runtime.clone();
     runtime.spawn(async move {
-        let decided = decide(&cluster, &connection, parts, &pressed).await;
+        let decided = decide(&cluster, &connection, parts, &action).await;
         let text = match &decided {
             Ok(text) => text,
             Err(failure) => &failure.message,
         };
         if let Some(slack) = channel.slack() {
-            slack.answer(&pressed, text, decided.is_ok()).await;
+            slack.respond(&action, text, decided.is_ok()).await;
         }
     });
     StatusCode::OK.into_response()
@@ -104,12 +104,12 @@ async fn decide(
     cluster: &RpcClient,
     connection: &Caller,
     mut parts: Parts,
-    pressed: &ButtonAction,
+    action: &ButtonAction,
 ) -> Result<String, RpcError> {
-    let user = pressed.person.as_ref().ok_or_else(|| {
+    let user = action.identity.as_ref().ok_or_else(|| {
         let reason = format!(
             "the Slack user {} is not mapped to a Haltgate user; add the user to the channel's decide.users",
-            pressed.user
+            action.user
         );
         RpcError::new(Code::PermissionDenied, reason)
     })?;
@@ -123,7 +123,7 @@ async fn decide(
         identity: Ok(identity),
     }));
     let Ok(meta) = RequestMeta::from_request_parts(&mut parts, &()).await;
-    let (decision, summary) = match pressed.decision.as_str() {
+    let (decision, summary) = match action.decision.as_str() {
         "approve" => (
             admin::ApprovalDecision::Approve,
             "approved this call. It will run once when the agent retries it.",
@@ -131,21 +131,21 @@ async fn decide(
         _ => (admin::ApprovalDecision::Reject, "rejected this call. It will not run."),
     };
     let request = admin::ApprovalsDecideRequest {
-        request_id: pressed.request.clone(),
-        approval_id: pressed.approval.clone(),
+        request_id: action.request_id.clone(),
+        approval_id: action.approval.clone(),
         decision: decision.into(),
-        info_digest: pressed.shown.clone(),
+        info_digest: action.info_digest.clone(),
         note: "decided with a button in Slack".to_owned(),
         ..admin::ApprovalsDecideRequest::default()
     };
-    let before = last_decision(cluster, &meta, &pressed.approval).await;
-    cluster.ask(&meta, request).await?;
+    let before = last_decision(cluster, &meta, &action.approval).await;
+    cluster.call(&meta, request).await?;
     // The RPC also succeeds if the same decision was already made. Compare the states so that the
     // message names the right user.
-    let after = last_decision(cluster, &meta, &pressed.approval).await;
+    let after = last_decision(cluster, &meta, &action.approval).await;
     match &after {
         Some((by, _)) if by != user || after == before => {
-            let reason = format!("approval {} was already decided by {by}", pressed.approval);
+            let reason = format!("approval {} was already decided by {by}", action.approval);
             Err(RpcError::new(Code::RequestConflict, reason))
         }
         _ => Ok(format!("{user} {summary}")),
@@ -157,6 +157,6 @@ async fn last_decision(cluster: &RpcClient, meta: &RequestMeta, approval: &str) 
     let request = admin::ApprovalsGetRequest {
         approval_id: approval.to_owned(),
     };
-    let found = cluster.ask(meta, request).await.ok()?.approval?;
+    let found = cluster.call(meta, request).await.ok()?.approval?;
     Some((found.decided_by, found.decided_at_ns))
 }

@@ -104,7 +104,7 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
     }
     for channel in &state.channels {
         if let Some(failing) = channel.failing() {
-            let (name, reason) = (channel.name(), failing.why);
+            let (name, reason) = (channel.name(), failing.reason);
             let minutes = failing.since.elapsed().as_secs() / 60;
             found.push(format!(
                 "the approval channel {name} has not accepted a message for {minutes} min: {reason}; until it is fixed, use `haltgate approvals list` to see pending calls"

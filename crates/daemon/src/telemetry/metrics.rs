@@ -178,7 +178,7 @@ impl Metrics {
 }
 
 impl gateway::AdapterMetrics for Metrics {
-    fn mapped(&self, adapter: &str, verdict: &str) {
+    fn record_verdict(&self, adapter: &str, verdict: &str) {
         self.adapter_verdicts_total
             .with_label_values(&[adapter, verdict])
             .inc();

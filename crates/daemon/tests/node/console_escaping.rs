@@ -24,7 +24,7 @@ const HOSTILE: &str = "javascript:\"><img onerror=x></textarea><script>\u{202e}\
 struct Nobody;
 
 impl AdapterMetrics for Nobody {
-    fn mapped(&self, _: &str, _: &str) {}
+    fn record_verdict(&self, _: &str, _: &str) {}
 }
 
 /// A message in which these fields are hostile.

@@ -14,7 +14,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use wire::{Code, RpcError, ValidationError};
 
-use super::{Run, ToolCall, ask, named, refusal, stopped, undecided};
+use super::{Run, ToolCall, decide_and_count, derive_id, denial_message, halt_message, error_message};
 use crate::extract::RequestMeta;
 use crate::extract::json::Body;
 use crate::problem::{self, Problem};
@@ -93,17 +93,17 @@ impl Semantic {
 
 pub async fn evaluation(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     headers: HeaderMap,
     Body(evaluation): Body<Evaluation>,
 ) -> Result<Json<Value>, Problem> {
     let call = call(evaluation, &request_id(&headers), 0)?;
-    Ok(Json(decide(&cluster, &asked, question).await?.answer))
+    Ok(Json(decide(&cluster, &meta, tool_call).await?.response))
 }
 
 pub async fn evaluations(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     headers: HeaderMap,
     Body(list): Body<Evaluations>,
 ) -> Result<Json<Value>, Problem> {
@@ -115,8 +115,8 @@ pub async fn evaluations(
         context: list.context,
     };
     if list.evaluations.is_empty() {
-        let decided = decide(&cluster, &asked, question(defaults, &id, 0)?).await?;
-        return Ok(Json(decided.answer));
+        let decided = decide(&cluster, &meta, to_tool_call(defaults, &id, 0)?).await?;
+        return Ok(Json(decided.response));
     }
     if list.evaluations.len() > EVALUATIONS_MAX {
         return Err(ValidationError::new("evaluations", "must contain at most 100 items").into());
@@ -127,10 +127,10 @@ pub async fn evaluations(
     let mut unavailable = None;
     let mut permitted: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, item) in list.evaluations.into_iter().enumerate() {
-        let decided = match (question(item.or(&defaults), &id, index), &unavailable) {
+        let decided = match (to_tool_call(item.or(&defaults), &id, index), &unavailable) {
             (Err(invalid), _) => EvaluationResult::failed(&invalid.into()),
             (Ok(_), Some(denial)) => EvaluationResult::clone(denial),
-            (Ok(question), None) => decide(&cluster, &asked, question)
+            (Ok(tool_call), None) => decide(&cluster, &meta, tool_call)
                 .await
                 .unwrap_or_else(|failure| EvaluationResult::failed(&failure)),
         };
@@ -141,7 +141,7 @@ pub async fn evaluations(
             unavailable = Some(decided.clone());
         }
         let decision = decided.allowed_session.is_some();
-        answers.push(decided.answer);
+        answers.push(decided.response);
         if list.options.evaluations_semantic.ends(decision) {
             break;
         }
@@ -151,20 +151,20 @@ pub async fn evaluations(
     for (session, indexes) in permitted {
         let halt = match &outage {
             Some(outage) => Err(RpcError::clone(outage)),
-            None => stopped(&cluster, &asked, &session).await,
+            None => halt_message(&cluster, &meta, &session).await,
         };
         let denial = match halt {
             Ok(None) => continue,
             Ok(Some(message)) => denied("run_halted", &message, None),
             Err(failure) => {
-                let answer = EvaluationResult::failed(&failure).answer;
+                let response = EvaluationResult::failed(&failure).response;
                 outage = Some(failure).filter(|failure| failure.code == Code::DaemonUnavailable);
-                answer
+                response
             }
         };
         for index in indexes {
-            if let Some(answer) = answers.get_mut(index) {
-                answer.clone_from(&denial);
+            if let Some(response) = answers.get_mut(index) {
+                response.clone_from(&denial);
             }
         }
     }
@@ -174,7 +174,7 @@ pub async fn evaluations(
 /// The result of one evaluation.
 #[derive(Clone)]
 struct EvaluationResult {
-    answer: Value,
+    response: Value,
     /// The call's session, if the call is allowed.
     allowed_session: Option<String>,
     /// Whether the cluster was unavailable.
@@ -186,7 +186,7 @@ impl EvaluationResult {
     fn failed(failure: &RpcError) -> Self {
         let error = json!({ "status": problem::status(failure.code).as_u16(), "message": failure.message });
         Self {
-            answer: json!({ "decision": false, "context": { "error": error } }),
+            response: json!({ "decision": false, "context": { "error": error } }),
             allowed_session: None,
             is_unavailable: false,
         }
@@ -206,7 +206,7 @@ impl Evaluation {
     }
 }
 
-fn question(evaluation: Evaluation, request_id: &str, index: usize) -> Result<ToolCall, ValidationError> {
+fn to_tool_call(evaluation: Evaluation, request_id: &str, index: usize) -> Result<ToolCall, ValidationError> {
     let missing = |member| ValidationError::new(member, "is required");
     let subject = evaluation.subject.ok_or_else(|| missing("subject"))?;
     let action = evaluation.action.ok_or_else(|| missing("action"))?;
@@ -249,10 +249,10 @@ fn question(evaluation: Evaluation, request_id: &str, index: usize) -> Result<To
         params.into_iter().map(|(name, part)| Ok((name, part?))).collect();
     let params = params.and_then(|params| serde_json::to_vec(&params));
     Ok(ToolCall {
-        run: Run::OfMany(PREFIX),
+        run: Run::Shared(PREFIX),
         agent: subject.id,
         framework: PREFIX,
-        request_id: named("az", &[request_id, &index.to_string()]),
+        request_id: derive_id("az", &[request_id, &index.to_string()]),
         tool: resource.id,
         params: params.map_err(|error| ValidationError::new("body", error.to_string()))?,
     })
@@ -266,32 +266,32 @@ fn part(member: &str, value: &str, properties: Option<Properties>) -> serde_json
 
 /// Decides one evaluation. AuthZEN has no way to report an outcome, so an allowed call is charged
 /// when its hold expires. Until then, a retry of the request receives the same decision.
-async fn decide(cluster: &RpcClient, asked: &RequestMeta, question: ToolCall) -> Result<EvaluationResult, RpcError> {
-    let answer = match ask(cluster, asked, Duration::ZERO, question).await {
-        Ok(answer) => answer,
+async fn decide(cluster: &RpcClient, meta: &RequestMeta, tool_call: ToolCall) -> Result<EvaluationResult, RpcError> {
+    let response = match decide_and_count(cluster, meta, Duration::ZERO, tool_call).await {
+        Ok(response) => response,
         // Return an explicit denial, because a client might fail open on an HTTP error.
         Err(failure) if failure.code == Code::DaemonUnavailable => {
-            let message = undecided(failure.code.as_str(), &failure.message);
+            let message = error_message(failure.code.as_str(), &failure.message);
             return Ok(EvaluationResult {
-                answer: denied("daemon_unavailable", &message, None),
+                response: denied("daemon_unavailable", &message, None),
                 allowed_session: None,
                 is_unavailable: true,
             });
         }
         Err(failure) => return Err(failure),
     };
-    let (answer, allowed_session) = match refusal(&answer) {
+    let (response, allowed_session) = match denial_message(&response) {
         None => (
-            json!({ "decision": true, "context": { "reason": answer.reason } }),
-            Some(answer.session),
+            json!({ "decision": true, "context": { "reason": response.reason } }),
+            Some(response.session),
         ),
         Some(message) => {
-            let approval = answer.approval.as_ref().map(|approval| &*approval.id);
-            (denied(&answer.reason, &message, approval), None)
+            let approval = response.approval.as_ref().map(|approval| &*approval.id);
+            (denied(&response.reason, &message, approval), None)
         }
     };
     Ok(EvaluationResult {
-        answer,
+        response,
         allowed_session,
         is_unavailable: false,
     })
@@ -323,7 +323,7 @@ pub async fn configuration(headers: HeaderMap) -> Json<Value> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Evaluation, Evaluations, Semantic, question};
+    use super::{Evaluation, Evaluations, Semantic, to_tool_call};
 
     const LIST: &str = r#"{"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"},"more":1,
         "evaluations":[{"resource":{"type":"tool","id":"pay"}},{"resource":{"type":"tool","id":"read"},
@@ -338,10 +338,10 @@ mod tests {
             ..Evaluation::default()
         };
         let each = list.evaluations.into_iter().map(|item| item.or(&defaults));
-        let asked: Vec<_> = each.map(|item| question(item, "r", 0).unwrap()).collect();
-        assert_eq!((&*asked[0].agent, &*asked[0].tool), ("bot-1", "pay"));
-        assert_eq!((&*asked[1].agent, &*asked[1].tool), ("bot-2", "read"));
-        assert!(question(Evaluation::default(), "r", 0).is_err());
+        let meta: Vec<_> = each.map(|item| to_tool_call(item, "r", 0).unwrap()).collect();
+        assert_eq!((&*meta[0].agent, &*meta[0].tool), ("bot-1", "pay"));
+        assert_eq!((&*meta[1].agent, &*meta[1].tool), ("bot-2", "read"));
+        assert!(to_tool_call(Evaluation::default(), "r", 0).is_err());
     }
 
     #[test]

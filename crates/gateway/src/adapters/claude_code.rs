@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
-use super::{Run, ToolCall, ask, refusal, undecided};
+use super::{Run, ToolCall, decide_and_count, denial_message, error_message};
 use crate::extract::json::Body;
 use crate::extract::{Query, RequestMeta, Wait};
 use crate::problem::Problem;
@@ -81,23 +81,23 @@ enum Hitl {
 
 pub async fn hook(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Query(options): Query<HookOptions>,
     Body(event): Body<Event>,
 ) -> Result<Json<Value>, Problem> {
     if let Some(report) = report(&event) {
-        return settle(&cluster, &asked, event, report).await;
+        return settle(&cluster, &meta, event, report).await;
     }
-    let Some(question) = question(event) else {
+    let Some(tool_call) = to_tool_call(event) else {
         return Ok(Json(json!({})));
     };
-    let wait = Wait::new(manner.wait.clone()).long()?;
-    let answer = ask(&cluster, &asked, wait, question).await?;
-    Ok(Json(hook_response(&options, &answer)))
+    let wait = Wait::new(manner.wait.clone()).duration()?;
+    let response = decide_and_count(&cluster, &meta, wait, tool_call).await?;
+    Ok(Json(hook_response(&options, &response)))
 }
 
 /// Converts a `PreToolUse` event into a tool call. Returns `None` for other events.
-fn question(event: Event) -> Option<ToolCall> {
+fn to_tool_call(event: Event) -> Option<ToolCall> {
     (event.hook_event_name == "PreToolUse").then(|| ToolCall {
         run: Run::Named(event.session_id),
         agent: String::new(),
@@ -108,11 +108,11 @@ fn question(event: Event) -> Option<ToolCall> {
     })
 }
 
-fn hook_response(options: &HookOptions, answer: &Decision) -> Value {
-    match (refusal(answer), options.allow, options.hitl) {
+fn hook_response(options: &HookOptions, response: &Decision) -> Value {
+    match (denial_message(response), options.allow, options.hitl) {
         (None, Allow::Pass, _) => json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } }),
-        (None, Allow::Decide, _) => permission_decision("allow", &answer.reason),
-        (Some(message), _, Hitl::Defer) if answer.verdict == "HITL" => permission_decision("defer", &message),
+        (None, Allow::Decide, _) => permission_decision("allow", &response.reason),
+        (Some(message), _, Hitl::Defer) if response.verdict == "HITL" => permission_decision("defer", &message),
         (Some(message), _, _) => permission_decision("deny", &message),
     }
 }
@@ -124,14 +124,14 @@ fn permission_decision(decision: &str, message: &str) -> Value {
 }
 
 /// Converts an error response into a denial.
-pub async fn refused(problem: Response) -> Json<Value> {
+pub async fn deny_on_error(problem: Response) -> Json<Value> {
     let body = to_bytes(problem.into_body(), PROBLEM_MAX)
         .await
         .unwrap_or_default();
     let problem: Value = serde_json::from_slice(&body).unwrap_or_default();
     let field = |member: &str| problem.get(member).and_then(Value::as_str);
     let detail = field("detail").unwrap_or("internal server error");
-    let message = undecided(field("code").unwrap_or(Code::Internal.as_str()), detail);
+    let message = error_message(field("code").unwrap_or(Code::Internal.as_str()), detail);
     Json(permission_decision("deny", &message))
 }
 
@@ -159,7 +159,7 @@ fn report(event: &Event) -> Option<proto::PostExecNotification> {
 
 async fn settle(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     event: Event,
     mut report: proto::PostExecNotification,
 ) -> Result<Json<Value>, Problem> {
@@ -168,8 +168,8 @@ async fn settle(
         framework: FRAMEWORK.to_owned(),
         ..sessions::Run::default()
     };
-    report.session_id = sessions::find(cluster, asked, run).await?;
-    match cluster.ask(asked, report).await {
+    report.session_id = sessions::find(cluster, meta, run).await?;
+    match cluster.call(meta, report).await {
         // A failed precondition means that the call started before the hook was installed.
         Ok(_)
         | Err(RpcError {
@@ -199,7 +199,7 @@ fn tool(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Event, Run, question, report, tool};
+    use super::{Event, Run, to_tool_call, report, tool};
 
     /// An event captured from Claude Code 2.1. Only the paths have been changed.
     const PRE_TOOL_USE: &str = r#"{"session_id":"3f0c","transcript_path":"/t.jsonl","cwd":"/w","permission_mode":"default",
@@ -210,7 +210,7 @@ mod tests {
     fn event_converts_to_a_tool_call_or_an_outcome() {
         let event: Event = serde_json::from_str(PRE_TOOL_USE).unwrap();
         assert!(report(&event).is_none());
-        let call = question(event).unwrap();
+        let call = to_tool_call(event).unwrap();
         assert_eq!(
             (&call.run, &*call.request_id, &*call.tool),
             (&Run::Named("3f0c".to_owned()), "cc:toolu_1", "Bash")
@@ -229,7 +229,7 @@ mod tests {
             (&*outcome.call_request_id, outcome.success, &*outcome.error_message),
             ("cc:toolu_1", false, "é")
         );
-        assert!(question(event).is_none());
+        assert!(to_tool_call(event).is_none());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use axum::extract::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{End, Run, ToolCall, ask, named, refusal, settle, stopped};
+use super::{Settlement, Run, ToolCall, decide_and_count, derive_id, denial_message, settle, halt_message};
 use crate::extract::json::Body;
 use crate::extract::{Query, RequestMeta, Wait};
 use crate::problem::Problem;
@@ -45,20 +45,20 @@ struct Function {
     arguments: String,
 }
 
-pub async fn judge(
+pub async fn guardrail(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Query(wait): Query<Wait>,
     Body(request): Body<GuardrailRequest>,
 ) -> Result<Json<Value>, Problem> {
-    let wait = wait.long()?;
+    let wait = wait.duration()?;
     let mut allowed = Vec::new();
     let mut denial = Ok(None);
-    for question in tool_calls(request) {
-        denial = ask(&cluster, &asked, wait, question).await.map(|answer| {
-            let message = refusal(&answer);
+    for tool_call in tool_calls(request) {
+        denial = decide_and_count(&cluster, &meta, wait, tool_call).await.map(|response| {
+            let message = denial_message(&response);
             if message.is_none() {
-                allowed.push(answer);
+                allowed.push(response);
             }
             message
         });
@@ -68,15 +68,15 @@ pub async fn judge(
     }
     // LiteLLM never reports an outcome, so the calls are settled now.
     let end = if matches!(denial, Ok(None)) {
-        End::AtItsHold
+        Settlement::AtHoldAmount
     } else {
-        End::NotRun
+        Settlement::NotRun
     };
     for call in &allowed {
-        settle(&cluster, &asked, call, end).await?;
+        settle(&cluster, &meta, call, end).await?;
     }
     if let (Ok(None), Some(call)) = (&denial, allowed.first()) {
-        denial = stopped(&cluster, &asked, &call.session).await;
+        denial = halt_message(&cluster, &meta, &call.session).await;
     }
     Ok(Json(guardrail_response(denial?)))
 }
@@ -98,15 +98,15 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
         value.as_str().filter(|run| !run.is_empty()).map(str::to_owned)
     };
     let run = match RUN_ID_HEADERS.into_iter().find_map(header) {
-        Some(run) => Run::Named(named(PREFIX, &[&run])),
-        None => Run::OfMany(PREFIX),
+        Some(run) => Run::Named(derive_id(PREFIX, &[&run])),
+        None => Run::Shared(PREFIX),
     };
     let calls = request.tool_calls.unwrap_or_default().into_iter().enumerate();
-    let question = |(index, call): (usize, ModelToolCall)| ToolCall {
+    let tool_call = |(index, call): (usize, ModelToolCall)| ToolCall {
         run: run.clone(),
         agent: String::new(),
         framework: PREFIX,
-        request_id: named("ll", &[&response_id, &call.id.unwrap_or_default(), &index.to_string()]),
+        request_id: derive_id("ll", &[&response_id, &call.id.unwrap_or_default(), &index.to_string()]),
         tool: call.function.name.unwrap_or_default(),
         // Some models send an empty string for a tool without parameters.
         params: match call.function.arguments.trim() {
@@ -114,7 +114,7 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
             arguments => arguments.into(),
         },
     };
-    calls.map(question).collect()
+    calls.map(tool_call).collect()
 }
 
 fn guardrail_response(denial: Option<String>) -> Value {

@@ -48,7 +48,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
 ///
 /// It also closes the connection after a chunked request, to prevent request smuggling: a proxy in
 /// front of this node might have framed the request by a conflicting `Content-Length`.
-pub async fn framed(request: Request, next: Next) -> Response {
+pub async fn check_encoding(request: Request, next: Next) -> Response {
     let headers = request.headers();
     let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
     let mut response = match has_other_value(headers, &header::TRANSFER_ENCODING, "chunked")

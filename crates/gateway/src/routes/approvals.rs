@@ -11,8 +11,8 @@ use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
 use crate::extract::{Query, RequestMeta, Wait};
-use crate::json_types::{Uint64String, some, time};
-use crate::problem::{Problem, Written};
+use crate::json_types::{Uint64String, non_empty, time};
+use crate::problem::{Problem, ProblemDetails};
 use crate::rpc_client::RpcClient;
 
 /// The state of an approval request.
@@ -54,7 +54,7 @@ impl Successor {
             params: RawValue::from_string(params).ok()?,
             nonce: Uint64String(successor.nonce),
             call: Uint64String(successor.call_number),
-            request_id: some(successor.request_id),
+            request_id: non_empty(successor.request_id),
         })
     }
 }
@@ -64,36 +64,36 @@ impl Successor {
 /// Returns the state of one of the agent's approval requests. Use `wait` to wait for a decision.
 #[utoipa::path(
     get, path = "/v1/approvals/{approval}", params(("approval" = String, Path), Wait),
-    responses((status = OK, body = Approval), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Approval), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn get_approval(
     State(cluster): State<RpcClient>,
     Path(approval): Path<String>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Query(wait): Query<Wait>,
 ) -> Result<Json<Approval>, Problem> {
-    let deadline = Instant::state() + wait.long()?;
-    let state = match timeout_at(deadline, decided(&cluster, &asked, "", &approval)).await {
+    let deadline = Instant::state() + wait.duration()?;
+    let state = match timeout_at(deadline, wait_for_decision(&cluster, &meta, "", &approval)).await {
         Ok(decided) => decided?,
-        Err(_elapsed) => look(&cluster, &asked, "", &approval).await?,
+        Err(_elapsed) => current_state(&cluster, &meta, "", &approval).await?,
     };
     Ok(Json(Approval {
-        status: word(state.status()),
+        status: status_name(state.status()),
         id: state.approval_id,
         expires_at: time(state.expires_at_ns),
         successor: state.successor.and_then(Successor::read),
-        note: some(state.note),
+        note: non_empty(state.note),
     }))
 }
 
 /// Waits until the approval request is decided or closed. The caller must apply a timeout.
-pub async fn decided(
+pub async fn wait_for_decision(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     session: &str,
     approval: &str,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
-    let mut states = cluster.follow(asked, request(session, approval)).await?;
+    let mut states = cluster.subscribe(meta, request(session, approval)).await?;
     let mut last = None;
     while let Some(state) = states.next().await {
         last = Some(state.map_err(|status| RpcError::from_status(&status))?);
@@ -102,13 +102,13 @@ pub async fn decided(
 }
 
 /// Returns the current state of an approval request.
-pub async fn look(
+pub async fn current_state(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     session: &str,
     approval: &str,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
-    let mut states = cluster.follow(asked, request(session, approval)).await?;
+    let mut states = cluster.subscribe(meta, request(session, approval)).await?;
     let state = states.next().await.ok_or_else(stream_closed)?;
     state.map_err(|status| RpcError::from_status(&status))
 }
@@ -126,7 +126,7 @@ fn stream_closed() -> RpcError {
 
 /// Returns the lowercase name of an approval status, as the CLI prints it, or `None` if it is
 /// unspecified.
-pub fn word(status: proto::ApprovalStatus) -> Option<&'static str> {
+pub fn status_name(status: proto::ApprovalStatus) -> Option<&'static str> {
     Some(match status {
         proto::ApprovalStatus::Unspecified => return None,
         proto::ApprovalStatus::Pending => "pending",

@@ -18,8 +18,8 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::extract::json::Body;
 use crate::extract::{Query, RequestMeta, Wait};
-use crate::json_types::{Amount, Count, Price, Uint64String, pairs, some, time};
-use crate::problem::{Problem, Written};
+use crate::json_types::{Amount, Count, Price, Uint64String, pairs, non_empty, time};
+use crate::problem::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;
@@ -232,19 +232,19 @@ pub struct OutcomeResponse {
 #[utoipa::path(
     post, path = "/v1/calls", request_body = Call,
     params(Wait, ("Idempotency-Key" = String, Header, description = "Identifies the call. A retry with the same key is not decided twice.")),
-    responses((status = OK, body = Decision), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Decision), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn decide_call(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Decision>, Problem> {
-    let request_id = asked.needed_id()?;
-    let wait = wait.long()?;
-    let session = sessions::find(&cluster, &asked, call.run()).await?;
-    let question = call.question(session, request_id);
-    Ok(Json(decide(&cluster, &asked, wait, question).await?))
+    let request_id = meta.required_request_id()?;
+    let wait = wait.duration()?;
+    let session = sessions::find(&cluster, &meta, call.run()).await?;
+    let request = call.into_request(session, request_id);
+    Ok(Json(decide(&cluster, &meta, wait, request).await?))
 }
 
 /// Decide a tool call in an existing session
@@ -252,77 +252,77 @@ pub async fn decide_call(
     post, path = "/v1/sessions/{session}/calls", request_body = Call,
     params(("session" = String, Path), Wait,
         ("Idempotency-Key" = String, Header, description = "Identifies the call. A retry with the same key is not decided twice.")),
-    responses((status = OK, body = Decision), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Decision), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn decide_session_call(
     State(cluster): State<RpcClient>,
     Path(session): Path<String>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Decision>, Problem> {
     reject_session_fields(&call.run())?;
-    let question = call.question(session, asked.needed_id()?);
-    Ok(Json(decide(&cluster, &asked, wait.long()?, question).await?))
+    let request = call.into_request(session, meta.required_request_id()?);
+    Ok(Json(decide(&cluster, &meta, wait.duration()?, request).await?))
 }
 
 /// Sends a PreExec request. If the verdict is HITL, it waits up to `wait` for the approver's
 /// decision and then sends the request again.
 pub async fn decide(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     wait: Duration,
-    mut question: proto::PreExecRequest,
+    mut request: proto::PreExecRequest,
 ) -> Result<Decision, RpcError> {
     let deadline = Instant::now() + wait;
-    replace_large_params(&mut question, cluster.question_bytes);
+    replace_large_params(&mut request, cluster.pre_exec_bytes);
     // An approved call can still return HITL with the same approval ID, so wait for each approval
     // only once.
     let mut awaited_approval = String::new();
     loop {
-        let answer = cluster.ask(asked, question.clone()).await?;
+        let response = cluster.call(meta, request.clone()).await?;
         let mut is_decided = false;
-        if answer.verdict() == proto::Verdict::Hitl && !question.dry_run && answer.approval_id != awaited_approval {
-            let deciding = approvals::decided(cluster, asked, &answer.session_id, &answer.approval_id);
+        if response.verdict() == proto::Verdict::Hitl && !request.dry_run && response.approval_id != awaited_approval {
+            let deciding = approvals::wait_for_decision(cluster, meta, &response.session_id, &response.approval_id);
             is_decided = matches!(timeout_at(deadline, deciding).await, Ok(Ok(_)));
         }
         // If the wait times out or this node shuts down, return the HITL verdict so that the caller
         // can retry.
         if !is_decided {
-            let approval = approval(cluster, asked, &answer).await?;
-            return Ok(to_decision(answer, approval));
+            let approval = approval_details(cluster, meta, &response).await?;
+            return Ok(to_decision(response, approval));
         }
         // With `follow_approval`, the cluster finds the approval by tool and arguments, because a
         // different request may have opened it.
-        if !question.follow_approval {
-            question.approval_id.clone_from(&answer.approval_id);
+        if !request.follow_approval {
+            request.approval_id.clone_from(&response.approval_id);
         }
-        awaited_approval = answer.approval_id;
+        awaited_approval = response.approval_id;
     }
 }
 
 /// Replaces the arguments with their digest if the request exceeds `max` bytes. Rules cannot
 /// inspect such arguments (specification, section 9).
-fn replace_large_params(question: &mut proto::PreExecRequest, max: usize) {
-    if question.encoded_len() > max
-        && let Ok(canonical) = canonical_params(&question.params_json)
+fn replace_large_params(request: &mut proto::PreExecRequest, max: usize) {
+    if request.encoded_len() > max
+        && let Ok(canonical) = canonical_params(&request.params_json)
     {
-        question.tool_params_hash = Digest::sha256(canonical.as_bytes()).as_bytes().to_vec();
-        question.params_json.clear();
+        request.tool_params_hash = Digest::sha256(canonical.as_bytes()).as_bytes().to_vec();
+        request.params_json.clear();
     }
 }
 
 /// Fetches the approver's note and the successor for a denied call. The result is empty if no
 /// approval request was involved.
-async fn approval(
+async fn approval_details(
     cluster: &RpcClient,
-    asked: &RequestMeta,
-    answer: &proto::PreExecResponse,
+    meta: &RequestMeta,
+    response: &proto::PreExecResponse,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
-    if answer.verdict() != proto::Verdict::Deny || answer.approval_id.is_empty() {
+    if response.verdict() != proto::Verdict::Deny || response.approval_id.is_empty() {
         return Ok(proto::WaitApprovalResponse::default());
     }
-    match approvals::look(cluster, asked, &answer.session_id, &answer.approval_id).await {
+    match approvals::current_state(cluster, meta, &response.session_id, &response.approval_id).await {
         // The approval request is deleted after an hour, but the denial remains valid.
         Err(failure) if failure.code == Code::NotFound => Ok(proto::WaitApprovalResponse::default()),
         result => result,
@@ -335,14 +335,14 @@ const MODEL_PARAMS_BYTES_MAX: usize = 4 << 10;
 
 /// Builds the message that the model reads when a call is not run. It tells the model what to do
 /// next, because a model that only sees a denial tends to look for a workaround.
-fn model_message(answer: &proto::PreExecResponse, approval: &proto::WaitApprovalResponse) -> Option<String> {
-    let mut explanation = format!("{} ({})", answer.human_readable_reason, answer.reason);
+fn model_message(response: &proto::PreExecResponse, approval: &proto::WaitApprovalResponse) -> Option<String> {
+    let mut explanation = format!("{} ({})", response.human_readable_reason, response.reason);
     if !approval.note.is_empty() {
         explanation = format!("{explanation} The approver's note: \"{}\".", approval.note);
     }
     let edited = approval.successor.as_ref().map(|successor| &successor.params_json);
     let edited = edited.filter(|params| (1..=MODEL_PARAMS_BYTES_MAX).contains(&params.len()));
-    let text = match answer.verdict() {
+    let text = match response.verdict() {
         proto::Verdict::Allow => return None,
         _ if let Some(params) = edited => format!(
             "Haltgate did not run this call: {explanation} Call the tool again with exactly these arguments: {}",
@@ -351,19 +351,19 @@ fn model_message(answer: &proto::PreExecResponse, approval: &proto::WaitApproval
         proto::Verdict::Hitl => format!(
             "Haltgate requires human approval for this call (approval {}). Do not retry it now, and do not try to achieve the \
              same result in another way.{}",
-            answer.approval_id,
-            if answer.reason.starts_with("policy:") { format!(" {explanation}") } else { String::new() }
+            response.approval_id,
+            if response.reason.starts_with("policy:") { format!(" {explanation}") } else { String::new() }
         ),
-        _ if answer.reason == "session_paused" => {
+        _ if response.reason == "session_paused" => {
             "Haltgate is waiting for an approver to decide on another call. You can retry this call after that.".to_owned()
         }
-        _ if answer.reason.starts_with("run_halted") => format!(
+        _ if response.reason.starts_with("run_halted") => format!(
             "Haltgate has stopped this run: {explanation} Stop working and tell the user. You can retry the same call after the user \
              confirms that the run may continue."
         ),
-        _ if answer.retry_after_ms > 0 => format!(
+        _ if response.retry_after_ms > 0 => format!(
             "Haltgate temporarily denied this call: {explanation} You can retry it in {} s.",
-            answer.retry_after_ms.div_ceil(1_000)
+            response.retry_after_ms.div_ceil(1_000)
         ),
         _ => format!(
             "Haltgate denied this call: {explanation} Do not retry it or try to achieve the same result in another way. Tell the user what happened."
@@ -372,34 +372,34 @@ fn model_message(answer: &proto::PreExecResponse, approval: &proto::WaitApproval
     Some(text)
 }
 
-fn to_decision(answer: proto::PreExecResponse, approval: proto::WaitApprovalResponse) -> Decision {
-    let verdict = answer.verdict();
+fn to_decision(response: proto::PreExecResponse, approval: proto::WaitApprovalResponse) -> Decision {
+    let verdict = response.verdict();
     let is_pending = verdict == proto::Verdict::Hitl;
     Decision {
         verdict: verdict.as_str_name(),
-        model_message: model_message(&answer, &approval),
-        reason: answer.reason,
-        message: answer.human_readable_reason,
-        session: answer.session_id,
-        call: Uint64String(answer.call_number),
-        request_id: answer.request_id,
-        replayed: answer.replayed,
+        model_message: model_message(&response, &approval),
+        reason: response.reason,
+        message: response.human_readable_reason,
+        session: response.session_id,
+        call: Uint64String(response.call_number),
+        request_id: response.request_id,
+        replayed: response.replayed,
         approval: is_pending.then_some(Pending {
-            id: answer.approval_id,
-            expires_at: time(answer.approval_expires_at_ns),
+            id: response.approval_id,
+            expires_at: time(response.approval_expires_at_ns),
         }),
         successor: approval.successor.and_then(Successor::read),
-        budget: answer.budget_remaining_nanos.map(|nanos| Budget {
+        budget: response.budget_remaining_nanos.map(|nanos| Budget {
             remaining: Amount(decision::NanoUsd::new(nanos)),
             remaining_nanos: nanos.to_string(),
         }),
-        retry_after_ms: answer.retry_after_ms,
-        warnings: answer.warnings,
-        blocked_by: some(answer.blocked_by_scope),
-        ticket: some(tickets::text(&answer.authorization)),
-        log_index: Uint64String(answer.log_index),
-        halt_epoch: Uint64String(answer.halt_epoch),
-        audit_sequence: Uint64String(answer.audit_sequence),
+        retry_after_ms: response.retry_after_ms,
+        warnings: response.warnings,
+        blocked_by: non_empty(response.blocked_by_scope),
+        ticket: non_empty(tickets::encode(&response.authorization)),
+        log_index: Uint64String(response.log_index),
+        halt_epoch: Uint64String(response.halt_epoch),
+        audit_sequence: Uint64String(response.audit_sequence),
     }
 }
 
@@ -409,18 +409,18 @@ fn to_decision(answer: proto::PreExecResponse, approval: proto::WaitApprovalResp
 #[utoipa::path(
     post, path = "/v1/calls/outcome", request_body = Outcome,
     params(("Idempotency-Key" = Option<String>, Header, description = "Required for a partial outcome.")),
-    responses((status = OK, body = OutcomeResponse), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = OutcomeResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn report_outcome(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<OutcomeResponse>, Problem> {
     if outcome.call.is_empty() {
         return Err(ValidationError::new("call", "must be the request_id of the call").into());
     }
-    let session = sessions::find(&cluster, &asked, outcome.run()).await?;
-    settle(&cluster, &asked, session, outcome).await
+    let session = sessions::find(&cluster, &meta, outcome.run()).await?;
+    settle(&cluster, &meta, session, outcome).await
 }
 
 /// Report the outcome of a call in an existing session
@@ -428,24 +428,24 @@ pub async fn report_outcome(
     post, path = "/v1/sessions/{session}/calls/{call}/outcome", request_body = Outcome,
     params(("session" = String, Path), ("call" = String, Path, description = "The call's request_id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Required for a partial outcome.")),
-    responses((status = OK, body = OutcomeResponse), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = OutcomeResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn report_session_outcome(
     State(cluster): State<RpcClient>,
     Path((session, call)): Path<(String, String)>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<OutcomeResponse>, Problem> {
     reject_session_fields(&outcome.run())?;
     if !std::mem::replace(&mut outcome.call, call).is_empty() {
         return Err(ValidationError::new("call", "must be omitted because the path identifies the call").into());
     }
-    settle(&cluster, &asked, session, outcome).await
+    settle(&cluster, &meta, session, outcome).await
 }
 
 async fn settle(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     session: String,
     outcome: Outcome,
 ) -> Result<Json<OutcomeResponse>, Problem> {
@@ -469,11 +469,11 @@ async fn settle(
         result_hash,
         partial: outcome.partial,
         labels: outcome.labels,
-        request_id: asked.request_id()?,
+        request_id: meta.request_id()?,
         call_request_id: call.clone(),
         ..proto::PostExecNotification::default()
     };
-    cluster.ask(asked, report).await?;
+    cluster.call(meta, report).await?;
     Ok(Json(OutcomeResponse { session, call }))
 }
 

@@ -11,8 +11,8 @@ use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
 
 use crate::extract::RequestMeta;
-use crate::json_types::some;
-use crate::problem::{Problem, Written};
+use crate::json_types::non_empty;
+use crate::problem::{Problem, ProblemDetails};
 use crate::routes::approvals;
 use crate::rpc_client::RpcClient;
 
@@ -37,17 +37,17 @@ pub struct Control {
 #[utoipa::path(
     get, path = "/v1/sessions/{session}/events", params(("session" = String, Path)),
     responses((status = OK, body = Control, content_type = "text/event-stream"),
-        (status = "default", body = Written, content_type = "application/problem+json"))
+        (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn watch_session(
     State(cluster): State<RpcClient>,
     Path(session): Path<String>,
-    asked: RequestMeta,
+    meta: RequestMeta,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
     let watch = proto::WatchControlRequest {
         session_ids: vec![session],
     };
-    let updates = cluster.follow(&asked, watch).await?;
+    let updates = cluster.subscribe(&meta, watch).await?;
     // An error ends the stream. The client reconnects and receives the current state again.
     let events = updates.take_while(|update| std::future::ready(update.is_ok()));
     let events = events.filter_map(|update| std::future::ready(update.ok().and_then(event).map(Ok)));
@@ -65,11 +65,11 @@ fn event(update: proto::WatchControlResponse) -> Option<Event> {
         proto::ControlKind::Approval => "approval",
     };
     let control = Control {
-        status: approvals::word(update.approval_status()),
-        session: some(update.session_id),
-        reason: some(update.reason),
-        note: some(update.note),
-        approval: some(update.approval_id),
+        status: approvals::status_name(update.approval_status()),
+        session: non_empty(update.session_id),
+        reason: non_empty(update.reason),
+        note: non_empty(update.note),
+        approval: non_empty(update.approval_id),
     };
     Event::default().event(name).json_data(control).ok()
 }

@@ -11,8 +11,8 @@ use wire::{RpcError, ValidationError};
 
 use crate::extract::RequestMeta;
 use crate::extract::json::Body;
-use crate::json_types::{Amount, Uint64String, pairs, some};
-use crate::problem::{Problem, Written};
+use crate::json_types::{Amount, Uint64String, pairs, non_empty};
+use crate::problem::{Problem, ProblemDetails};
 use crate::rpc_client::RpcClient;
 
 /// The settings of the session for one run of an agent.
@@ -75,35 +75,35 @@ pub struct HeartbeatResponse {
 #[utoipa::path(
     post, path = "/v1/sessions", request_body = Run,
     params(("Idempotency-Key" = Option<String>, Header, description = "Required if there is no `session_key`.")),
-    responses((status = OK, body = Session), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Session), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn open_session(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Body(run): Body<Run>,
 ) -> Result<Json<Session>, Problem> {
     let request_id = match run.session_key.is_empty() {
-        true => asked.needed_id()?,
+        true => meta.required_request_id()?,
         // The idempotency key is not used in this case, but it is still validated.
-        false => asked.request_id().map(|_| String::new())?,
+        false => meta.request_id().map(|_| String::new())?,
     };
-    let session = register(&cluster, &asked, run, request_id).await?;
+    let session = register(&cluster, &meta, run, request_id).await?;
     Ok(Json(Session { session }))
 }
 
 /// Finds or opens the session for `session_key`. The key is required, because a retry would
 /// otherwise open a new session and count as a new call.
-pub async fn find(cluster: &RpcClient, asked: &RequestMeta, run: Run) -> Result<String, RpcError> {
+pub async fn find(cluster: &RpcClient, meta: &RequestMeta, run: Run) -> Result<String, RpcError> {
     if run.session_key.is_empty() {
         let message = "is required: choose a name for this run, such as run-42, and send it with every call";
         return Err(ValidationError::new("session_key", message).into());
     }
-    register(cluster, asked, run, String::new()).await
+    register(cluster, meta, run, String::new()).await
 }
 
 async fn register(
     cluster: &RpcClient,
-    asked: &RequestMeta,
+    meta: &RequestMeta,
     run: Run,
     request_id: String,
 ) -> Result<String, RpcError> {
@@ -117,24 +117,24 @@ async fn register(
         request_id,
         ..proto::RegisterRequest::default()
     };
-    Ok(cluster.ask(asked, register).await?.session_id)
+    Ok(cluster.call(meta, register).await?.session_id)
 }
 
 /// Get the state of a session
 #[utoipa::path(
     get, path = "/v1/sessions/{session}", params(("session" = String, Path)),
-    responses((status = OK, body = SessionState), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = SessionState), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn get_session(
     State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    asked: RequestMeta,
+    meta: RequestMeta,
 ) -> Result<Json<SessionState>, Problem> {
     let request = proto::GetSessionStateRequest {
         session_id,
         allow_stale: false,
     };
-    let state = cluster.ask(&asked, request).await?;
+    let state = cluster.call(&meta, request).await?;
     let has_account = state.budget_initial_usd > 0.0;
     let remaining = wire::money::signed("budget", state.budget_remaining_usd)?;
     Ok(Json(SessionState {
@@ -144,8 +144,8 @@ pub async fn get_session(
         agent: state.agent_id,
         organization: state.organization_id,
         total_calls: Uint64String(state.total_calls),
-        circuit: some(state.circuit_trip_reason),
-        halted_by: some(state.halted_by),
+        circuit: non_empty(state.circuit_trip_reason),
+        halted_by: non_empty(state.halted_by),
         labels: state.labels.into_iter().collect(),
     }))
 }
@@ -155,22 +155,22 @@ pub async fn get_session(
 /// Send one every 30 seconds to prevent the session from becoming stale.
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/heartbeat", params(("session" = String, Path)),
-    responses((status = OK, body = HeartbeatResponse), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = HeartbeatResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn heartbeat(
     State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    asked: RequestMeta,
+    meta: RequestMeta,
 ) -> Result<Json<HeartbeatResponse>, Problem> {
     let request = proto::Heartbeat {
         session_id,
         ..proto::Heartbeat::default()
     };
-    let response = cluster.ask(&asked, request).await?;
+    let response = cluster.call(&meta, request).await?;
     Ok(Json(HeartbeatResponse {
         session: response.session_id,
         halted: response.halted,
-        halt_reason: some(response.halt_reason),
+        halt_reason: non_empty(response.halt_reason),
     }))
 }
 
@@ -179,17 +179,17 @@ pub async fn heartbeat(
 /// Outstanding holds are settled according to the session's guard.
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/end", params(("session" = String, Path)),
-    responses((status = OK, body = Session), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Session), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn end_session(
     State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    asked: RequestMeta,
+    meta: RequestMeta,
 ) -> Result<Json<Session>, Problem> {
     let end = proto::EndSessionRequest {
         session_id,
-        request_id: asked.request_id()?,
+        request_id: meta.request_id()?,
     };
-    let session = cluster.ask(&asked, end).await?.session_id;
+    let session = cluster.call(&meta, end).await?.session_id;
     Ok(Json(Session { session }))
 }

@@ -11,8 +11,8 @@ use wire::proto::shackle::v1 as proto;
 
 use crate::extract::RequestMeta;
 use crate::extract::json::Body;
-use crate::json_types::some;
-use crate::problem::{Problem, Written};
+use crate::json_types::non_empty;
+use crate::problem::{Problem, ProblemDetails};
 use crate::rpc_client::RpcClient;
 
 /// A ticket from an ALLOW decision.
@@ -44,21 +44,21 @@ pub struct Redeemable {
 #[utoipa::path(
     post, path = "/v1/tickets/redeem", request_body = Ticket,
     params(("Idempotency-Key" = String, Header)),
-    responses((status = OK, body = Redeemed), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Redeemed), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn redeem_ticket(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemed>, Problem> {
     let redeem = proto::RedeemRequest {
         authorization: decode(&ticket)?,
-        request_id: asked.needed_id()?,
+        request_id: meta.required_request_id()?,
     };
-    let response = cluster.ask(&asked, redeem).await?;
+    let response = cluster.call(&meta, redeem).await?;
     Ok(Json(Redeemed {
         redeemed: response.redeemed,
-        reason: some(response.reason),
+        reason: non_empty(response.reason),
     }))
 }
 
@@ -67,20 +67,20 @@ pub async fn redeem_ticket(
 /// Checks whether the ticket can be redeemed now, without consuming it.
 #[utoipa::path(
     post, path = "/v1/tickets/verify", request_body = Ticket,
-    responses((status = OK, body = Redeemable), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Redeemable), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn verify_ticket(
     State(cluster): State<RpcClient>,
-    asked: RequestMeta,
+    meta: RequestMeta,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemable>, Problem> {
     let verify = proto::VerifyAuthorizationRequest {
         authorization: decode(&ticket)?,
     };
-    let response = cluster.ask(&asked, verify).await?;
+    let response = cluster.call(&meta, verify).await?;
     Ok(Json(Redeemable {
         redeemable: response.redeemable,
-        reason: some(response.reason),
+        reason: non_empty(response.reason),
     }))
 }
 

@@ -117,7 +117,7 @@ pub async fn open_console(
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {
         signing_unavailable,
-        url: format!("{url}{}?link={}", console::ENTER, token.secret()),
+        url: format!("{url}{}?link={}", console::SIGN_IN_PATH, token.secret()),
         secret: token.secret().to_owned(),
         expires_at_ns: wire::agent::nanoseconds(opened.expires_at),
         log_index: opened.place.log_index,
