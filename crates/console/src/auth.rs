@@ -33,7 +33,7 @@ const LOGIN_TIMEOUT_SECS: u32 = 600;
 /// person could be using an unattended browser.
 const RECENT_LOGIN_MAX_AGE: Duration = Duration::from_secs(15 * 60);
 
-/// The user who made a request. The server authenticates the user and stores this in the request's
+/// The authenticated user of a request. The server stores this in the request's
 /// extensions as an `Arc`.
 #[derive(Debug)]
 pub struct AuthenticatedUser {

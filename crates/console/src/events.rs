@@ -1,4 +1,4 @@
-//! The server-sent event stream that tells pages when to refresh. Events carry no data; the page
+//! The server-sent event stream that triggers page refreshes. Events carry no data; the page
 //! fetches itself again.
 
 use std::convert::Infallible;

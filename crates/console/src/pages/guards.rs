@@ -129,7 +129,7 @@ async fn preview_changes(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfF
     Ok(all![
         tag("h2").children(format!("Changes to {scope}")),
         (current.scope != scope)
-            .then(|| tag("p").children(format!("This scope has no guard of its own and inherits from {}.", current.scope))),
+            .then(|| tag("p").children(format!("This scope has no guard and inherits from {}.", current.scope))),
         rows(changed.map(change).collect(), "No changes."),
     ])
 }

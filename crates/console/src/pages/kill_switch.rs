@@ -265,7 +265,7 @@ fn form(ctx: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
                     field("Incident ID", text("incident_id").attr("value", &draft.incident_id)),
                     tag("label")
                         .class("checkbox")
-                        .children(all![two_person, " Require two people to release"]),
+                        .children(all![two_person, " Apply the two-person rule to the release"]),
                 ]
             ),
             tag("button").class("stop").attr("id", "stop").children(label),
@@ -364,7 +364,7 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
             ("Expires", time(halt.until_ns)),
             (
                 "Release",
-                (if halt.two_person { "requires two people" } else { "" }).into()
+                (if halt.two_person { "two-person rule" } else { "" }).into()
             ),
             ("Release requested by", (&halt.release_requested_by).into()),
         ]),

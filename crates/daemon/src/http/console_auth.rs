@@ -103,7 +103,7 @@ impl HttpState {
         let user = AuthenticatedUser {
             name: identity.to_string(),
             organization: identity.organization().map(|own| own.as_str().to_owned()),
-            may: Rpc::ALL.iter().filter(may).copied().collect(),
+            allowed_rpcs: Rpc::ALL.iter().filter(may).copied().collect(),
             login,
             signed_in_ago: self.signed_in_ago(&caller),
         };

@@ -437,10 +437,10 @@ async fn what_nobody_can_show_is_approved_by_who_types_so() {
     };
     let first = get(&site, browser, &path).await;
     browser.cookie = first.cookie();
-    assert!(first.text.contains("Approve unseen"), "{}", first.text);
+    assert!(first.text.contains("Approve without reviewing"), "{}", first.text);
     assert!(!first.text.contains("Approve this call"));
     let page = get(&site, browser, &path).await;
-    for (typed, status) in [("", 409), ("yes", 409), ("approve unseen", 200)] {
+    for (typed, status) in [("", 409), ("yes", 409), ("approve without reviewing", 200)] {
         let fields = [
             ("form", page.hidden("form")),
             ("request_id", "without_params"),

@@ -54,7 +54,7 @@ where
     let visitor = AuthenticatedUser {
         name: HOSTILE.to_owned(),
         organization: None,
-        may: Rpc::ALL.iter().copied().collect(),
+        allowed_rpcs: Rpc::ALL.iter().copied().collect(),
         login: Login::Certificate,
         signed_in_ago: Duration::ZERO,
     };

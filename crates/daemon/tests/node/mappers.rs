@@ -201,7 +201,7 @@ async fn a_model_reads_what_a_person_said_and_changed() {
     }
     assert!(
         told.iter()
-            .all(|why| why.contains("They said: \"seven will do\".")),
+            .all(|why| why.contains("The approver's note: \"seven will do\".")),
         "{told:?}"
     );
     assert!(

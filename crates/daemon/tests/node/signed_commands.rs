@@ -175,7 +175,7 @@ async fn a_browser_releases_where_its_person_signed_for_its_link() {
             cookie: opened.cookie(),
         })
         .await;
-        assert_eq!(said.contains("Not released"), !is_signed, "{said}");
+        assert_eq!(said.contains("Could not release"), !is_signed, "{said}");
     }
     site.stop().await;
 }

@@ -97,7 +97,7 @@ pub async fn evaluation(
     headers: HeaderMap,
     Body(evaluation): Body<Evaluation>,
 ) -> Result<Json<Value>, Problem> {
-    let call = call(evaluation, &request_id(&headers), 0)?;
+    let tool_call = to_tool_call(evaluation, &request_id(&headers), 0)?;
     Ok(Json(decide(&cluster, &meta, tool_call).await?.response))
 }
 
@@ -121,7 +121,7 @@ pub async fn evaluations(
     if list.evaluations.len() > EVALUATIONS_MAX {
         return Err(ValidationError::new("evaluations", "must contain at most 100 items").into());
     }
-    let mut answers = Vec::with_capacity(list.evaluations.len());
+    let mut responses = Vec::with_capacity(list.evaluations.len());
     // Once the cluster is unavailable, the remaining evaluations fail without waiting for their own
     // timeouts.
     let mut unavailable = None;
@@ -141,7 +141,7 @@ pub async fn evaluations(
             unavailable = Some(decided.clone());
         }
         let decision = decided.allowed_session.is_some();
-        answers.push(decided.response);
+        responses.push(decided.response);
         if list.options.evaluations_semantic.ends(decision) {
             break;
         }
@@ -163,12 +163,12 @@ pub async fn evaluations(
             }
         };
         for index in indexes {
-            if let Some(response) = answers.get_mut(index) {
+            if let Some(response) = responses.get_mut(index) {
                 response.clone_from(&denial);
             }
         }
     }
-    Ok(Json(json!({ "evaluations": answers })))
+    Ok(Json(json!({ "evaluations": responses })))
 }
 
 /// The result of one evaluation.
@@ -338,9 +338,9 @@ mod tests {
             ..Evaluation::default()
         };
         let each = list.evaluations.into_iter().map(|item| item.or(&defaults));
-        let meta: Vec<_> = each.map(|item| to_tool_call(item, "r", 0).unwrap()).collect();
-        assert_eq!((&*meta[0].agent, &*meta[0].tool), ("bot-1", "pay"));
-        assert_eq!((&*meta[1].agent, &*meta[1].tool), ("bot-2", "read"));
+        let calls: Vec<_> = each.map(|item| to_tool_call(item, "r", 0).unwrap()).collect();
+        assert_eq!((&*calls[0].agent, &*calls[0].tool), ("bot-1", "pay"));
+        assert_eq!((&*calls[1].agent, &*calls[1].tool), ("bot-2", "read"));
         assert!(to_tool_call(Evaluation::default(), "r", 0).is_err());
     }
 

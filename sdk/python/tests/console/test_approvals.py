@@ -47,8 +47,8 @@ def test_keyboard_alone_can_approve_halt_and_release(cluster: Cluster, signed_in
     response = cluster.submit_call("typed", amount=1)
     use_keyboard(page.get_by_role("link", name="typed"))
     for button, confirmation in [
-        ("Put off", "Put off."),
-        ("Hand up", "Handed up."),
+        ("Defer", "Deferred."),
+        ("Escalate", "Escalated."),
         ("Approve this call", "Approved."),
     ]:
         assert not response.done()
@@ -66,7 +66,7 @@ def test_keyboard_alone_can_approve_halt_and_release(cluster: Cluster, signed_in
     use_keyboard(page.get_by_label("Reason"), "runaway\n")
     use_keyboard(page.get_by_text("Release org/acme…"))
     use_keyboard(page.get_by_label("Justification"), "over\n")
-    expect(page.get_by_text("Nothing is stopped.")).to_be_visible()
+    expect(page.get_by_text("There are no active halts.")).to_be_visible()
     use_keyboard(page.get_by_role("button", name="Sign out"))
     expect(page.get_by_role("heading", name="Signed out")).to_be_visible()
 
@@ -135,7 +135,7 @@ def test_request_that_expires_while_displayed_cannot_be_approved(
     cluster.put_guard(ALWAYS_REQUIRE_APPROVAL)
     static.goto(live.url)
     assert response.result(30)["verdict"] == "DENY"
-    expect(live.get_by_role("main")).to_contain_text("its time was over, nothing runs")
+    expect(live.get_by_role("main")).to_contain_text("expired without running")
     expect(live.get_by_role("button", name="Approve this call")).to_have_count(0)
     assert press(static, "Approve this call") == 409
     expect(static.get_by_role("alert")).to_contain_text("expired")
@@ -150,10 +150,10 @@ def test_approving_without_the_arguments_requires_confirmation(signed_in: OpenPa
             shutil.rmtree(directory)
         cluster.start(0, 1, 2)
         assert press(page, "Approve this call") == 409
-        expect(page.get_by_text("SHA-256 of them")).to_be_visible()
-        assert press(page, "Approve unseen") == 409
-        page.get_by_label("type: approve unseen").fill("approve unseen")
-        assert press(page, "Approve unseen") == 200
+        expect(page.get_by_text("SHA-256 digest of the arguments")).to_be_visible()
+        assert press(page, "Approve without reviewing") == 409
+        page.get_by_label("type: approve without reviewing").fill("approve without reviewing")
+        assert press(page, "Approve without reviewing") == 200
 
 
 def test_halt_without_quorum_is_reported_as_unconfirmed(signed_in: OpenPage) -> None:

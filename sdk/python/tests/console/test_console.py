@@ -45,7 +45,7 @@ def assert_accessible(page: Page) -> None:
 def refresh_live_region(page: Page) -> None:
     """Forces a refresh of the page's live region, and waits for it to complete."""
     page.evaluate("document.getElementById('live-region').dataset.old = 'yes'")
-    page.evaluate("last = ''; look()")
+    page.evaluate("last = ''; refresh()")
     expect(page.locator("#live-region[data-old]")).to_have_count(0, timeout=30_000)
 
 
@@ -79,14 +79,14 @@ def test_approver_can_reject_or_edit_a_call(cluster: Cluster, signed_in: OpenPag
     rejected = cluster.submit_call("wire", amount=1)
     page.get_by_role("link", name="wire").click()
     page.get_by_role("button", name="Reject this call").click()
-    expect(page.get_by_text("The call does not run.")).to_be_visible()
+    expect(page.get_by_text("The call will not run.")).to_be_visible()
     assert rejected.result(30)["verdict"] == "DENY"
 
     page.get_by_role("link", name="Approvals", exact=True).click()
     edited = cluster.submit_call("transfer", amount=9_000)
     page.get_by_role("link", name="transfer").click()
     page.get_by_text("Edit the arguments").click()
-    page.get_by_label("Arguments that may run instead").fill('{"amount": 9}')
+    page.get_by_label("Replacement arguments").fill('{"amount": 9}')
     page.get_by_role("button", name="Approve the edited call").click()
     expect(page.get_by_text("Approved as edited")).to_be_visible()
     response = edited.result(30)
@@ -113,7 +113,7 @@ def test_second_approver_gets_a_conflict_that_names_the_first(
     ) as response_info:
         second.get_by_role("button", name=f"{decision} this call").click()
     assert response_info.value.status == 409
-    expect(second.get_by_text("Nothing was decided.")).to_be_visible()
+    expect(second.get_by_text("Your decision was not recorded.")).to_be_visible()
     expect(second.get_by_text("Decided by")).to_contain_text("org/acme/approver/ada")
     assert response.result(30)["verdict"] == "ALLOW"
 
@@ -145,7 +145,7 @@ def test_halt_is_shown_as_complete_only_after_every_node_confirms(
         page.get_by_label("Scope").fill("org/acme")
         page.get_by_label("Reason").fill("runaway")
         page.get_by_role("button", name="Stop org/acme" if script else "Stop", exact=True).click()
-        active_halts = page.get_by_role("region", name="In force")
+        active_halts = page.get_by_role("region", name="Active halts")
         expect(active_halts.get_by_text("node 3: unreachable")).to_be_visible()
         expect(active_halts.get_by_text("confirmed", exact=False).first).to_be_visible()
         expect(page.get_by_text(re.compile("is stopped"))).to_have_count(0)
@@ -162,7 +162,7 @@ def test_halt_is_shown_as_complete_only_after_every_node_confirms(
     page.get_by_label("Justification").fill("it was a test")
     page.get_by_role("button", name="Release org/acme").click()
     expect(page.get_by_text("released on every node")).to_be_visible()
-    expect(page.get_by_text("Nothing is stopped.")).to_be_visible()
+    expect(page.get_by_text("There are no active halts.")).to_be_visible()
 
 
 def test_release_form_keeps_its_scope_across_a_live_refresh(
@@ -226,19 +226,19 @@ def test_global_halt_requires_typed_confirmation(
 def test_guard_can_be_previewed_saved_and_checked(cluster: Cluster, signed_in: OpenPage) -> None:
     page = signed_in("admin")
     page.get_by_role("link", name="Guards").click()
-    page.get_by_text("Put the guard of another scope…").click()
+    page.get_by_text("Add a guard for another scope…").click()
     page.get_by_role("textbox", name="Scope").fill("org/initech")
-    page.get_by_role("textbox", name="The whole guard").fill("max_total_calls = 7\nmax_repeat = 1")
-    page.get_by_role("button", name="Show what would change").click()
+    page.get_by_role("textbox", name="Guard file").fill("max_total_calls = 7\nmax_repeat = 1")
+    page.get_by_role("button", name="Preview changes").click()
     expect(page.get_by_role("alert")).to_contain_text("max_repeat")
-    draft = page.get_by_role("region", name="Not put yet")
-    draft.get_by_label("The whole guard").fill("max_total_calls = 7")
-    draft.get_by_role("button", name="Show what would change").click()
-    expect(page.get_by_text("max_total_calls: ")).to_contain_text("then 7")
+    draft = page.get_by_role("region", name="Unsaved draft")
+    draft.get_by_label("Guard file").fill("max_total_calls = 7")
+    draft.get_by_role("button", name="Preview changes").click()
+    expect(page.get_by_text("max_total_calls: ")).to_contain_text("to 7")
     draft.get_by_label("Justification").fill("a trial")
-    draft.get_by_role("button", name="Put this guard").click()
-    expect(page.get_by_text("The guard of org/initech was put.")).to_be_visible()
-    page.get_by_text("What would a call get?").click()
+    draft.get_by_role("button", name="Save guard").click()
+    expect(page.get_by_text("The guard for org/initech was saved.")).to_be_visible()
+    page.get_by_text("Test a call…").click()
     page.get_by_label("Agent or session").fill("org/initech/agent/bot-1")
     page.get_by_role("textbox", name="Tool").fill("search")
     page.get_by_role("button", name="Check this call").click()
@@ -251,11 +251,11 @@ def test_audit_page_filters_by_session_and_verifies_entries(
     session = cluster.submit_call("browse", "0s").result(30)["session"]
     page = signed_in("admin")
     page.goto(f"{cluster.url}/console/sessions/{session}")
-    page.get_by_role("link", name="What happened to this session").click()
+    page.get_by_role("link", name="View audit entries").click()
     expect(page.get_by_role("listitem").filter(has_text="browse").first).to_be_visible()
     page.get_by_role("link", name="Audit").click()
-    page.get_by_role("button", name="Prove the newest").click()
-    expect(page.get_by_text("are whole and signed")).to_be_visible()
+    page.get_by_role("button", name="Verify the latest").click()
+    expect(page.get_by_text("are intact and signed")).to_be_visible()
 
 
 def test_console_session_is_valid_on_every_node_until_revoked(
@@ -277,7 +277,7 @@ def test_live_indicator_tracks_node_availability(cluster: Cluster, signed_in: Op
     expect(page.get_by_text("Live", exact=True)).to_be_visible()
     cluster.nodes[0].send_signal(signal.SIGSTOP)
     try:
-        expect(page.get_by_text("Not live")).to_be_visible(timeout=6_000)
+        expect(page.get_by_text("Disconnected")).to_be_visible(timeout=6_000)
     finally:
         cluster.nodes[0].send_signal(signal.SIGCONT)
     expect(page.get_by_text("Live", exact=True)).to_be_visible(timeout=15_000)
@@ -300,7 +300,7 @@ def test_ten_consoles_reconnect_after_the_leader_is_killed(
     cluster.nodes[killed].wait()
     deadline = time.monotonic() + 5
     for page in pages:
-        expect(page.get_by_text("Not live")).to_be_visible(
+        expect(page.get_by_text("Disconnected")).to_be_visible(
             timeout=max(1, 1_000 * (deadline - time.monotonic()))
         )
     tools = [f"missed-{number}" for number in range(3)]
