@@ -39,10 +39,10 @@ pub struct ChannelConfig {
     #[serde(default)]
     notify_after_seconds: u64,
     /// Whether to notify about kill switch changes. Default: true.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     halts: bool,
     /// Whether to notify when a meter reaches an alert threshold. Default: true.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     budget_alert: bool,
     /// Whether notifications include the call's arguments. Default: false, because arguments can
     /// contain secrets and the receiver retains them.

@@ -185,7 +185,7 @@ impl Message {
             url,
             params: None,
             open_request: None,
-            body: json!({ "type": kind, "timestamp": time(entry.timestamp), "data": data }),
+            body: json!({ "type": kind, "timestamp": format_time(entry.timestamp), "data": data }),
         }
     }
 }
@@ -213,7 +213,7 @@ fn approval_details(approval: &Approval) -> String {
 async fn fetch_params(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<String> {
     let age = node.progress().log_time.since(approval.opened_at);
     for delay in PARAMS_FETCH_DELAYS_MS {
-        tokio::format_time::sleep(Duration::from_millis(delay)).await;
+        tokio::time::sleep(Duration::from_millis(delay)).await;
         if let Some(bytes) = node
             .pending_params().get(&approval.organization, id, ParamsKind::Call)
             .await

@@ -286,8 +286,8 @@ mod tests {
         slack.decide.as_mut().unwrap().signing_secret = secret_file.path().to_owned();
         let now = 1_531_420_620;
         let (signature, posted) = body("U1");
-        let pressed = slack
-            .pressed("1531420618", &signature, posted.as_bytes(), now)
+        let action = slack
+            .verify_click("1531420618", &signature, posted.as_bytes(), now)
             .unwrap();
         let super::ButtonAction {
             decision,
@@ -295,21 +295,21 @@ mod tests {
             info_digest,
             identity,
             ..
-        } = &pressed;
+        } = &action;
         assert_eq!(
             (decision.as_str(), approval.as_str(), info_digest.as_slice()),
             ("approve", "apr_1", &[1, 1][..])
         );
         assert_eq!(identity.as_deref(), Some("org/acme/approver/ada"));
         let redelivered = slack
-            .pressed("1531420618", &signature, posted.as_bytes(), now + 9)
+            .verify_click("1531420618", &signature, posted.as_bytes(), now + 9)
             .unwrap();
-        assert_eq!(redelivered, pressed, "a redelivered click must parse to the same action");
+        assert_eq!(redelivered, action, "a redelivered click must parse to the same action");
 
         let (unmapped_signature, unmapped_body) = body("U2");
         assert_eq!(
             slack
-                .pressed("1531420618", &unmapped_signature, unmapped_body.as_bytes(), now)
+                .verify_click("1531420618", &unmapped_signature, unmapped_body.as_bytes(), now)
                 .unwrap()
                 .identity,
             None
@@ -328,7 +328,7 @@ mod tests {
             ("missing signature", "1531420618", "", &posted, now),
         ] {
             assert_eq!(
-                slack.pressed(timestamp, signature, body.as_bytes(), now),
+                slack.verify_click(timestamp, signature, body.as_bytes(), now),
                 None,
                 "{case}"
             );

@@ -118,7 +118,7 @@ fn push_escaped(output: &mut String, c: char, preserve: bool) {
         '&' => output.push_str("&amp;"),
         '<' => output.push_str("&lt;"),
         '>' => output.push_str("&gt;"),
-        '"' => written.push_str("&quot;"),
+        '"' => output.push_str("&quot;"),
         '\'' => output.push_str("&#39;"),
         c if preserve || is_visible(c) => output.push(c),
         c => output.push_str(&escape(c)),

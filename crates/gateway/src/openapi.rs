@@ -159,8 +159,8 @@ fn add_constraints(body: &mut Value) {
             Some(pattern) => member["pattern"] = json!(format!("^({pattern})?$")),
             None if member.get("propertyNames").is_some() => {
                 member["propertyNames"]["pattern"] = json!(format!("^[ -~]{{1,{PAIR_KEY_BYTES_MAX}}}$"));
-                let text = json!({ "type": "string", "maxLength": PAIR_VALUE_BYTES_MAX, "description": "The maximum length is measured in bytes." });
-                member["additionalProperties"] = pattern;
+                let value = json!({ "type": "string", "maxLength": PAIR_VALUE_BYTES_MAX, "description": "The maximum length is measured in bytes." });
+                member["additionalProperties"] = value;
                 member["maxProperties"] = json!(PAIRS_MAX);
             }
             None => {}

@@ -154,7 +154,7 @@ impl HttpClient {
         let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
         let name = ServerName::try_from(host.clone()).map_err(|_not_a_name| invalid_url())?;
         let host_header = HeaderValue::from_str(authority.as_str()).map_err(|_not_text| invalid_url())?;
-        parts.headers.insert(HOST, shown);
+        parts.headers.insert(HOST, host_header);
         parts.uri = parts
             .uri
             .path_and_query()

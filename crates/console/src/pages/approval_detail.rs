@@ -230,7 +230,7 @@ async fn budget(cluster: &RpcClient, meta: &RequestMeta, approval: &admin::Appro
     all![
         dollars(remaining),
         " (",
-        dollars(left.saturating_sub(approval.estimate_nanos)),
+        dollars(remaining.saturating_sub(approval.estimate_nanos)),
         " after this call)"
     ]
 }

@@ -125,7 +125,7 @@ async fn engage(
         return Ok(Notice::warning(message));
     }
     Ok(match missing.is_empty() {
-        true => Notice::action(format!("{}: {result_text}.", draft.scope)),
+        true => Notice::success(format!("{}: {result_text}.", draft.scope)),
         false => Notice::warning(unconfirmed_message(&draft.scope, "engaged", &missing)),
     })
 }
@@ -144,7 +144,7 @@ async fn release(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> 
             let missing = not_confirmed(&response.nodes, response.halt_epoch);
             match (response.needs_second_approver, missing.is_empty()) {
                 (true, _) => Notice::warning(format!("{scope}: {result_text}.")),
-                (false, true) => Notice::action(format!("{scope}: {result_text}.")),
+                (false, true) => Notice::success(format!("{scope}: {result_text}.")),
                 (false, false) => Notice::warning(unconfirmed_message(&scope, "released", &missing)),
             }
         }

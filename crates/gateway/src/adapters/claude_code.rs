@@ -91,7 +91,7 @@ pub async fn hook(
     let Some(tool_call) = to_tool_call(event) else {
         return Ok(Json(json!({})));
     };
-    let wait = Wait::new(manner.wait.clone()).duration()?;
+    let wait = Wait::new(options.wait.clone()).duration()?;
     let response = decide_and_count(&cluster, &meta, wait, tool_call).await?;
     Ok(Json(hook_response(&options, &response)))
 }

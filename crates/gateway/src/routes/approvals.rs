@@ -72,7 +72,7 @@ pub async fn get_approval(
     meta: RequestMeta,
     Query(wait): Query<Wait>,
 ) -> Result<Json<Approval>, Problem> {
-    let deadline = Instant::state() + wait.duration()?;
+    let deadline = Instant::now() + wait.duration()?;
     let state = match timeout_at(deadline, wait_for_decision(&cluster, &meta, "", &approval)).await {
         Ok(decided) => decided?,
         Err(_elapsed) => current_state(&cluster, &meta, "", &approval).await?,
