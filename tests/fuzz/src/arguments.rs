@@ -1,4 +1,4 @@
-//! A call's arguments: their canonical form, the inspectors, expressions over them.
+//! Fuzz targets for call parameters: canonicalization, the inspectors and rule expressions.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -10,14 +10,14 @@ use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Expr};
 use decision::{Pattern, Signal, Signals, ToolName, params};
 
-/// Of the argument `it`: each kind in each of its dialects.
+/// The inspections to apply to the parameter named `it`, one for each kind and dialect.
 static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
     use Dialect::{Argv, Generic, Literal, Mssql, Mysql, Postgres, Sqlite};
-    let row = |kind, dialects: &[Dialect], known: &str| {
+    let row = |kind, dialects: &[Dialect], allowlist: &str| {
         let inspect = |&dialect| Inspect {
             path: vec!["it".to_owned()],
             kind,
-            allowlist: known.split(", ").map(|it| Pattern::parse(it).unwrap()).collect(),
+            allowlist: allowlist.split(", ").map(|pattern| Pattern::parse(pattern).unwrap()).collect(),
             dialect,
             optional: false,
         };
@@ -47,14 +47,14 @@ fn argument(text: &str) -> Value<'_> {
     Value::Object(vec![("it".into(), Value::String(text.into()))])
 }
 
-/// Leaves out what is not UTF-8, so that every execution reaches the inspector.
-fn letters(bytes: &[u8]) -> String {
+/// Drops invalid UTF-8, so that every execution reaches the inspector.
+fn valid_utf8(bytes: &[u8]) -> String {
     bytes.utf8_chunks().map(|chunk| chunk.valid()).collect()
 }
 
-/// A text that is proven harmless hides no harm that follows it.
+/// Checks that input which is proven harmless loses that proof when a harmful suffix is appended.
 pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
-    let (text, dialects) = (letters(bytes), &INSPECTIONS[&kind]);
+    let (text, dialects) = (valid_utf8(bytes), &INSPECTIONS[&kind]);
     let inspect = &dialects[bytes.len() % dialects.len()];
     let is_proven = |text: &str| signals([inspect], &argument(text)).has(Signals::PROOFS);
     if is_proven(&text) {
@@ -63,7 +63,7 @@ pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
             Kind::Sql => text + "\n;DROP TABLE t",
             Kind::Path => text + &"/..".repeat(bytes.len() + 3),
             Kind::Mail => text + ",eve@evil.example",
-            // What follows a host is that host's.
+            // A suffix cannot change the host of a URL.
             Kind::Url => return Some(()),
         };
         assert!(!is_proven(&longer), "{longer:?} as {}", inspect.dialect);
@@ -71,9 +71,10 @@ pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The two that see every string, secrets and disguises: an invisible character hides no secret.
+/// Runs the two inspectors that see every string (secrets and confusable characters), and checks
+/// that inserting an invisible character does not hide a secret.
 pub fn text(bytes: &[u8]) -> Option<()> {
-    let mut text = letters(bytes);
+    let mut text = valid_utf8(bytes);
     let secrets = Signals::from_slice(&[Signal::SecretKey, Signal::SecretToken, Signal::SecretPrivateKey]);
     if signals([], &argument(&text)).has(secrets) && text.is_ascii() {
         text.insert(text.len() / 2, '\u{200b}');
@@ -82,7 +83,8 @@ pub fn text(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// What is taken is JSON for another parser, too; its canonical form is its own; inspectors take it in any shape.
+/// Checks that accepted input is also valid for `serde_json`, that its canonical form has the same
+/// digest, and that the inspectors handle values of any shape.
 pub fn json(bytes: &[u8]) -> Option<()> {
     let canonical = params::canonical_params(bytes).ok()?;
     serde_json::from_slice::<serde_json::Value>(bytes).unwrap();
@@ -90,20 +92,21 @@ pub fn json(bytes: &[u8]) -> Option<()> {
     assert_eq!((read.digest, read.opaque), (again.digest, again.opaque));
     read.numbers();
     signals(
-        INSPECTIONS.values().flat_map(|it| it.iter().take(2)),
+        INSPECTIONS.values().flat_map(|dialects| dialects.iter().take(2)),
         &read.value.unwrap(),
     );
     Some(())
 }
 
+/// Parses a rule expression and evaluates it against fixed parameters.
 pub fn expr(bytes: &[u8]) -> Option<()> {
-    let expr = Expr::parse(&letters(bytes)).ok()?;
+    let expr = Expr::parse(&valid_utf8(bytes)).ok()?;
     let params = r#"{"a":[1,-2.5,"x",[null]],"b":true,"n":9223372036854775807,"o":{"e":1e300},"s":"aä"}"#;
-    let asked = CallInput {
+    let input = CallInput {
         tool: &ToolName::parse("pay").unwrap(),
         tags: &BTreeMap::new(),
         params: Some(&Value::parse(params.as_bytes(), 8).unwrap()),
     };
-    expr.evaluate(&asked, &CallContext::default(), &mut Fuel::default())
+    expr.evaluate(&input, &CallContext::default(), &mut Fuel::default())
         .map(drop)
 }

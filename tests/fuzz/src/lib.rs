@@ -1,13 +1,14 @@
-//! What the fuzzer runs (README.md here): everything that reads bytes from outside, and what must hold of what it read.
+//! Fuzz targets for the code that parses untrusted input. Each target feeds bytes to a parser and
+//! asserts properties of the result. See README.md in this directory.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "a panic is a finding"
+    reason = "a panic is how a fuzz target reports a bug"
 )]
 
 mod arguments;
-// The reader of exports is part of a binary.
+// The export parser belongs to a binary crate, so it is included by path.
 #[cfg(feature = "node")]
 #[path = "../../../crates/cli/src/export.rs"]
 pub mod export;
@@ -17,9 +18,10 @@ mod rules;
 
 use decision::catalog::Kind;
 
-/// Panics at a finding; none where the input is refused.
+/// A fuzz target. It panics if it finds a bug, and returns `None` if the parser rejects the input.
 pub type Target = fn(&[u8]) -> Option<()>;
 
+/// All fuzz targets, by name.
 pub const TARGETS: &[(&str, Target)] = &[
     ("shell", |bytes| arguments::inspector(Kind::Shell, bytes)),
     ("sql", |bytes| arguments::inspector(Kind::Sql, bytes)),
@@ -29,7 +31,7 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("text", arguments::text),
     ("json", arguments::json),
     ("expr", arguments::expr),
-    ("decide", rules::agree),
+    ("decide", rules::matches_reference),
     #[cfg(feature = "node")]
     ("pre_exec", node::pre_exec),
     #[cfg(feature = "node")]
@@ -49,5 +51,5 @@ pub const TARGETS: &[(&str, Target)] = &[
     #[cfg(feature = "node")]
     ("checkpoint", node::checkpoint),
     #[cfg(feature = "node")]
-    ("order", node::order),
+    ("signed_command", node::signed_command),
 ];

@@ -1,4 +1,5 @@
-//! libFuzzer on the target that `FUZZ_TARGET` names. Any panic ends it, also one that would have been caught.
+//! Runs libFuzzer on the target named by `FUZZ_TARGET`. Any panic aborts the run, including one
+//! that production code would catch.
 
 #![no_main]
 
@@ -7,7 +8,7 @@ use std::sync::LazyLock;
 static TARGET: LazyLock<fuzz::Target> = LazyLock::new(|| {
     let wanted = std::env::var("FUZZ_TARGET").unwrap_or_default();
     let found = fuzz::TARGETS.iter().find(|(name, _)| *name == wanted);
-    found.expect("FUZZ_TARGET names a target").1
+    found.expect("FUZZ_TARGET must be the name of a fuzz target").1
 });
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -1,4 +1,4 @@
-//! What comes from clients, peers, disks and files.
+//! Fuzz targets for the data that a node reads from clients, peers, storage and files.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -20,17 +20,19 @@ use wire::proto::shackle::v1::PreExecRequest;
 
 use crate::export::Line;
 
-/// Whoever writes a value down finds the same value there: else a node that restarts parts from the others.
-fn rests<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug>(value: T) {
+/// Asserts that a value survives encoding and decoding. Otherwise, a node would diverge from its
+/// peers after a restart.
+fn assert_round_trips<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug>(value: T) {
     assert_eq!(
         minicbor::decode::<T>(&machine::row::bytes(&value)).unwrap(),
         value
     );
 }
 
+/// Parses a PreExec request.
 pub fn pre_exec(bytes: &[u8]) -> Option<()> {
     let message = PreExecRequest::decode(bytes).ok()?;
-    rests(
+    assert_round_trips(
         wire::agent::pre_exec(&message, Principal::of_cluster("x"))
             .ok()?
             .call,
@@ -38,28 +40,29 @@ pub fn pre_exec(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
+/// Decodes a Raft log entry.
 pub fn log_entry(bytes: &[u8]) -> Option<()> {
     if let openraft::EntryPayload::Normal(payload) = store::decode_entry(bytes).ok()?.payload {
-        rests(payload.decode().ok()?);
+        assert_round_trips(payload.decode().ok()?);
     }
     Some(())
 }
 
-/// As a peer forwards it.
+/// Decodes a command as a peer would forward it.
 pub fn command(bytes: &[u8]) -> Option<()> {
-    minicbor::decode::<machine::Command>(bytes).ok().map(rests)
+    minicbor::decode::<machine::Command>(bytes).ok().map(assert_round_trips)
 }
 
-/// Or an audit entry, as the archive keeps it and peers send it.
+/// Decodes a state row, or an audit entry as it is archived and sent between peers.
 pub fn row(bytes: &[u8]) -> Option<()> {
     if let Ok(entry) = minicbor::decode::<Entry>(bytes) {
-        look_into(&entry);
-        rests(entry);
+        interpret_entry(&entry);
+        assert_round_trips(entry);
     }
-    minicbor::decode::<machine::row::Row>(bytes).ok().map(rests)
+    minicbor::decode::<machine::row::Row>(bytes).ok().map(assert_round_trips)
 }
 
-fn look_into(entry: &Entry) {
+fn interpret_entry(entry: &Entry) {
     _ = (
         Detail::of(entry),
         audit::facts::lines(entry),
@@ -68,7 +71,8 @@ fn look_into(entry: &Entry) {
     _ = KeyRing::default().learn(entry);
 }
 
-/// A description; and records, received and installed under the hashes that a hostile peer would give them.
+/// Decodes the input as snapshot metadata. Also installs it as snapshot contents with matching
+/// hashes, as a malicious peer could.
 pub fn snapshot(bytes: &[u8]) -> Option<()> {
     if let Ok(info) = SnapshotInfo::decode(bytes) {
         assert_eq!(SnapshotInfo::decode(&info.encode()).unwrap(), info);
@@ -100,14 +104,14 @@ pub fn snapshot(bytes: &[u8]) -> Option<()> {
     install.now_or_never().unwrap()
 }
 
-/// Lines of an export, from any entry on.
+/// Parses and verifies an audit log export, which may start at any entry.
 pub fn export(bytes: &[u8]) -> Option<()> {
     let mut verifier = None;
     for line in str::from_utf8(bytes).ok()?.lines() {
         match serde_json::from_str(line).ok()? {
             Line::Entry(line) => {
                 let entry = Entry::try_from(*line).ok()?;
-                look_into(&entry);
+                interpret_entry(&entry);
                 let start = match entry.sequence {
                     1 => Start::Genesis,
                     sequence => Start::At { sequence },
@@ -124,14 +128,16 @@ pub fn export(bytes: &[u8]) -> Option<()> {
     verifier?.finish(Unsealed::Allow).ok().map(drop)
 }
 
+/// Parses a node configuration file, including its guard.
 pub fn config(bytes: &[u8]) -> Option<()> {
     let (text, nowhere) = (str::from_utf8(bytes).ok()?, Path::new("/nowhere"));
     let config = daemon::Config::parse(text, nowhere, nowhere, std::iter::empty()).ok()?;
     _ = (config.raft_options(), config.members(), config.console_url());
-    config.default_guard().ok().map(rests)
+    config.default_guard().ok().map(assert_round_trips)
 }
 
-/// A certificate, or its URI names. An identity has one spelling: it is revoked by that.
+/// Parses a certificate or a list of URI names. Checks that an identity has exactly one spelling,
+/// because revocation matches on it.
 pub fn spiffe(bytes: &[u8]) -> Option<()> {
     _ = Identity::from_certificate("d", bytes);
     let mut uris = str::from_utf8(bytes).ok()?.split(' ');
@@ -140,7 +146,8 @@ pub fn spiffe(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Alone or in a proof, which a request to a witness is read like; and a witness's key.
+/// Parses the input as a witness key, an inclusion proof and a checkpoint. Witness requests are
+/// parsed in the same way as inclusion proofs.
 pub fn checkpoint(bytes: &[u8]) -> Option<()> {
     let text = str::from_utf8(bytes).ok()?;
     _ = text.parse::<WitnessKey>();
@@ -155,8 +162,9 @@ pub fn checkpoint(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// What people sign, and their certificates. The keys under these authorities have signed one statement: no other holds.
-pub fn order(bytes: &[u8]) -> Option<()> {
+/// Parses a signed command and its certificates. The trusted keys have signed exactly one
+/// statement, so no other statement may verify.
+pub fn signed_command(bytes: &[u8]) -> Option<()> {
     static KNOWN: LazyLock<(TrustStore, Proof)> = LazyLock::new(|| {
         let authorities = include_str!("../../../crates/audit/src/signed_command/golden/authorities.txt");
         let proof = include_str!("../../../crates/audit/src/signed_command/golden/ed25519.txt");
@@ -170,6 +178,6 @@ pub fn order(bytes: &[u8]) -> Option<()> {
     }
     let proof = Proof::parse(text)?;
     authorities.check(&proof).ok()?;
-    assert!(proof.signed.iter().all(|(said, _)| *said == signed.signed[0].0));
+    assert!(proof.signed.iter().all(|(statement, _)| *statement == signed.signed[0].0));
     Some(())
 }

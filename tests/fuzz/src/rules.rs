@@ -1,4 +1,6 @@
-//! The ten rules a second time, as the tables of docs/internals/specification.md 7 and 8.3, sharing no function with `decide`.
+//! A reference implementation of the ten SP/1.0 rules, for differential fuzzing. It follows the
+//! tables in sections 7 and 8.3 of docs/internals/specification.md and shares no code with
+//! `decide`.
 
 use decision::Verdict::{Allow, Deny, Hitl};
 use decision::{
@@ -6,8 +8,9 @@ use decision::{
     decide,
 };
 
-pub fn agree(bytes: &[u8]) -> Option<()> {
-    let facts = Dice(bytes).facts();
+/// Checks that `decide` returns the same verdict and reason as the reference implementation.
+pub fn matches_reference(bytes: &[u8]) -> Option<()> {
+    let facts = Generator(bytes).facts();
     let decided = decide(&facts);
     assert_eq!(
         (decided.verdict, decided.reason.to_string().as_str()),
@@ -19,7 +22,7 @@ pub fn agree(bytes: &[u8]) -> Option<()> {
 
 type Answer = (Verdict, &'static str);
 
-fn first(table: &[(bool, Verdict, &'static str)]) -> Answer {
+fn first_match(table: &[(bool, Verdict, &'static str)]) -> Answer {
     let (_, verdict, reason) = table.iter().find(|(matches, ..)| *matches).unwrap();
     (*verdict, reason)
 }
@@ -27,22 +30,22 @@ fn first(table: &[(bool, Verdict, &'static str)]) -> Answer {
 #[rustfmt::skip]
 fn rules(f: &Facts<'_>) -> Answer {
     let wide = |amount: NanoUsd| i128::from(amount.nanos());
-    let (initial, left) = f.budget.map_or((0, 0), |it| (wide(it.initial), wide(it.available)));
-    let counts = f.budget.is_some() && !f.budget_off;
-    let overrun = counts && left - wide(f.estimate) < 0;
+    let (initial, left) = f.budget.map_or((0, 0), |budget| (wide(budget.initial), wide(budget.available)));
+    let active = f.budget.is_some() && !f.budget_off;
+    let overrun = active && left - wide(f.estimate) < 0;
     let low = matches!(f.hitl, HitlRule::OnThreshold(ratio)
         if initial > 0 && left * 1_000_000_000 <= initial * i128::from(ratio.parts()));
     let amplified = f.error_amplification && f.last_error_signal && f.repeats > 0;
     let repeated = f.max_repeat.is_some_and(|max| f.repeats + u32::from(amplified) >= max);
-    let over = f.transition.is_some_and(|it| it.terminal.is_some());
-    let (said, why) = f.transition.map_or((Deny, ""), |it| transition(&it, f));
-    first(&[
+    let over = f.transition.is_some_and(|t| t.terminal.is_some());
+    let (kind, reason) = f.transition.map_or((Deny, ""), |t| transition(&t, f));
+    first_match(&[
         (f.malformed,                           Deny,  "policy_violation:malformed_input"),
         (f.circuit_tripped,                     Deny,  "circuit_open"),
         (f.nonce_seen && over,                  Deny,  "policy_violation:duplicate_resume_no_effect"),
         (f.nonce_seen,                          Deny,  "policy_violation:duplicate_nonce"),
-        (f.transition.is_some(),                said,  why),
-        (counts && left <= 0,                   Deny,  "budget_exhausted"),
+        (f.transition.is_some(),                kind,  reason),
+        (active && left <= 0,                   Deny,  "budget_exhausted"),
         (overrun && f.hitl != HitlRule::OnDeny, Deny,  "budget_overrun"),
         (f.same_tool && repeated,               Deny,  "max_repeat_exceeded"),
         (overrun,                               Hitl,  "budget_overrun"),
@@ -58,8 +61,8 @@ fn transition(t: &Transition, f: &Facts<'_>) -> Answer {
     let is = |word| t.decision.as_str() == word;
     let (nonce, digest) =
         if is("modify") { (t.successor_nonce, t.successor_digest) } else { (t.original_nonce, t.original_digest) };
-    let is_original = f.nonce.is_some_and(|it| t.original_nonce == Some(it));
-    first(&[
+    let is_original = f.nonce.is_some_and(|nonce| t.original_nonce == Some(nonce));
+    first_match(&[
         (is("unknown"),                            Deny,  "hitl_transition:unknown_decision"),
         (t.terminal.is_some() && t.resume_attempt, Deny,  "policy_violation:duplicate_resume_no_effect"),
         (is("reject"),                             Deny,  "hitl_transition:reject"),
@@ -74,20 +77,21 @@ fn transition(t: &Transition, f: &Facts<'_>) -> Answer {
     ])
 }
 
-/// A byte a choice, among few values, so that they often meet.
-struct Dice<'b>(&'b [u8]);
+/// Builds facts from fuzzer input. Each byte chooses among a few values, so that equal values and
+/// boundary cases are frequent.
+struct Generator<'b>(&'b [u8]);
 
-impl Dice<'_> {
-    fn of<T: Copy>(&mut self, values: &[T]) -> T {
+impl Generator<'_> {
+    fn choose<T: Copy>(&mut self, values: &[T]) -> T {
         values[usize::from(*self.0.split_off_first().unwrap_or(&0)) % values.len()]
     }
 
     fn flag(&mut self) -> bool {
-        self.of(&[false, false, true])
+        self.choose(&[false, false, true])
     }
 
     fn money(&mut self) -> NanoUsd {
-        let near = self.of(&[
+        let near = self.choose(&[
             0,
             2,
             5,
@@ -97,22 +101,22 @@ impl Dice<'_> {
             i64::MAX - 1,
             i64::MIN + 1,
         ]);
-        NanoUsd::new(near + self.of(&[0, 1, -1]))
+        NanoUsd::new(near + self.choose(&[0, 1, -1]))
     }
 
     fn nonce(&mut self) -> Option<u64> {
-        self.of(&[None, Some(0), Some(u64::MAX)])
+        self.choose(&[None, Some(0), Some(u64::MAX)])
     }
 
     fn digest(&mut self) -> Option<Digest> {
-        self.of(&[None, Some([0; 32]), Some([1; 32])]).map(Digest::new)
+        self.choose(&[None, Some([0; 32]), Some([1; 32])]).map(Digest::new)
     }
 
-    /// With every extension unset.
+    /// Generates facts in which all of Haltgate's extensions to SP/1.0 are unset.
     fn facts(&mut self) -> Facts<'static> {
-        let ratio = PerBillion::new(self.of(&[0, 1, 200_000_000, 500_000_000, 1_000_000_000])).unwrap();
+        let ratio = PerBillion::new(self.choose(&[0, 1, 200_000_000, 500_000_000, 1_000_000_000])).unwrap();
         Facts {
-            hitl: self.of(&[
+            hitl: self.choose(&[
                 HitlRule::Never,
                 HitlRule::OnDeny,
                 HitlRule::OnThreshold(ratio),
@@ -124,8 +128,8 @@ impl Dice<'_> {
             }),
             budget_off: self.flag(),
             estimate: self.money(),
-            max_repeat: self.of(&[None, Some(1), Some(2), Some(3), Some(u32::MAX)]),
-            repeats: self.of(&[0, 1, 2, 3, u32::MAX - 1]),
+            max_repeat: self.choose(&[None, Some(1), Some(2), Some(3), Some(u32::MAX)]),
+            repeats: self.choose(&[0, 1, 2, 3, u32::MAX - 1]),
             same_tool: self.flag(),
             last_error_signal: self.flag(),
             error_amplification: self.flag(),
@@ -133,12 +137,12 @@ impl Dice<'_> {
             nonce: self.nonce(),
             digest: self.digest(),
             transition: self.flag().then_some(Transition {
-                decision: self.of(HumanDecision::ALL),
+                decision: self.choose(HumanDecision::ALL),
                 original_nonce: self.nonce(),
                 original_digest: self.digest(),
                 successor_nonce: self.nonce(),
                 successor_digest: self.digest(),
-                terminal: self.flag().then_some(self.of(Terminal::ALL)),
+                terminal: self.flag().then_some(self.choose(Terminal::ALL)),
                 resume_attempt: self.flag(),
             }),
             nonce_seen: self.flag(),

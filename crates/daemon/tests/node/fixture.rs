@@ -1,4 +1,5 @@
-//! One node that formed its cluster by itself, and certificates for whoever calls it.
+//! The test fixture: a single-node cluster that runs in process, and a CA that issues its
+//! certificates.
 
 use std::error::Error;
 use std::fs;
@@ -31,14 +32,14 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 pub type Anything = Box<dyn Error + Send + Sync>;
 
-/// A certificate and its key, PEM.
+/// A PEM-encoded certificate with its private key and serial number.
 pub struct Pair {
     pub cert: String,
     pub key: String,
     pub serial: u64,
 }
 
-/// An authority.
+/// A self-signed certificate authority.
 pub struct Authority {
     pub pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -49,8 +50,8 @@ impl Authority {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // One name stands for one authority: its revocation list is found by it.
-        let name = format!("authority {}", SERIALS.fetch_add(1, Ordering::Relaxed));
+        // Each CA needs a unique name, because revocation lists are matched to CAs by name.
+        let name = format!("authority {}", NEXT_SERIAL.fetch_add(1, Ordering::Relaxed));
         params.distinguished_name.push(DnType::CommonName, name);
         let pem = params.self_signed(&key)?.pem();
         Ok(Self {
@@ -59,20 +60,22 @@ impl Authority {
         })
     }
 
+    /// Issues a long-lived certificate for the identity `spiffe://haltgate/{path}`.
     pub fn issue(&self, path: &str) -> Result<Pair, Anything> {
         self.issue_until(path, 2100)
     }
 
+    /// Issues a certificate that expires at the start of `year`.
     pub fn issue_until(&self, path: &str, year: i32) -> Result<Pair, Anything> {
         self.issue_to(path, rcgen::date_time_ymd(year, 1, 1), &[])
     }
 
-    /// Issues one that says what it may be used for.
+    /// Issues a certificate that is restricted to the given extended key usages.
     pub fn issue_as(&self, path: &str, uses: &[ExtendedKeyUsagePurpose]) -> Result<Pair, Anything> {
         self.issue_to(path, rcgen::date_time_ymd(2100, 1, 1), uses)
     }
 
-    /// Issues one that ends so soon.
+    /// Issues a certificate that expires after the duration `valid`.
     pub fn issue_for(&self, path: &str, valid: Duration) -> Result<Pair, Anything> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
         self.issue_to(path, rcgen::date_time_ymd(1970, 1, 1) + now + valid, &[])
@@ -92,7 +95,7 @@ impl Authority {
         params.not_before = rcgen::date_time_ymd(2001, 1, 1);
         params.not_after = not_after;
         params.extended_key_usages = uses.to_vec();
-        let serial = SERIALS.fetch_add(1, Ordering::Relaxed);
+        let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
         params.serial_number = Some(serial.into());
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.issuer)?.pem();
@@ -103,7 +106,7 @@ impl Authority {
         })
     }
 
-    /// The authority's list of the certificates that it has revoked.
+    /// Returns a PEM-encoded certificate revocation list (CRL) that contains `serials`.
     pub fn revoked(&self, serials: &[u64]) -> Result<String, Anything> {
         let at = rcgen::date_time_ymd(2020, 1, 1);
         let revoked = |serial: &u64| RevokedCertParams {
@@ -124,21 +127,24 @@ impl Authority {
     }
 }
 
+/// A running node, with its temporary directory and the CA that it trusts.
 pub struct Site {
     pub dir: PathBuf,
     pub authority: Authority,
     pub node: Option<Running>,
 }
 
-static SERIALS: AtomicU64 = AtomicU64::new(1_000);
-static SITES: AtomicU32 = AtomicU32::new(0);
+static NEXT_SERIAL: AtomicU64 = AtomicU64::new(1_000);
+static NEXT_NODE: AtomicU32 = AtomicU32::new(0);
 
 impl Site {
-    /// Starts a node with further settings, and waits until it decides. The clients here are generated ones, which sign nothing.
+    /// Starts a node with `settings` appended to its configuration, and waits until it is ready.
+    ///
+    /// Signed commands are not required, because the generated gRPC clients do not sign requests.
     pub async fn start(settings: &str) -> Result<Self, Anything> {
-        let number = SITES.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_NODE.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("haltgate-node-{}-{number}", std::process::id()));
-        let _absent = fs::remove_dir_all(&dir);
+        let _may_fail = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir)?;
         let authority = Authority::new()?;
         fs::write(dir.join("ca.pem"), &authority.pem)?;
@@ -173,14 +179,14 @@ impl Site {
         self.node.as_ref().map_or(0, |node| node.addresses().grpc.port())
     }
 
-    /// Sends bytes to the HTTPS port, and reads until it closes the connection.
-    pub async fn send(&self, shown: Option<&Pair>, request: &[u8]) -> Result<String, Anything> {
+    /// Sends raw bytes to the HTTPS port and reads until the node closes the connection.
+    pub async fn send(&self, client_cert: Option<&Pair>, request: &[u8]) -> Result<String, Anything> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.pem.as_bytes())?)?;
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_protocol_versions(&[&version::TLS13])?
             .with_root_certificates(roots);
-        let config = match shown {
+        let config = match client_cert {
             None => config.with_no_client_auth(),
             Some(Pair { cert, key, .. }) => config.with_client_auth_cert(
                 vec![CertificateDer::from_pem_slice(cert.as_bytes())?],
@@ -191,17 +197,18 @@ impl Site {
         let tcp = tokio::net::TcpStream::connect(address.ok_or("no HTTPS port")?).await?;
         let name = ServerName::try_from("localhost")?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
-        // A node answers one that is too long before its end, and closes: the answer is there to be read all the same.
-        let _cut_off = stream.write_all(request).await;
-        // TLS keeps what the socket did not take at once.
-        let _cut_off = stream.flush().await;
+        // The node responds to an oversized request early and closes the connection. The write then
+        // fails, but the response can still be read.
+        let _may_fail = stream.write_all(request).await;
+        // The TLS layer buffers data that the socket did not accept immediately.
+        let _may_fail = stream.flush().await;
         let mut answer = Vec::new();
-        // A connection may be closed without a word.
+        // The node may close the connection without a TLS `close_notify` alert.
         let _closed = stream.read_to_end(&mut answer).await;
         Ok(String::from_utf8(answer)?)
     }
 
-    /// Connects as somebody of this site's authority.
+    /// Connects to the gRPC port with a new certificate for the identity `path`.
     pub async fn connect(&self, path: &str) -> Result<Channel, Anything> {
         self.connect_with(Some(&self.authority.issue(path)?)).await
     }
@@ -218,7 +225,7 @@ impl Site {
             tls = tls.identity(Identity::from_pem(cert, key));
         }
         let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{port}"))?;
-        // Whoever reads nothing is soon seen to.
+        // A small flow control window applies backpressure quickly when a test stops reading.
         let endpoint = endpoint.initial_stream_window_size(65_535);
         Ok(endpoint.tls_config(tls)?.connect().await?)
     }
@@ -229,7 +236,7 @@ impl Site {
         ))
     }
 
-    /// Opens a session in an organization that has 5 dollars.
+    /// Gives the organization `acme` a budget of 5 USD, registers a session and returns its ID.
     pub async fn session(&self, agent: &mut ShackleDaemonClient<Channel>) -> Result<String, Anything> {
         let mut budgets = BudgetsClient::new(self.connect("cluster/admin/root").await?);
         budgets
@@ -247,7 +254,8 @@ impl Site {
         Ok(agent.register(register).await?.into_inner().session_id)
     }
 
-    /// The hash of all rows, once nothing moves any more.
+    /// Waits until the audit log is sealed and the state stops changing, and returns the state
+    /// hash.
     pub async fn state_hash(&self) -> Result<Vec<u8>, Anything> {
         let mut cluster = ClusterClient::new(self.connect("cluster/auditor/ayo").await?);
         let mut last = Vec::new();
@@ -267,10 +275,11 @@ impl Site {
             last = status.state_hash;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        Err("the state does not come to rest".into())
+        Err("timed out waiting for the state to stop changing".into())
     }
 
-    /// The newest entry of the log, once every audit entry is signed: the node writes nothing by itself then.
+    /// Waits until the audit log is sealed and returns the last Raft log index. After that, the
+    /// node writes nothing on its own.
     pub async fn last_entry(&self) -> Result<u64, Anything> {
         let mut cluster = ClusterClient::new(self.connect("cluster/auditor/ayo").await?);
         loop {
@@ -288,6 +297,7 @@ impl Site {
         }
     }
 
+    /// Sends a GET request to the plain HTTP port and returns the raw response.
     pub fn http(&self, path: &str) -> Result<String, Anything> {
         let address = self
             .node
@@ -308,10 +318,11 @@ impl Site {
         if let Some(node) = self.node.take() {
             node.stop().await;
         }
-        let _left = fs::remove_dir_all(&self.dir);
+        let _may_fail = fs::remove_dir_all(&self.dir);
     }
 }
 
+/// Installs `pair` as the node's certificate and key.
 pub fn write_pair(dir: &Path, pair: &Pair) -> Result<(), Anything> {
     fs::write(dir.join("node.pem"), &pair.cert)?;
     let key = dir.join("node.key");
@@ -320,6 +331,7 @@ pub fn write_pair(dir: &Path, pair: &Pair) -> Result<(), Anything> {
     Ok(())
 }
 
+/// Builds a request for a call that costs 0.25 USD and whose parameters depend on `number`.
 pub fn call(session_id: &str, number: u64) -> shackle::PreExecRequest {
     shackle::PreExecRequest {
         session_id: session_id.to_owned(),

@@ -1,4 +1,4 @@
-//! Guards in full over a node's real port: rules, lists of tools, trees, and what `Guards.Check` says beforehand.
+//! End-to-end tests of guards: policy rules, tool allowlists, guard hierarchies and `Guards.Check`.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
@@ -20,12 +20,12 @@ use crate::fixture::{Site, call};
 
 const BOT: &str = "org/acme/agent/bot-1";
 
-/// A guard as an operator's file has it.
-fn file(text: &str) -> shackle::GuardConfig {
+/// Parses the text of a guard file.
+fn parse_guard(text: &str) -> shackle::GuardConfig {
     toml::from_str(text).unwrap()
 }
 
-/// A site, its root, and one number a request.
+/// A node, a connection as the root admin, and a counter for generating request IDs.
 struct Acme {
     site: Site,
     root: Channel,
@@ -73,7 +73,7 @@ impl Acme {
     }
 }
 
-fn asks(session: &str, number: u64, tool: &str, params: &str) -> shackle::PreExecRequest {
+fn tool_call(session: &str, number: u64, tool: &str, params: &str) -> shackle::PreExecRequest {
     shackle::PreExecRequest {
         tool_name: tool.to_owned(),
         params_json: params.as_bytes().to_vec(),
@@ -81,24 +81,24 @@ fn asks(session: &str, number: u64, tool: &str, params: &str) -> shackle::PreExe
     }
 }
 
-/// The same call, only thought of.
-fn thought(asked: &shackle::PreExecRequest) -> admin::GuardsCheckRequest {
+/// Builds the `Guards.Check` request that is equivalent to a PreExec request.
+fn check_request(request: &shackle::PreExecRequest) -> admin::GuardsCheckRequest {
     admin::GuardsCheckRequest {
-        subject: Some(Subject::SessionId(asked.session_id.clone())),
-        tool_name: asked.tool_name.clone(),
-        params_json: asked.params_json.clone(),
+        subject: Some(Subject::SessionId(request.session_id.clone())),
+        tool_name: request.tool_name.clone(),
+        params_json: request.params_json.clone(),
         estimated_cost_nanos: Some(250_000_000),
-        tags: asked.tags.clone(),
+        tags: request.tags.clone(),
         ..Default::default()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_decide_as_checks_and_dry_runs_say() {
+async fn checks_and_dry_runs_agree_with_real_verdicts() {
     let mut acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     let session = acme.site.session(&mut agent).await.unwrap();
-    let rules = file(
+    let rules = parse_guard(
         r#"
         pause_scope = "call"
         ticket_ttl_seconds = 60
@@ -108,7 +108,7 @@ async fn rules_decide_as_checks_and_dry_runs_say() {
         tools = ["pay"]
         when = [{ path = ["amount"], op = "greater_than", values = ["100"] }]
         [[rules]]
-        id = "dear"
+        id = "expensive"
         effect = "cost"
         cost_usd = 0.5
         tags = [{ key = "model", matches = "large*" }]
@@ -122,56 +122,56 @@ async fn rules_decide_as_checks_and_dry_runs_say() {
     acme.put("org/acme", rules).await.unwrap();
     let tagged = shackle::PreExecRequest {
         tags: HashMap::from([("model".to_owned(), "large-1".to_owned())]),
-        ..asks(&session, 6, "search", r#"{"q":6}"#)
+        ..tool_call(&session, 6, "search", r#"{"q":6}"#)
     };
     let only_digest = shackle::PreExecRequest {
         params_json: Vec::new(),
         tool_params_hash: vec![7; 32],
-        ..asks(&session, 5, "pay", "")
+        ..tool_call(&session, 5, "pay", "")
     };
     let rows = [
         (
-            asks(&session, 1, "pay", r#"{"amount":100}"#),
+            tool_call(&session, 1, "pay", r#"{"amount":100}"#),
             "ALLOW",
             "within_thresholds",
             250,
         ),
         (
-            asks(&session, 2, "pay", r#"{"amount":100.5}"#),
+            tool_call(&session, 2, "pay", r#"{"amount":100.5}"#),
             "HITL",
             "policy:big",
             250,
         ),
-        // Nobody can say whether a text, or nothing, is more than 100.
+        // Comparing a string or a missing value with a number is an evaluation error.
         (
-            asks(&session, 3, "pay", r#"{"amount":"100.5"}"#),
+            tool_call(&session, 3, "pay", r#"{"amount":"100.5"}"#),
             "DENY",
             "policy:error",
             0,
         ),
-        (asks(&session, 4, "pay", "{}"), "DENY", "policy:error", 0),
+        (tool_call(&session, 4, "pay", "{}"), "DENY", "policy:error", 0),
         (only_digest, "DENY", "policy_violation:params_required", 0),
         (tagged, "ALLOW", "within_thresholds", 500),
-        (asks(&session, 7, "db.drop", "{}"), "DENY", "policy:no-db", 0),
-        (asks(&session, 8, "search", "{}"), "DENY", "circuit_open", 0),
+        (tool_call(&session, 7, "db.drop", "{}"), "DENY", "policy:no-db", 0),
+        (tool_call(&session, 8, "search", "{}"), "DENY", "circuit_open", 0),
     ];
-    for (asked, verdict, reason, hold_thousandths) in rows {
-        let checked = acme.check(thought(&asked)).await;
+    for (request, verdict, reason, hold_thousandths) in rows {
+        let checked = acme.check(check_request(&request)).await;
         let dry = shackle::PreExecRequest {
             dry_run: true,
-            ..asked.clone()
+            ..request.clone()
         };
         let dry = agent.pre_exec(dry).await.unwrap().into_inner();
-        let answer = agent.pre_exec(asked.clone()).await.unwrap().into_inner();
+        let answer = agent.pre_exec(request.clone()).await.unwrap().into_inner();
         let got = (answer.verdict().as_str_name(), answer.reason.as_str());
-        assert_eq!(got, (verdict, reason), "call {}", asked.call_number);
-        let said = (checked.verdict().as_str_name(), checked.reason.as_str());
-        assert_eq!(said, got, "call {} was checked", asked.call_number);
+        assert_eq!(got, (verdict, reason), "call {}", request.call_number);
+        let reasons = (checked.verdict().as_str_name(), checked.reason.as_str());
+        assert_eq!(reasons, got, "Guards.Check disagrees with PreExec on call {}", request.call_number);
         assert_eq!(checked.all_reasons[0], reason);
         assert_eq!(checked.hold_nanos, hold_thousandths * 1_000_000, "{reason}");
         assert_eq!(checked.guards, ["org/acme"]);
         assert_eq!(dry.reason, format!("dry_run:{reason}"));
-        // Only what may run has a ticket.
+        // Only an allowed call receives a ticket.
         assert_eq!(answer.authorization.is_empty(), verdict != "ALLOW", "{reason}");
         assert!(dry.authorization.is_empty(), "{reason}");
     }
@@ -181,17 +181,17 @@ async fn rules_decide_as_checks_and_dry_runs_say() {
     acme.site.stop().await;
 }
 
-/// A read is of its own moment, also where nothing was written for a while.
+/// Reads use the current time, even if no recent write has advanced log time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_time_has_ended_is_over_in_every_answer() {
+async fn reads_observe_expiry_without_a_write() {
     let mut acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     let session = acme.site.session(&mut agent).await.unwrap();
-    let brief = "ticket_ttl_seconds = 2\nwindow_duration_s = 2\nwindow_max_calls = 1";
-    acme.put("org/acme", file(brief)).await.unwrap();
+    let short_lived = "ticket_ttl_seconds = 2\nwindow_duration_s = 2\nwindow_max_calls = 1";
+    acme.put("org/acme", parse_guard(short_lived)).await.unwrap();
     let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     let next = call(&session, 2);
-    assert_eq!(acme.check(thought(&next)).await.reason, "window_exceeded");
+    assert_eq!(acme.check(check_request(&next)).await.reason, "window_exceeded");
     let index = acme.site.last_entry().await.unwrap();
     let until = Instant::now() + Duration::from_secs(6);
     loop {
@@ -204,51 +204,51 @@ async fn what_time_has_ended_is_over_in_every_answer() {
             ..next.clone()
         };
         let dry = agent.pre_exec(dry).await.unwrap().into_inner();
-        let said = (
+        let reasons = (
             verified.reason,
             dry.reason,
-            acme.check(thought(&next)).await.reason,
+            acme.check(check_request(&next)).await.reason,
         );
-        let over = (
+        let expected = (
             "delegation:ticket_expired",
             "dry_run:within_thresholds",
             "within_thresholds",
         );
-        if (&*said.0, &*said.1, &*said.2) == over {
+        if (&*reasons.0, &*reasons.1, &*reasons.2) == expected {
             break;
         }
-        assert!(Instant::now() < until, "{said:?}");
+        assert!(Instant::now() < until, "{reasons:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(
         acme.site.last_entry().await.unwrap(),
         index,
-        "nothing was written meanwhile"
+        "the test requires that nothing is written while it waits"
     );
     acme.site.stop().await;
 }
 
-/// Streams look for themselves every ten seconds only.
+/// Streams poll only every ten seconds, so an event that arrives within three seconds was pushed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_is_told_at_once_of_a_reset_circuit_and_of_a_guard_that_moves() {
+async fn control_stream_pushes_circuit_resets_and_guard_moves() {
     let mut acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
-    acme.put("org/acme/guard/halted", file("")).await.unwrap();
+    acme.put("org/acme/guard/halted", parse_guard("")).await.unwrap();
     let rule = "[[rules]]\nid = \"no\"\neffect = \"deny\"\ntrips = true\ntools = [\"wipe\"]";
-    acme.put(BOT, file(rule)).await.unwrap();
+    acme.put(BOT, parse_guard(rule)).await.unwrap();
     let session = acme.site.session(&mut agent).await.unwrap();
     let watch = shackle::WatchControlRequest {
         session_ids: vec![session.clone()],
     };
     let mut stream = agent.watch_control(watch).await.unwrap().into_inner();
-    let mut told = async || {
+    let mut next_event = async || {
         let next = tokio::time::timeout(Duration::from_secs(3), stream.message()).await;
         next.unwrap().unwrap().unwrap().kind()
     };
-    assert_eq!(told().await, shackle::ControlKind::Ready);
+    assert_eq!(next_event().await, shackle::ControlKind::Ready);
 
-    agent.pre_exec(asks(&session, 1, "wipe", "{}")).await.unwrap();
-    assert_eq!(told().await, shackle::ControlKind::Abort);
+    agent.pre_exec(tool_call(&session, 1, "wipe", "{}")).await.unwrap();
+    assert_eq!(next_event().await, shackle::ControlKind::Abort);
     let reset = admin::SessionsResetCircuitRequest {
         request_id: "reset".to_owned(),
         session_id: session.clone(),
@@ -259,9 +259,9 @@ async fn a_stream_is_told_at_once_of_a_reset_circuit_and_of_a_guard_that_moves()
         .reset_circuit(reset)
         .await
         .unwrap();
-    assert_eq!(told().await, shackle::ControlKind::Resume);
+    assert_eq!(next_event().await, shackle::ControlKind::Resume);
 
-    // Halted already: its guard brings the agent below what is.
+    // Halt a guard first, and then move the agent under it.
     let engage = admin::HaltsEngageRequest {
         request_id: "halt".to_owned(),
         scope: "org/acme/guard/halted".to_owned(),
@@ -270,30 +270,30 @@ async fn a_stream_is_told_at_once_of_a_reset_circuit_and_of_a_guard_that_moves()
         ..Default::default()
     };
     HaltsClient::new(acme.root.clone()).engage(engage).await.unwrap();
-    acme.put(BOT, file("parent_guard_id = \"halted\"")).await.unwrap();
-    assert_eq!(told().await, shackle::ControlKind::Halt);
+    acme.put(BOT, parse_guard("parent_guard_id = \"halted\"")).await.unwrap();
+    assert_eq!(next_event().await, shackle::ControlKind::Halt);
     acme.site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rule_holds_from_the_answer_to_its_put() {
+async fn rule_applies_as_soon_as_put_returns() {
     let mut acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     let session = acme.site.session(&mut agent).await.unwrap();
     for (number, rule) in (1..=12).zip(["a", "b", "c"].into_iter().cycle()) {
         let config = format!("[[rules]]\nid = \"{rule}\"\neffect = \"deny\"");
-        acme.put("default", file(&config)).await.unwrap();
+        acme.put("default", parse_guard(&config)).await.unwrap();
         let answer = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
         assert_eq!(answer.reason, format!("policy:{rule}"));
     }
-    acme.put("default", file("")).await.unwrap();
+    acme.put("default", parse_guard("")).await.unwrap();
     let answer = agent.pre_exec(call(&session, 13)).await.unwrap().into_inner();
     assert_eq!(answer.reason, "within_thresholds");
     acme.site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_list_of_tools_allows_none_and_no_list_allows_all() {
+async fn empty_tool_list_allows_none_and_absent_list_allows_all() {
     let mut acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     let session = acme.site.session(&mut agent).await.unwrap();
@@ -317,7 +317,7 @@ async fn an_empty_list_of_tools_allows_none_and_no_list_allows_all() {
         ),
     ];
     for (number, (config, reason)) in (1..).zip(rows) {
-        acme.put("org/acme", file(config)).await.unwrap();
+        acme.put("org/acme", parse_guard(config)).await.unwrap();
         let answer = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
         assert_eq!(answer.reason, reason, "{config}");
     }
@@ -325,15 +325,15 @@ async fn an_empty_list_of_tools_allows_none_and_no_list_allows_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_guard_is_replaced_at_the_version_that_was_seen() {
+async fn guard_put_rejects_a_stale_version_or_unknown_parent() {
     let mut acme = Acme::start().await;
-    assert_eq!(acme.put("org/acme", file("")).await.unwrap(), 1);
-    assert_eq!(acme.put("org/acme", file("version = 1")).await.unwrap(), 2);
-    let stale = acme.put("org/acme", file("version = 1")).await.unwrap_err();
+    assert_eq!(acme.put("org/acme", parse_guard("")).await.unwrap(), 1);
+    assert_eq!(acme.put("org/acme", parse_guard("version = 1")).await.unwrap(), 2);
+    let stale = acme.put("org/acme", parse_guard("version = 1")).await.unwrap_err();
     assert_eq!(RpcError::from_status(&stale).code, Code::RequestConflict);
-    assert_eq!(acme.put("org/acme", file("version = 0")).await.unwrap(), 3);
+    assert_eq!(acme.put("org/acme", parse_guard("version = 0")).await.unwrap(), 3);
     let orphan = acme
-        .put("org/acme/guard/a", file("parent_guard_id = \"none\""))
+        .put("org/acme/guard/a", parse_guard("parent_guard_id = \"none\""))
         .await;
     assert_eq!(
         RpcError::from_status(&orphan.unwrap_err()).code,
@@ -343,40 +343,40 @@ async fn a_guard_is_replaced_at_the_version_that_was_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_agents_share_the_account_of_a_tree() {
+async fn agents_share_the_budget_of_a_parent_guard() {
     let mut acme = Acme::start().await;
     let mut first = acme.site.agent().await.unwrap();
     acme.site.session(&mut first).await.unwrap();
     acme.put(
         "org/acme/guard/research",
-        file("budget_usd = 0.75\nagents = [\"bot-*\"]"),
+        parse_guard("budget_usd = 0.75\nagents = [\"bot-*\"]"),
     )
     .await
     .unwrap();
     let leaf = "parent_guard_id = \"research\"\nagents = [\"bot-2\"]\nmax_repeat_calls = 1";
-    acme.put("org/acme/guard/leaf", file(leaf)).await.unwrap();
+    acme.put("org/acme/guard/leaf", parse_guard(leaf)).await.unwrap();
 
     let second = acme.site.connect("org/acme/agent/bot-2").await.unwrap();
     let mut second = ShackleDaemonClient::new(second);
-    let under = |agent: &str, guard: &str| shackle::RegisterRequest {
+    let register_request = |agent: &str, guard: &str| shackle::RegisterRequest {
         agent_id: agent.to_owned(),
         guard_id: guard.to_owned(),
         ..Default::default()
     };
     let one = first
-        .register(under("bot-1", "research"))
+        .register(register_request("bot-1", "research"))
         .await
         .unwrap()
         .into_inner();
     let two = second
-        .register(under("bot-2", "leaf"))
+        .register(register_request("bot-2", "leaf"))
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(two.active_config.unwrap().max_repeat_calls, 1, "the tightest");
+    assert_eq!(two.active_config.unwrap().max_repeat_calls, 1, "the strictest limit must apply");
     assert!(
-        first.register(under("bot-1", "leaf")).await.is_err(),
-        "not for this agent"
+        first.register(register_request("bot-1", "leaf")).await.is_err(),
+        "the guard must reject an agent that it does not list"
     );
     let state = acme.state(&two.session_id).await;
     assert_eq!(
@@ -384,7 +384,7 @@ async fn two_agents_share_the_account_of_a_tree() {
         ["default", "org/acme/guard/research", "org/acme/guard/leaf"]
     );
 
-    let thought_of = admin::GuardsCheckRequest {
+    let new_session_check = admin::GuardsCheckRequest {
         subject: Some(Subject::Agent(BOT.to_owned())),
         guard_id: "research".to_owned(),
         tool_name: "tool".to_owned(),
@@ -400,7 +400,7 @@ async fn two_agents_share_the_account_of_a_tree() {
         (true, 3, "parent_guard_denied:research"),
     ];
     for (by_first, number, reason) in rows {
-        let checked = acme.check(thought_of.clone()).await;
+        let checked = acme.check(new_session_check.clone()).await;
         let answer = if by_first {
             first.pre_exec(call(&one.session_id, number)).await
         } else {
@@ -408,7 +408,7 @@ async fn two_agents_share_the_account_of_a_tree() {
         };
         let answer = answer.unwrap().into_inner();
         assert_eq!(answer.reason, reason, "call {number}");
-        assert_eq!(checked.reason, reason, "the next session would get the same");
+        assert_eq!(checked.reason, reason, "a new session must get the same reason");
         assert_eq!(checked.guards, ["default", "org/acme/guard/research"]);
     }
 
@@ -422,7 +422,7 @@ async fn two_agents_share_the_account_of_a_tree() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_correction_changes_what_was_spent_once_and_by_operators_only() {
+async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
     let acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     acme.site.session(&mut agent).await.unwrap();
@@ -446,7 +446,7 @@ async fn a_correction_changes_what_was_spent_once_and_by_operators_only() {
             .into_inner();
         assert_eq!(answer.account.unwrap().spent_nanos, spent);
     }
-    let wrong = [
+    let invalid = [
         adjust("c", 0),
         adjust("d", i64::MIN),
         adjust("e", -1_500_000_001),
@@ -455,7 +455,7 @@ async fn a_correction_changes_what_was_spent_once_and_by_operators_only() {
             ..adjust("f", 1)
         },
     ];
-    for request in wrong {
+    for request in invalid {
         let refused = budgets.adjust(request).await.unwrap_err();
         assert_eq!(RpcError::from_status(&refused).code, Code::InvalidRequest);
     }
@@ -468,9 +468,9 @@ async fn a_correction_changes_what_was_spent_once_and_by_operators_only() {
     acme.site.stop().await;
 }
 
-/// The shipped guard lets one report go 100 USD beyond its hold.
+/// The default guard charges at most 100 USD more than the hold for a single report.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_booked_is_counted() {
+async fn uncharged_cost_is_reported_in_metrics() {
     let acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     let session = acme.site.session(&mut agent).await.unwrap();
@@ -492,59 +492,59 @@ async fn what_is_not_booked_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_check_writes_nothing_and_reaches_no_further_than_its_caller() {
+async fn check_is_read_only_and_limited_to_the_callers_scope() {
     let acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     let session = acme.site.session(&mut agent).await.unwrap();
     let before = acme.site.state_hash().await.unwrap();
-    let of_agent = admin::GuardsCheckRequest {
+    let by_agent = admin::GuardsCheckRequest {
         subject: Some(Subject::Agent(BOT.to_owned())),
         tool_name: "tool".to_owned(),
         ..Default::default()
     };
-    let checked = acme.check(of_agent.clone()).await;
+    let checked = acme.check(by_agent.clone()).await;
     assert_eq!(
         (checked.reason.as_str(), checked.hold_nanos),
         ("within_thresholds", 10_000_000)
     );
     assert_eq!(checked.effective.unwrap().max_repeat_calls, 3);
-    let of_session = admin::GuardsCheckRequest {
+    let by_session = admin::GuardsCheckRequest {
         subject: Some(Subject::SessionId(session)),
-        ..of_agent.clone()
+        ..by_agent.clone()
     };
-    acme.check(of_session.clone()).await;
+    acme.check(by_session.clone()).await;
     assert_eq!(acme.site.state_hash().await.unwrap(), before);
 
-    let elsewhere = acme.site.connect("org/globex/auditor/gil").await.unwrap();
-    let mut elsewhere = GuardsClient::new(elsewhere);
-    // Whether another's session exists is not said.
+    let other_tenant = acme.site.connect("org/globex/auditor/gil").await.unwrap();
+    let mut other_tenant = GuardsClient::new(other_tenant);
+    // The response does not reveal whether another tenant's session exists.
     for (request, code) in [
-        (of_agent.clone(), Code::PermissionDenied),
-        (of_session.clone(), Code::SessionNotFound),
+        (by_agent.clone(), Code::PermissionDenied),
+        (by_session.clone(), Code::SessionNotFound),
     ] {
-        let refused = elsewhere.check(request).await.unwrap_err();
+        let refused = other_tenant.check(request).await.unwrap_err();
         assert_eq!(RpcError::from_status(&refused).code, code);
     }
     let mut root = GuardsClient::new(acme.root.clone());
-    let wrong = [
+    let invalid = [
         admin::GuardsCheckRequest {
             subject: None,
-            ..of_agent.clone()
+            ..by_agent.clone()
         },
         admin::GuardsCheckRequest {
             subject: Some(Subject::Agent("org/acme".to_owned())),
-            ..of_agent.clone()
+            ..by_agent.clone()
         },
         admin::GuardsCheckRequest {
             tool_name: String::new(),
-            ..of_agent.clone()
+            ..by_agent.clone()
         },
         admin::GuardsCheckRequest {
             guard_id: "research".to_owned(),
-            ..of_session
+            ..by_session
         },
     ];
-    for (request, field) in wrong
+    for (request, field) in invalid
         .into_iter()
         .zip(["subject", "agent", "tool_name", "guard_id"])
     {
@@ -553,7 +553,7 @@ async fn a_check_writes_nothing_and_reaches_no_further_than_its_caller() {
     }
     let unknown = admin::GuardsCheckRequest {
         subject: Some(Subject::SessionId("ses_none".to_owned())),
-        ..of_agent
+        ..by_agent
     };
     let refused = root.check(unknown).await.unwrap_err();
     assert_eq!(RpcError::from_status(&refused).code, Code::SessionNotFound);

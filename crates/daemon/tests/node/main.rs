@@ -1,4 +1,7 @@
-//! One node over its real ports: what is refused and how, and what an agent is told.
+//! Integration tests that run a single node in process and call it over its real network ports.
+//!
+//! This file covers the basics of the gRPC API: error details, validation, streaming, rate limits
+//! and TLS. Each submodule covers one further topic.
 
 mod channels;
 mod console;
@@ -31,15 +34,15 @@ use wire::{Code, RpcError};
 
 use fixture::{Authority, Site, call, write_pair};
 
-/// A message whose first field is no text.
+/// A message that can carry invalid UTF-8 in field 1, where the server expects a string.
 #[derive(Clone, PartialEq, prost::Message)]
-struct NotText {
+struct RawMessage {
     #[prost(bytes = "vec", tag = "1")]
     session_id: Vec<u8>,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_error_has_a_detail_those_of_grpc_itself_too() {
+async fn every_error_has_details_including_transport_errors() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
@@ -67,11 +70,11 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
     let channel = site.connect("org/acme/agent/bot-1").await.unwrap();
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();
-    let raw: ProstCodec<NotText, shackle::PreExecResponse> = ProstCodec::default();
+    let raw: ProstCodec<RawMessage, shackle::PreExecResponse> = ProstCodec::default();
     let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/PreExec");
     let refused = grpc
         .unary(
-            Request::new(NotText {
+            Request::new(RawMessage {
                 session_id: vec![0xff],
             }),
             path,
@@ -84,25 +87,25 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
         (Grpc::InvalidArgument, Code::InvalidRequest)
     );
 
-    let raw: ProstCodec<NotText, shackle::PreExecResponse> = ProstCodec::default();
+    let raw: ProstCodec<RawMessage, shackle::PreExecResponse> = ProstCodec::default();
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/PreExecStream");
-    let unread = NotText {
+    let invalid_utf8 = RawMessage {
         session_id: vec![0xff],
     };
-    let questions = Request::new(tokio_stream::once(unread));
-    let mut answers = grpc.streaming(questions, path, raw).await.unwrap().into_inner();
+    let requests = Request::new(tokio_stream::once(invalid_utf8));
+    let mut answers = grpc.streaming(requests, path, raw).await.unwrap().into_inner();
     let refused = answers.message().await.unwrap_err();
     assert_eq!(
         (refused.code(), RpcError::from_status(&refused).code),
         (Grpc::InvalidArgument, Code::InvalidRequest)
     );
 
-    let raw: ProstCodec<NotText, shackle::PreExecResponse> = ProstCodec::default();
+    let raw: ProstCodec<RawMessage, shackle::PreExecResponse> = ProstCodec::default();
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/Approve");
     let unknown = grpc
-        .unary(Request::new(NotText::default()), path, raw)
+        .unary(Request::new(RawMessage::default()), path, raw)
         .await
         .unwrap_err();
     assert_eq!(
@@ -119,22 +122,22 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
     assert_eq!(
         failure.leader.map(|leader| leader.node_id),
         Some(1),
-        "every failure says who leads"
+        "every error must identify the leader"
     );
 
-    let unsaid = agent
+    let missing_nonce = agent
         .pre_exec(shackle::PreExecRequest {
             nonce: 0,
             ..call(&session, 1)
         })
         .await
         .unwrap_err();
-    assert_eq!(RpcError::from_status(&unsaid).field, "nonce");
+    assert_eq!(RpcError::from_status(&missing_nonce).field, "nonce");
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_money_is_refused_everywhere_and_changes_nothing() {
+async fn invalid_amounts_are_rejected_without_changing_state() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
@@ -153,11 +156,11 @@ async fn what_is_no_money_is_refused_everywhere_and_changes_nothing() {
 
     for usd in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e-9, 1e308, 1e-10] {
         let mut refused = Vec::new();
-        let asked = shackle::PreExecRequest {
+        let request = shackle::PreExecRequest {
             estimated_cost_usd: usd,
             ..call(&session, 2)
         };
-        refused.push(agent.pre_exec(asked).await.unwrap_err());
+        refused.push(agent.pre_exec(request).await.unwrap_err());
         let report = shackle::PostExecNotification {
             session_id: session.clone(),
             call_number: 1,
@@ -165,17 +168,17 @@ async fn what_is_no_money_is_refused_everywhere_and_changes_nothing() {
             ..Default::default()
         };
         refused.push(agent.post_exec(report).await.unwrap_err());
-        let pulse = shackle::Heartbeat {
+        let heartbeat = shackle::Heartbeat {
             session_id: session.clone(),
             local_budget_remaining: usd,
             ..Default::default()
         };
-        let heard = agent.heartbeat(pulse).await;
-        // An agent's own reckoning may be below nothing.
+        let result = agent.heartbeat(heartbeat).await;
+        // The agent's local estimate of its remaining budget may be negative.
         if usd == -1e-9 {
-            heard.unwrap();
+            result.unwrap();
         } else {
-            refused.push(heard.unwrap_err());
+            refused.push(result.unwrap_err());
         }
         for config in [
             shackle::GuardConfig {
@@ -222,7 +225,7 @@ async fn what_is_no_money_is_refused_everywhere_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_says_what_would_be_and_never_allows_or_writes() {
+async fn dry_run_reports_the_reason_without_allowing_or_writing() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
@@ -233,13 +236,13 @@ async fn a_dry_run_says_what_would_be_and_never_allows_or_writes() {
         (0.25, "dry_run:within_thresholds"),
     ];
     for (usd, reason) in rows {
-        let asked = shackle::PreExecRequest {
+        let request = shackle::PreExecRequest {
             dry_run: true,
             estimated_cost_usd: usd,
             request_id: "same".to_owned(),
             ..call(&session, 1)
         };
-        let answer = agent.pre_exec(asked).await.unwrap().into_inner();
+        let answer = agent.pre_exec(request).await.unwrap().into_inner();
         assert_eq!(
             (answer.verdict(), answer.reason.as_str()),
             (shackle::Verdict::Deny, reason)
@@ -260,18 +263,18 @@ async fn a_dry_run_says_what_would_be_and_never_allows_or_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_answers_in_order_and_ends_with_the_first_failure() {
+async fn stream_responds_in_order_and_ends_at_the_first_error() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    let mut questions: Vec<_> = (1..=300).map(|number| call(&session, number)).collect();
-    questions.push(shackle::PreExecRequest {
+    let mut requests: Vec<_> = (1..=300).map(|number| call(&session, number)).collect();
+    requests.push(shackle::PreExecRequest {
         nonce: 0,
         ..call(&session, 301)
     });
-    questions.push(call(&session, 302));
+    requests.push(call(&session, 302));
     let mut answers = agent
-        .pre_exec_stream(tokio_stream::iter(questions))
+        .pre_exec_stream(tokio_stream::iter(requests))
         .await
         .unwrap()
         .into_inner();
@@ -281,14 +284,14 @@ async fn a_stream_answers_in_order_and_ends_with_the_first_failure() {
         assert_eq!(answer.call_number, number);
         allowed += u32::from(answer.verdict() == shackle::Verdict::Allow);
     }
-    assert_eq!(allowed, 20, "five dollars hold twenty quarters");
+    assert_eq!(allowed, 20, "a budget of 5 USD covers 20 holds of 0.25 USD");
     let failed = answers.message().await.unwrap_err();
     assert_eq!(RpcError::from_status(&failed).field, "nonce");
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn too_many_questions_of_one_session_are_turned_away_for_a_while() {
+async fn session_calls_and_registrations_are_rate_limited() {
     let limits = "[limits]\ncalls_per_second_per_session = 5\nregisters_per_second_per_address = 2\n";
     let site = Site::start(limits).await.unwrap();
     let mut agent = site.agent().await.unwrap();
@@ -303,10 +306,10 @@ async fn too_many_questions_of_one_session_are_turned_away_for_a_while() {
     let refused = refused.unwrap();
     assert_eq!(refused.code, Code::RateLimited);
     assert!((1..=201).contains(&refused.retry_after_ms), "{refused:?}");
-    // Somebody else's calls into this session take nothing from its own rate, and are refused.
+    // Another tenant's call is rejected as not found. It does not count toward the session's limit.
     let channel = site.connect("org/globex/agent/bot-1").await.unwrap();
-    let mut stranger = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel);
-    let status = stranger.pre_exec(call(&session, 50)).await.unwrap_err();
+    let mut other_tenant = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel);
+    let status = other_tenant.pre_exec(call(&session, 50)).await.unwrap_err();
     assert_eq!(status.code(), Grpc::NotFound);
     let mut codes = Vec::new();
     for _ in 0..5 {
@@ -327,24 +330,24 @@ async fn too_many_questions_of_one_session_are_turned_away_for_a_while() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_refusal_is_counted_and_few_are_entries() {
+async fn authorization_failures_are_aggregated_in_the_audit_log() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
     let channel = site.connect("org/globex/agent/bot-1").await.unwrap();
-    let mut stranger = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel.clone());
+    let mut other_tenant = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel.clone());
     let mut halts = HaltsClient::new(channel);
-    let mut refusals = 150;
+    let mut failures = 150;
     for number in 0..50 {
-        // Another organization's session is answered like one that is not there.
-        let status = stranger.pre_exec(call(&session, number + 1)).await.unwrap_err();
+        // Another organization's session is indistinguishable from a nonexistent one.
+        let status = other_tenant.pre_exec(call(&session, number + 1)).await.unwrap_err();
         assert_eq!(status.code(), Grpc::NotFound);
         let state = shackle::GetSessionStateRequest {
             session_id: session.clone(),
             allow_stale: number % 2 == 0,
         };
         assert_eq!(
-            stranger.get_session_state(state).await.unwrap_err().code(),
+            other_tenant.get_session_state(state).await.unwrap_err().code(),
             Grpc::NotFound
         );
         let register = shackle::RegisterRequest {
@@ -352,9 +355,9 @@ async fn every_refusal_is_counted_and_few_are_entries() {
             organization_id: "acme".to_owned(),
             ..Default::default()
         };
-        let status = stranger.register(register).await.unwrap_err();
+        let status = other_tenant.register(register).await.unwrap_err();
         match status.code() {
-            Grpc::PermissionDenied => refusals += 1,
+            Grpc::PermissionDenied => failures += 1,
             code => assert_eq!(code, Grpc::ResourceExhausted),
         }
         let engage = admin::HaltsEngageRequest {
@@ -366,33 +369,33 @@ async fn every_refusal_is_counted_and_few_are_entries() {
             Grpc::PermissionDenied
         );
     }
-    // What is counted is recorded a second later.
+    // The node aggregates failures and writes them to the audit log about a second later.
     let begun = Instant::now();
     loop {
-        let details = refused(&site).await.unwrap();
-        let more = |detail: &String| {
+        let details = access_denied_details(&site).await.unwrap();
+        let aggregated = |detail: &String| {
             let counted = detail
                 .split_once("(and ")
                 .and_then(|(_, rest)| rest.split_once(' '));
             counted.map_or(0, |(count, _)| count.parse::<u64>().unwrap())
         };
-        let counted: u64 = details.iter().map(|detail| 1 + more(detail)).sum();
-        if counted == refusals {
-            println!("{refusals} refusals, {} entries", details.len());
+        let counted: u64 = details.iter().map(|detail| 1 + aggregated(detail)).sum();
+        if counted == failures {
+            println!("{failures} authorization failures produced {} audit entries", details.len());
             assert!(details.len() <= 40, "{details:#?}");
             break;
         }
         assert!(
             begun.elapsed() < Duration::from_secs(10),
-            "{counted} of {refusals}: {details:#?}"
+            "{counted} of {failures}: {details:#?}"
         );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     site.stop().await;
 }
 
-/// What entries about refused identities say.
-async fn refused(site: &Site) -> Result<Vec<String>, fixture::Anything> {
+/// Returns the details of all `access_denied` audit entries.
+async fn access_denied_details(site: &Site) -> Result<Vec<String>, fixture::Anything> {
     let mut auditor = AuditClient::new(site.connect("cluster/auditor/ayo").await?);
     let entries = auditor.stream(audit::AuditStreamRequest::default()).await;
     let mut entries = entries?.into_inner();
@@ -401,7 +404,7 @@ async fn refused(site: &Site) -> Result<Vec<String>, fixture::Anything> {
         if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item
             && entry.kind == "access_denied"
         {
-            assert_eq!(entry.organization_id, "globex", "its own auditor sees it");
+            assert_eq!(entry.organization_id, "globex", "the entry must belong to the caller's organization");
             details.push(entry.detail);
         }
     }
@@ -409,13 +412,13 @@ async fn refused(site: &Site) -> Result<Vec<String>, fixture::Anything> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_certificates_that_are_valid_here_get_an_answer() {
+async fn invalid_client_certificates_are_rejected() {
     let site = Site::start("").await.unwrap();
     let foreign = Authority::new().unwrap();
     let rows = [
-        ("none", None),
+        ("no certificate", None),
         (
-            "of another authority",
+            "untrusted CA",
             Some(foreign.issue("org/acme/agent/bot-1").unwrap()),
         ),
         (
@@ -423,15 +426,15 @@ async fn only_certificates_that_are_valid_here_get_an_answer() {
             Some(site.authority.issue_until("org/acme/agent/bot-1", 2002).unwrap()),
         ),
         (
-            "for servers alone",
+            "server authentication only",
             Some(
                 site.authority
                     .issue_as("org/acme/agent/bot-1", &[ExtendedKeyUsagePurpose::ServerAuth])
                     .unwrap(),
             ),
         ),
-        ("of nobody", Some(site.authority.issue("nobody").unwrap())),
-        ("of a node", Some(site.authority.issue("node/2").unwrap())),
+        ("invalid identity", Some(site.authority.issue("nobody").unwrap())),
+        ("node identity", Some(site.authority.issue("node/2").unwrap())),
     ];
     for (name, pair) in rows {
         let answer = match site.connect_with(pair.as_ref()).await {
@@ -451,8 +454,9 @@ async fn only_certificates_that_are_valid_here_get_an_answer() {
         };
         let code = answer.unwrap_err();
         let expected = match name {
-            "of a node" => vec![Grpc::PermissionDenied],
-            // TLS refuses; how the client's library says so is its own.
+            "node identity" => vec![Grpc::PermissionDenied],
+            // The TLS handshake fails, and the client library reports that with one of several
+            // codes.
             _ => vec![Grpc::Unavailable, Grpc::Unknown, Grpc::Internal, Grpc::Cancelled],
         };
         assert!(expected.contains(&code), "{name}: {code:?}");
@@ -461,36 +465,36 @@ async fn only_certificates_that_are_valid_here_get_an_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_changed_certificate_is_used_and_a_broken_one_is_not() {
+async fn certificate_reload_accepts_only_a_valid_pair() {
     let site = Site::start("").await.unwrap();
-    let mut open = site.agent().await.unwrap();
-    let session = site.session(&mut open).await.unwrap();
-    let counted = |outcome: &str| -> u64 {
+    let mut existing = site.agent().await.unwrap();
+    let session = site.session(&mut existing).await.unwrap();
+    let reload_count = |outcome: &str| -> u64 {
         let metrics = site.http("/metrics").unwrap();
         let line = format!("haltgate_certificate_reloads_total{{outcome=\"{outcome}\"}} ");
         let count = metrics.lines().find_map(|found| found.strip_prefix(&line));
         count.map_or(0, |count| count.parse().unwrap())
     };
-    let exceeds = async |outcome: &str, before: u64| {
+    let wait_for_reload = async |outcome: &str, before: u64| {
         let until = Instant::now() + Duration::from_secs(10);
-        while counted(outcome) <= before {
-            assert!(Instant::now() < until, "no reload was {outcome}");
+        while reload_count(outcome) <= before {
+            assert!(Instant::now() < until, "timed out waiting for a reload with the outcome {outcome}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    // Half a pair: the new certificate, the old key.
+    // The node ignores a new certificate that does not match the old key.
     let next = site.authority.issue("node/1").unwrap();
     fs::write(site.dir.join("node.pem"), &next.cert).unwrap();
-    exceeds("ignored", 0).await;
-    assert_eq!(counted("used"), 0);
+    wait_for_reload("ignored", 0).await;
+    assert_eq!(reload_count("used"), 0);
     site.agent().await.unwrap();
-    // Somebody else's pair.
+    // It also ignores a valid pair that was issued to another node.
     write_pair(&site.dir, &site.authority.issue("node/2").unwrap()).unwrap();
-    // A look may have been under way while it was written: the one after that saw it whole.
-    exceeds("ignored", counted("ignored") + 1).await;
-    assert_eq!(counted("used"), 0);
+    // One reload may have raced with the write, so wait for a second one, which read both files.
+    wait_for_reload("ignored", reload_count("ignored") + 1).await;
+    assert_eq!(reload_count("used"), 0);
     write_pair(&site.dir, &next).unwrap();
-    exceeds("used", 0).await;
+    wait_for_reload("used", 0).await;
     let mut fresh = site.agent().await.unwrap();
     assert_eq!(
         fresh
@@ -501,9 +505,9 @@ async fn a_changed_certificate_is_used_and_a_broken_one_is_not() {
             .verdict(),
         shackle::Verdict::Allow
     );
-    // What was open stayed open.
+    // The reload does not close existing connections.
     assert_eq!(
-        open.pre_exec(call(&session, 2))
+        existing.pre_exec(call(&session, 2))
             .await
             .unwrap()
             .into_inner()
@@ -514,13 +518,13 @@ async fn a_changed_certificate_is_used_and_a_broken_one_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn probes_say_whether_it_decides() {
+async fn ready_node_serves_probes_and_enforces_halts() {
     let site = Site::start("").await.unwrap();
     assert!(site.http("/livez").unwrap().starts_with("HTTP/1.1 200"));
     assert!(site.http("/readyz").unwrap().starts_with("HTTP/1.1 200"));
     let metrics = site.http("/metrics").unwrap();
     assert!(metrics.contains("\nhaltgate_ready 1\n"));
-    // The median of one clock.
+    // A single node's clock is the cluster median, so its skew is zero.
     assert!(metrics.contains("\nhaltgate_clock_skew_seconds 0\n"), "{metrics}");
     assert!(site.http("/anything").unwrap().starts_with("HTTP/1.1 404"));
     let mut agent = site.agent().await.unwrap();
@@ -547,11 +551,11 @@ async fn probes_say_whether_it_decides() {
         ..engage
     };
     assert!(halts.engage(second).await.unwrap().into_inner().already_engaged);
-    let pulse = shackle::Heartbeat {
+    let heartbeat = shackle::Heartbeat {
         session_id: session.clone(),
         ..Default::default()
     };
-    let ack = agent.heartbeat(pulse).await.unwrap().into_inner();
+    let ack = agent.heartbeat(heartbeat).await.unwrap().into_inner();
     assert!(ack.halted && ack.halt_reason == "runaway");
     let answer = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     assert_eq!(
@@ -562,25 +566,25 @@ async fn probes_say_whether_it_decides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drill_that_nobody_waits_for_leaves_no_halt() {
+async fn abandoned_drill_leaves_no_halt() {
     let site = Site::start("").await.unwrap();
     let mut halts = HaltsClient::new(site.connect("cluster/admin/root").await.unwrap());
     for millis in 1..=20 {
         let mut drill = tonic::Request::new(admin::HaltsDrillRequest::default());
         drill.set_timeout(Duration::from_millis(millis));
-        // However far it came.
+        // The request may time out at any stage of the drill.
         let _abandoned = halts.drill(drill).await;
     }
-    let whole = halts.drill(admin::HaltsDrillRequest::default()).await.unwrap();
-    assert!(whole.into_inner().passed);
+    let completed = halts.drill(admin::HaltsDrillRequest::default()).await.unwrap();
+    assert!(completed.into_inner().passed);
     let begun = Instant::now();
     loop {
         let listed = halts.list(admin::HaltsListRequest::default()).await.unwrap();
-        let left = listed.into_inner().halts;
-        if left.is_empty() {
+        let remaining = listed.into_inner().halts;
+        if remaining.is_empty() {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(10), "{left:?}");
+        assert!(begun.elapsed() < Duration::from_secs(10), "{remaining:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     site.stop().await;

@@ -1,4 +1,5 @@
-//! Who asks without end, says nothing, or only half of it: everybody else is served all the same, and the log is not filled.
+//! Tests of denial-of-service protection. A client that floods the node, stays idle or sends
+//! incomplete requests must neither starve other clients nor fill the log.
 
 #![expect(clippy::unwrap_used, reason = "what goes wrong in a helper fails the test")]
 
@@ -23,17 +24,17 @@ use wire::{Code, RpcError};
 
 use crate::fixture::{Anything, Site, call};
 
-/// What a failed call says; one that did not fail has no place here.
+/// Returns the error code of a failed call. Panics if the call succeeded.
 fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
     RpcError::from_status(&answer.unwrap_err()).code
 }
 
 async fn state(agent: &mut ShackleDaemonClient<Channel>, session: &str) -> Result<(), Status> {
-    let asked = shackle::GetSessionStateRequest {
+    let request = shackle::GetSessionStateRequest {
         session_id: session.to_owned(),
         ..Default::default()
     };
-    agent.get_session_state(asked).await.map(drop)
+    agent.get_session_state(request).await.map(drop)
 }
 
 fn report(session: &str, call_number: u64) -> shackle::PostExecNotification {
@@ -52,32 +53,32 @@ fn end(session: &str) -> shackle::EndSessionRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_made_up_session_costs_no_entry() {
+async fn unknown_session_writes_no_log_entry() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     site.session(&mut agent).await.unwrap();
     let before = site.state_hash().await.unwrap();
     for number in 1..=50 {
-        let none = format!("ses_{number}");
+        let unknown = format!("ses_{number}");
         let wait = shackle::WaitApprovalRequest {
-            session_id: none.clone(),
+            session_id: unknown.clone(),
             approval_id: "apr_1".to_owned(),
         };
-        let pulse = shackle::Heartbeat {
-            session_id: none.clone(),
+        let heartbeat = shackle::Heartbeat {
+            session_id: unknown.clone(),
             ..Default::default()
         };
         let watch = shackle::WatchControlRequest {
-            session_ids: vec![none.clone()],
+            session_ids: vec![unknown.clone()],
         };
         let codes = [
-            code(agent.pre_exec(call(&none, number)).await),
-            code(agent.post_exec(report(&none, number)).await),
-            code(agent.end_session(end(&none)).await),
+            code(agent.pre_exec(call(&unknown, number)).await),
+            code(agent.post_exec(report(&unknown, number)).await),
+            code(agent.end_session(end(&unknown)).await),
             code(agent.wait_approval(wait).await.map(drop)),
-            code(agent.heartbeat(pulse).await),
+            code(agent.heartbeat(heartbeat).await),
             code(agent.watch_control(watch).await.map(drop)),
-            code(state(&mut agent, &none).await),
+            code(state(&mut agent, &unknown).await),
         ];
         assert_eq!(codes, [Code::SessionNotFound; 7]);
     }
@@ -85,36 +86,37 @@ async fn a_made_up_session_costs_no_entry() {
     site.stop().await;
 }
 
-/// They take the processors from everybody else. All ask at once on one connection, as a sidecar's agents may.
+/// Failing requests consume CPU time that other clients need, so their responses are delayed. All
+/// requests share one connection, as those of a sidecar's agents might.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_makes_hardly_anything_but_errors_waits_for_them() {
-    const ASKED: usize = 1_000;
+async fn client_that_mostly_causes_errors_is_throttled() {
+    const REQUESTS: usize = 1_000;
     let site = Site::start("").await.unwrap();
     let agent = site.agent().await.unwrap();
-    let asking = (0..ASKED).map(async |_| {
-        let (mut agent, asked) = (agent.clone(), Instant::now());
+    let calls = (0..REQUESTS).map(async |_| {
+        let (mut agent, start) = (agent.clone(), Instant::now());
         let refused = state(&mut agent, "none").await.unwrap_err();
         assert_eq!(
             RpcError::from_status(&refused).code,
             Code::SessionNotFound,
             "{refused:?}"
         );
-        asked.elapsed()
+        start.elapsed()
     });
-    let waits = futures::future::join_all(asking).await;
-    // A hundred are told at once, and as many again in each second that this takes.
+    let waits = futures::future::join_all(calls).await;
+    // The first 100 errors are returned immediately, as are another 100 for each elapsed second.
     let late = waits.iter().filter(|wait| **wait >= Duration::from_millis(100));
-    assert!(late.count() >= ASKED / 2, "{waits:?}");
+    assert!(late.count() >= REQUESTS / 2, "{waits:?}");
     site.stop().await;
 }
 
-/// An organization's people give orders, not thousands. What stops something is not refused for that, nor are the cluster's operators.
+/// The limit applies neither to cluster operators nor to commands that engage a halt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn orders_of_an_organizations_people_have_a_rate() {
+async fn tenant_admin_commands_are_rate_limited() {
     let site = Site::start("").await.unwrap();
-    let fund = async |who: &str| {
-        let channel = site.connect(who).await.unwrap();
-        let setting = (0..300).map(async |number| {
+    let fund = async |identity: &str| {
+        let channel = site.connect(identity).await.unwrap();
+        let calls = (0..300).map(async |number| {
             let set = admin::BudgetsSetRequest {
                 request_id: format!("{number}"),
                 scope: "org/acme/agent/bot-1".to_owned(),
@@ -123,7 +125,7 @@ async fn orders_of_an_organizations_people_have_a_rate() {
             };
             BudgetsClient::new(channel.clone()).set(set).await.map(drop)
         });
-        let answers = futures::future::join_all(setting).await;
+        let answers = futures::future::join_all(calls).await;
         let limited = answers.into_iter().filter_map(Result::err);
         limited
             .filter(|status| RpcError::from_status(status).code == Code::RateLimited)
@@ -145,13 +147,13 @@ async fn orders_of_an_organizations_people_have_a_rate() {
     site.stop().await;
 }
 
-/// However fast they come: a hundred at once, and a hundred a second after those.
+/// A tenant's user may engage a burst of 100 halts, and 100 per second after that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stops_of_an_organizations_person_keep_their_pace() {
+async fn tenant_halt_commands_are_paced() {
     let site = Site::start("").await.unwrap();
     let channel = site.connect("org/acme/operator/olga").await.unwrap();
     let began = Instant::now();
-    let stopping = (0..400).map(async |number| {
+    let calls = (0..400).map(async |number| {
         let engage = admin::HaltsEngageRequest {
             request_id: format!("stop-{number}"),
             scope: "org/acme".to_owned(),
@@ -160,17 +162,17 @@ async fn stops_of_an_organizations_person_keep_their_pace() {
         };
         HaltsClient::new(channel.clone()).engage(engage).await
     });
-    let answers = futures::future::join_all(stopping).await;
+    let answers = futures::future::join_all(calls).await;
     let (done, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
-    let most = 102 + usize::try_from(began.elapsed().as_millis() / 10).unwrap();
-    assert!((100..=most).contains(&done.len()), "{} of {most}", done.len());
-    assert!(refused.into_iter().all(|it| code(it) == Code::DaemonUnavailable));
+    let max = 102 + usize::try_from(began.elapsed().as_millis() / 10).unwrap();
+    assert!((100..=max).contains(&done.len()), "{} of {max}", done.len());
+    assert!(refused.into_iter().all(|result| code(result) == Code::DaemonUnavailable));
     site.stop().await;
 }
 
-/// Whatever an agent asks that becomes an entry takes from one bucket of its identity.
+/// All agent RPCs that write a log entry share one token bucket per identity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_identity_has_recorded_has_one_rate() {
+async fn writes_of_one_identity_share_a_rate_limit() {
     let limits = "[limits]\ncalls_per_second_per_identity = 4\nregisters_per_second_per_address = 0\n";
     let site = Site::start(limits).await.unwrap();
     let mut agent = site.agent().await.unwrap();
@@ -187,7 +189,7 @@ async fn what_one_identity_has_recorded_has_one_rate() {
     let root = site.connect("cluster/admin/root").await.unwrap();
     GuardsClient::new(root).put(put).await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    // Signed, so that the key of its tickets is known.
+    // Wait for a seal, which guarantees that the key for signing tickets is registered.
     site.last_entry().await.unwrap();
     let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     for rpc in ["PreExec", "PostExec", "Redeem", "Register", "EndSession"] {
@@ -215,21 +217,21 @@ async fn what_one_identity_has_recorded_has_one_rate() {
             answer.is_err_and(|status| RpcError::from_status(&status).code == Code::RateLimited)
         };
         let answers = futures::future::join_all((10..40).map(limited)).await;
-        assert!(answers.contains(&true), "{rpc} takes from no bucket");
+        assert!(answers.contains(&true), "{rpc} is not rate limited");
     }
-    // Questions of a stream wait for their turn.
-    let (asked, of) = (Instant::now(), session.clone());
-    let questions = tokio_stream::iter((100..112).map(move |number| call(&of, number)));
-    let mut told = agent.pre_exec_stream(questions).await.unwrap().into_inner();
+    // Streamed requests are delayed instead of rejected.
+    let (start, session_id) = (Instant::now(), session.clone());
+    let requests = tokio_stream::iter((100..112).map(move |number| call(&session_id, number)));
+    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
     for _ in 0..12 {
-        told.message().await.unwrap().unwrap();
+        responses.message().await.unwrap().unwrap();
     }
     assert!(
-        asked.elapsed() >= Duration::from_millis(1_900),
+        start.elapsed() >= Duration::from_millis(1_900),
         "{:?}",
-        asked.elapsed()
+        start.elapsed()
     );
-    // Another's bucket is its own.
+    // Another identity has its own bucket.
     let mut other = ShackleDaemonClient::new(site.connect("org/acme/agent/bot-2").await.unwrap());
     let register = shackle::RegisterRequest {
         agent_id: "bot-2".to_owned(),
@@ -240,16 +242,16 @@ async fn what_one_identity_has_recorded_has_one_rate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_questions_written_ahead_hold_up_no_other_call() {
-    const QUESTIONS: u64 = 5_000;
+async fn pipelined_stream_does_not_block_other_calls() {
+    const REQUESTS: u64 = 5_000;
     let site = Site::start("[limits]\nstream_in_flight = 16\n").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    let asked = session.clone();
-    let questions = tokio_stream::iter((1..=QUESTIONS).map(move |number| call(&asked, number)));
-    let mut answers = agent.pre_exec_stream(questions).await.unwrap().into_inner();
-    // On the same connection, while nobody reads the answers and while somebody does.
-    for number in 1..=QUESTIONS {
+    let session_id = session.clone();
+    let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session_id, number)));
+    let mut answers = agent.pre_exec_stream(requests).await.unwrap().into_inner();
+    // Unary calls on the same connection succeed both before and while the responses are read.
+    for number in 1..=REQUESTS {
         if number % 100 == 1 {
             state(&mut agent, &session).await.unwrap();
         }
@@ -258,38 +260,38 @@ async fn thousands_of_questions_written_ahead_hold_up_no_other_call() {
     site.stop().await;
 }
 
-/// A single call is refused there, and a stream would end with it.
+/// A full queue rejects a unary call. A stream must wait instead, because an error would end it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_waits_where_the_leaders_queue_is_full() {
-    const QUESTIONS: u64 = 5_000;
+async fn stream_waits_when_the_proposal_queue_is_full() {
+    const REQUESTS: u64 = 5_000;
     let site = Site::start("[limits]\nstream_in_flight = 2000\ncalls_per_second_per_session = 0\n")
         .await
         .unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    let questions = tokio_stream::iter((1..=QUESTIONS).map(move |number| call(&session, number)));
-    let mut answers = agent.pre_exec_stream(questions).await.unwrap().into_inner();
-    for number in 1..=QUESTIONS {
+    let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session, number)));
+    let mut answers = agent.pre_exec_stream(requests).await.unwrap().into_inner();
+    for number in 1..=REQUESTS {
         assert_eq!(answers.message().await.unwrap().unwrap().call_number, number);
     }
     site.stop().await;
 }
 
-/// What is decided waits for whoever reads nothing, and a halt comes meanwhile.
+/// A halt is engaged while ALLOW verdicts are buffered for a client that is not reading.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_allow_that_waited_for_its_reader_goes_out_after_a_halt() {
-    const QUESTIONS: u64 = 2_000;
+async fn buffered_allow_is_not_sent_after_a_halt() {
+    const REQUESTS: u64 = 2_000;
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    // Of many tools: all are allowed.
-    let question = move |number| shackle::PreExecRequest {
+    // Each call uses a different tool, so that all of them are allowed.
+    let request = move |number| shackle::PreExecRequest {
         tool_name: format!("read_{number}"),
         estimated_cost_usd: 0.001,
         ..call(&session, number)
     };
-    let questions = tokio_stream::iter((1..=QUESTIONS).map(question));
-    let mut answers = agent.pre_exec_stream(questions).await.unwrap().into_inner();
+    let requests = tokio_stream::iter((1..=REQUESTS).map(request));
+    let mut answers = agent.pre_exec_stream(requests).await.unwrap().into_inner();
     site.state_hash().await.unwrap();
     let mut halts = HaltsClient::new(site.connect("org/acme/admin/ann").await.unwrap());
     let engage = admin::HaltsEngageRequest {
@@ -316,65 +318,65 @@ async fn no_allow_that_waited_for_its_reader_goes_out_after_a_halt() {
     site.stop().await;
 }
 
-/// Calls of which only the headers came.
-async fn begun(site: &Site, who: &str, calls: usize) -> Result<JoinSet<Result<(), Status>>, Anything> {
-    let channel = site.connect(who).await?;
-    let mut begun = JoinSet::new();
+/// Starts calls that send their headers but never send a message.
+async fn start_incomplete_calls(site: &Site, identity: &str, calls: usize) -> Result<JoinSet<Result<(), Status>>, Anything> {
+    let channel = site.connect(identity).await?;
+    let mut tasks = JoinSet::new();
     for _ in 0..calls {
         let mut grpc = tonic::client::Grpc::new(channel.clone());
-        begun.spawn(async move {
+        tasks.spawn(async move {
             grpc.ready().await.unwrap();
             let codec: ProstCodec<shackle::PreExecRequest, shackle::PreExecResponse> = ProstCodec::default();
             let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/PreExec");
-            let nothing = Request::new(tokio_stream::pending());
-            grpc.client_streaming(nothing, path, codec).await.map(drop)
+            let no_message = Request::new(tokio_stream::pending());
+            grpc.client_streaming(no_message, path, codec).await.map(drop)
         });
     }
-    Ok(begun)
+    Ok(tasks)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_that_only_begin_take_no_place_and_end_soon() {
+async fn incomplete_calls_use_no_quota_and_time_out() {
     let site = Site::start("[limits]\nin_flight = 8\n").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    let from = Instant::now();
-    let mut halves = begun(&site, "org/globex/agent/bot-1", 50).await.unwrap();
+    let start = Instant::now();
+    let mut incomplete = start_incomplete_calls(&site, "org/globex/agent/bot-1", 50).await.unwrap();
     let mut number = 0;
-    while !halves.is_empty() {
+    while !incomplete.is_empty() {
         number += 1;
         agent.pre_exec(call(&session, number)).await.unwrap();
-        while let Some(ended) = halves.try_join_next() {
+        while let Some(ended) = incomplete.try_join_next() {
             assert_eq!(ended.unwrap().unwrap_err().code(), Grpc::Unavailable);
         }
-        assert!(from.elapsed() < Duration::from_secs(15), "{} go on", halves.len());
+        assert!(start.elapsed() < Duration::from_secs(15), "{} incomplete calls are still open", incomplete.len());
     }
-    println!("calls that only began ended after {:?}", from.elapsed());
+    println!("the incomplete calls timed out after {:?}", start.elapsed());
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_that_nobody_reads_leave_places_for_others() {
+async fn unread_streams_leave_capacity_for_other_tenants() {
     let site = Site::start("[limits]\nstreams = 16\n").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
     let watch = || shackle::WatchControlRequest {
         session_ids: vec![session.clone()],
     };
-    let (mut kept, mut refused) = (Vec::new(), None);
+    let (mut streams, mut refused) = (Vec::new(), None);
     for _ in 0..16 {
         match agent.watch_control(watch()).await {
-            Ok(stream) => kept.push(stream),
+            Ok(stream) => streams.push(stream),
             Err(status) => refused = Some(status),
         }
     }
     let refused = refused.unwrap();
     assert_eq!(RpcError::from_status(&refused).code, Code::DaemonUnavailable);
-    assert!(kept.len() > 1, "{} streams", kept.len());
+    assert!(streams.len() > 1, "{} streams", streams.len());
     let mut other = ShackleDaemonClient::new(site.connect("org/acme/agent/bot-1").await.unwrap());
     assert!(
         other.watch_control(watch()).await.is_err(),
-        "another connection, the same identity"
+        "the quota must apply to the identity across connections"
     );
     let approver = site.connect("org/globex/approver/ada").await.unwrap();
     let mut approver = admin::approvals_client::ApprovalsClient::new(approver);
@@ -386,15 +388,15 @@ async fn streams_that_nobody_reads_leave_places_for_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_is_named_a_hundred_times_is_watched_once() {
+async fn duplicate_session_ids_are_watched_once() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
     let watch = shackle::WatchControlRequest {
         session_ids: vec![session; 100],
     };
-    let mut told = agent.watch_control(watch).await.unwrap().into_inner();
-    let mut next = async || told.message().await.unwrap().unwrap().kind();
+    let mut responses = agent.watch_control(watch).await.unwrap().into_inner();
+    let mut next = async || responses.message().await.unwrap().unwrap().kind();
     assert_eq!(next().await, shackle::ControlKind::Ready);
     let mut halts = HaltsClient::new(site.connect("org/acme/admin/ann").await.unwrap());
     let engage = admin::HaltsEngageRequest {
@@ -416,35 +418,35 @@ async fn a_session_that_is_named_a_hundred_times_is_watched_once() {
     site.stop().await;
 }
 
-/// Connections that say nothing, from another address than everybody else's here.
-async fn silent(from: &str, to: std::net::SocketAddr, count: usize) -> Vec<TcpStream> {
-    let mut silent = Vec::new();
+/// Opens `count` connections from the address `from` and sends nothing on them.
+async fn idle_connections(from: &str, to: std::net::SocketAddr, count: usize) -> Vec<TcpStream> {
+    let mut idle_connections = Vec::new();
     for _ in 0..count {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(format!("{from}:0").parse().unwrap()).unwrap();
-        silent.push(socket.connect(to).await.unwrap());
+        idle_connections.push(socket.connect(to).await.unwrap());
     }
-    silent
+    idle_connections
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_connections_keep_out_neither_probes_nor_operators() {
+async fn idle_connections_do_not_block_probes_operators_or_peers() {
     let site = Site::start("").await.unwrap();
     let addresses = site.node.as_ref().unwrap().addresses();
-    let mut held = silent("127.0.0.2", addresses.http, 200).await;
+    let mut idle = idle_connections("127.0.0.2", addresses.http, 200).await;
     for path in ["/livez", "/readyz", "/metrics"] {
         assert!(site.http(path).unwrap().starts_with("HTTP/1.1 200"), "{path}");
     }
-    // More handshakes than a port has places for, from two networks.
+    // Start more handshakes than the listener allows, from two addresses.
     for from in ["127.0.0.2", "127.0.0.3"] {
-        held.extend(silent(from, addresses.grpc, 400).await);
+        idle.extend(idle_connections(from, addresses.grpc, 400).await);
     }
-    // And from more networks than there are places.
+    // Then connect from more addresses than the listener has handshake slots.
     for host in 0..600 {
         let from = format!("127.1.{}.{}", host / 250, host % 250 + 1);
-        held.extend(silent(&from, addresses.grpc, 1).await);
+        idle.extend(idle_connections(&from, addresses.grpc, 1).await);
     }
-    let asked = Instant::now();
+    let start = Instant::now();
     let mut halts = HaltsClient::new(site.connect("cluster/operator/omar").await.unwrap());
     let engage = admin::HaltsEngageRequest {
         request_id: "stop".to_owned(),
@@ -453,17 +455,17 @@ async fn silent_connections_keep_out_neither_probes_nor_operators() {
         ..Default::default()
     };
     halts.engage(engage).await.unwrap();
-    let took = asked.elapsed();
+    let took = start.elapsed();
     println!("engaged {took:?} after the first byte");
     assert!(took < Duration::from_secs(2), "{took:?}");
-    // Nor nodes: one that starts again beside such a flood is heard.
+    // A peer that restarts during such a flood can also connect.
     for from in ["127.0.0.2", "127.0.0.3"] {
-        held.extend(silent(from, addresses.peer, 400).await);
+        idle.extend(idle_connections(from, addresses.peer, 400).await);
     }
-    let asked = Instant::now();
-    let of_node = site.authority.issue("node/2").unwrap();
+    let start = Instant::now();
+    let peer_cert = site.authority.issue("node/2").unwrap();
     let channel = site
-        .connect_to(addresses.peer.port(), Some(&of_node))
+        .connect_to(addresses.peer.port(), Some(&peer_cert))
         .await
         .unwrap();
     let sender = peer::Sender {
@@ -475,12 +477,12 @@ async fn silent_connections_keep_out_neither_probes_nor_operators() {
         ..Default::default()
     };
     PeerClient::new(channel).hello(hello).await.unwrap();
-    assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
-    // The first ones said nothing for a second, and are gone.
-    let mut probe = held.remove(0);
-    let mut said = Vec::new();
-    let ended = tokio::time::timeout(Duration::from_secs(1), probe.read_to_end(&mut said));
-    assert!(ended.await.is_ok(), "a probe's place is held by silence");
-    drop(held);
+    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+    // The first connections have been idle for a second, so the node has closed them.
+    let mut probe = idle.remove(0);
+    let mut received = Vec::new();
+    let ended = tokio::time::timeout(Duration::from_secs(1), probe.read_to_end(&mut received));
+    assert!(ended.await.is_ok(), "the node must close an idle connection to the probe port");
+    drop(idle);
     site.stop().await;
 }

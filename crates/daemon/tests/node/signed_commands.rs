@@ -1,4 +1,5 @@
-//! Signed orders at a node's doors (docs/internals/specification.md 23): a client that has only the specification, and a browser.
+//! Tests of signed commands (section 23 of docs/internals/specification.md), sent by a browser and
+//! by a client that is written from the specification alone.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
@@ -19,25 +20,27 @@ use crate::fixture::{Pair, Site};
 const ROOT: &str = "cluster/admin/root";
 const STOP: &str = "/console/stop";
 
-fn signed<M>(message: M, root: &Pair, cluster: &str, order: &str) -> Request<M> {
+/// Signs `command` as the root admin and attaches the signature to the request.
+fn signed<M>(message: M, root: &Pair, cluster: &str, command: &str) -> Request<M> {
     let at = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos()).unwrap();
-    let text = format!("haltgate command v1\ncluster {cluster}\nby {ROOT}\nat {at}\n{order}");
+    let text = format!("haltgate command v1\ncluster {cluster}\nby {ROOT}\nat {at}\n{command}");
     let signature = KeyPair::from_pem(&root.key)
         .unwrap()
         .sign(text.as_bytes())
         .unwrap();
-    let both = MetadataValue::from_bytes(&[&at.to_be_bytes()[..], &signature].concat());
+    let header = MetadataValue::from_bytes(&[&at.to_be_bytes()[..], &signature].concat());
     let mut request = Request::new(message);
-    request.metadata_mut().insert_bin("haltgate-signature-bin", both);
+    request.metadata_mut().insert_bin("haltgate-signature-bin", header);
     request
 }
 
-/// A node that demands signatures of all but some; its admin, and its id.
-async fn demanding() -> (Site, Pair, String) {
+/// Starts a node that requires signed commands from everyone except the approvers of `globex`.
+/// Returns the node, the root admin's certificate and the cluster ID.
+async fn start_with_signing_required() -> (Site, Pair, String) {
     let site = Site::start("").await.unwrap();
     let root = site.authority.issue(ROOT).unwrap();
     let mut identities = IdentitiesClient::new(site.connect_with(Some(&root)).await.unwrap());
-    let now = identities
+    let current = identities
         .get_authorities(admin::IdentitiesGetAuthoritiesRequest {})
         .await
         .unwrap()
@@ -45,9 +48,9 @@ async fn demanding() -> (Site, Pair, String) {
     let authorities = admin::Authorities {
         require_signed_commands: true,
         signing_exempt: vec!["org/globex/approver/*".to_owned()],
-        ..now.authorities.unwrap()
+        ..current.authorities.unwrap()
     };
-    let order = format!(
+    let command = format!(
         "command set_authorities\nrequest a\nreason so\ntrust_domain haltgate\nauthority {}\nrequire_signed_commands true\n\
          signing_exempt org/globex/approver/*\n",
         Base64::encode_string(authorities.certificates.first().unwrap())
@@ -58,10 +61,10 @@ async fn demanding() -> (Site, Pair, String) {
         justification: "so".to_owned(),
     };
     identities
-        .set_authorities(signed(set, &root, &now.cluster_id, &order))
+        .set_authorities(signed(set, &root, &current.cluster_id, &command))
         .await
         .unwrap();
-    (site, root, now.cluster_id)
+    (site, root, current.cluster_id)
 }
 
 async fn engage(site: &Site) {
@@ -78,8 +81,8 @@ async fn engage(site: &Site) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_generated_client_stops_as_it_is_and_releases_with_a_signature() {
-    let (site, root, cluster) = demanding().await;
+async fn engaging_needs_no_signature_but_releasing_does() {
+    let (site, root, cluster) = start_with_signing_required().await;
     engage(&site).await;
     let mut halts = HaltsClient::new(site.connect_with(Some(&root)).await.unwrap());
     let release = admin::HaltsReleaseRequest {
@@ -93,28 +96,28 @@ async fn a_generated_client_stops_as_it_is_and_releases_with_a_signature() {
         refused.code() == Code::PermissionDenied && refused.message().contains("require_signed_commands"),
         "{refused}"
     );
-    let order = "command release\nrequest r\nreason 100%25 over\nscope org/acme\n";
+    let command = "command release\nrequest r\nreason 100%25 over\nscope org/acme\n";
     halts
-        .release(signed(release, &root, &cluster, order))
+        .release(signed(release, &root, &cluster, command))
         .await
         .unwrap();
 
     let mut tenant = IdentitiesClient::new(site.connect("org/acme/admin/ann").await.unwrap());
-    let shown = tenant
+    let response = tenant
         .get_authorities(admin::IdentitiesGetAuthoritiesRequest {})
         .await
         .unwrap();
     assert_eq!(
-        shown.into_inner().authorities.unwrap().signing_exempt,
+        response.into_inner().authorities.unwrap().signing_exempt,
         [""; 0],
-        "others' people"
+        "a tenant must not see another organization's exemptions"
     );
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_browser_releases_where_its_person_signed_for_its_link() {
-    let (site, root, cluster) = demanding().await;
+async fn console_release_requires_a_signed_login_link() {
+    let (site, root, cluster) = start_with_signing_required().await;
     engage(&site).await;
     let release = async |browser: Browser<'_>| {
         let page = get(&site, browser, STOP).await;
@@ -161,7 +164,7 @@ async fn a_browser_releases_where_its_person_signed_for_its_link() {
         let link = credentials
             .open_console(open())
             .await
-            .expect("its answer was lost")
+            .expect("retrying after a lost response must succeed")
             .into_inner();
         assert_eq!(link.signing_unavailable, !is_signed);
         let opened = get(
@@ -170,12 +173,12 @@ async fn a_browser_releases_where_its_person_signed_for_its_link() {
             &format!("/console/enter?link={}", link.secret),
         )
         .await;
-        let said = release(Browser {
+        let page_text = release(Browser {
             certificate: None,
             cookie: opened.cookie(),
         })
         .await;
-        assert_eq!(said.contains("Could not release"), !is_signed, "{said}");
+        assert_eq!(page_text.contains("Could not release"), !is_signed, "{page_text}");
     }
     site.stop().await;
 }

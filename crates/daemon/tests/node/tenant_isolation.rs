@@ -1,4 +1,5 @@
-//! What another organization has is answered like what is not there: nobody learns which ids and names others use.
+//! Tests of tenant isolation. A request for another organization's resource gets the same response
+//! as a request for a nonexistent one, so a tenant cannot enumerate the IDs and names of others.
 
 #![expect(
     clippy::unwrap_used,
@@ -26,7 +27,7 @@ use wire::rpc::Rpc;
 
 use crate::fixture::{Anything, Site, call};
 
-/// What acme has, and what nobody has.
+/// The identifiers that a lookup refers to. They either belong to `acme` or do not exist.
 struct Ids {
     session: String,
     approval: String,
@@ -35,12 +36,13 @@ struct Ids {
     entry: u64,
 }
 
-/// A halted session of acme with a call that waits for people, an account and guards.
-async fn something(site: &Site) -> Result<Ids, Anything> {
+/// Creates resources in `acme`: a halted session with a pending call, a budget, guards and an API
+/// key.
+async fn populate_acme(site: &Site) -> Result<Ids, Anything> {
     let mut agent = site.agent().await?;
     let session = site.session(&mut agent).await?;
     let root = site.connect("cluster/admin/root").await?;
-    let asks = shackle::GuardConfig {
+    let require_approval = shackle::GuardConfig {
         hitl_mode: shackle::HitlMode::HitlAlways.into(),
         budget_usd: 1.0,
         ..Default::default()
@@ -49,12 +51,12 @@ async fn something(site: &Site) -> Result<Ids, Anything> {
         let put = admin::GuardsPutRequest {
             request_id: scope.replace('/', "-"),
             scope: scope.to_owned(),
-            config: Some(asks.clone()),
+            config: Some(require_approval.clone()),
             ..Default::default()
         };
         GuardsClient::new(root.clone()).put(put).await?;
     }
-    let held = agent.pre_exec(call(&session, 1)).await?.into_inner();
+    let pending = agent.pre_exec(call(&session, 1)).await?.into_inner();
     let engage = admin::HaltsEngageRequest {
         request_id: "stop".to_owned(),
         scope: format!("session/{session}"),
@@ -75,13 +77,14 @@ async fn something(site: &Site) -> Result<Ids, Anything> {
         .key_id;
     Ok(Ids {
         session,
-        approval: held.approval_id,
+        approval: pending.approval_id,
         scope: "org/acme/guard/team",
         key,
-        entry: held.audit_sequence,
+        entry: pending.audit_sequence,
     })
 }
 
+/// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
 const LOOKUPS: [&str; 40] = [
     "PreExec",
     "PostExec",
@@ -125,9 +128,9 @@ const LOOKUPS: [&str; 40] = [
     "Audit.GetEntry",
 ];
 
-/// RPCs that name nothing of a tenant's, or are for cluster-wide roles alone; tickets, which are for whoever holds them; and
-/// lists, which have a test of their own.
-const OTHERS: [&str; 29] = [
+/// The RPCs that need no lookup test. They refer to no tenant resource, require a cluster-wide
+/// role, take a ticket (which any bearer may use), or are covered by the `lists` module.
+const EXEMPT: [&str; 29] = [
     "PreExecStream",
     "Redeem",
     "VerifyAuthorization",
@@ -160,8 +163,8 @@ const OTHERS: [&str; 29] = [
 ];
 
 #[test]
-fn every_rpc_is_looked_at() {
-    let named = |rpc: &Rpc| {
+fn every_rpc_is_classified_for_tenant_isolation() {
+    let rpc_name = |rpc: &Rpc| {
         let (service, method) = rpc.route().rsplit_once('/').unwrap();
         match service.rsplit('.').next().unwrap() {
             "ShackleDaemon" => method.to_owned(),
@@ -171,25 +174,25 @@ fn every_rpc_is_looked_at() {
     let known = |name: &String| {
         LOOKUPS
             .iter()
-            .chain(&OTHERS)
+            .chain(&EXEMPT)
             .any(|known| known.split(',').next() == Some(name))
     };
-    let forgotten: Vec<_> = Rpc::ALL.iter().map(named).filter(|name| !known(name)).collect();
+    let unclassified: Vec<_> = Rpc::ALL.iter().map(rpc_name).filter(|name| !known(name)).collect();
     assert!(
-        forgotten.is_empty(),
-        "a row in LOOKUPS, or in OTHERS: {forgotten:?}"
+        unclassified.is_empty(),
+        "add these RPCs to LOOKUPS or EXEMPT: {unclassified:?}"
     );
 }
 
-/// Asks as somebody of globex whose role has the RPC.
-async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
-    let who = match lookup.split('.').next().unwrap_or_default() {
+/// Sends the request `lookup` as a member of `globex` whose role permits the RPC.
+async fn send_lookup(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
+    let identity = match lookup.split('.').next().unwrap_or_default() {
         "Approvals" => "org/globex/approver/ada",
         "Audit" => "org/globex/auditor/aki",
-        of if of == lookup.split(',').next().unwrap_or_default() => "org/globex/agent/bot-1",
+        prefix if prefix == lookup.split(',').next().unwrap_or_default() => "org/globex/agent/bot-1",
         _ => "org/globex/admin/ann",
     };
-    let channel = site.connect(who).await.unwrap();
+    let channel = site.connect(identity).await.unwrap();
     let mut agent = ShackleDaemonClient::new(channel.clone());
     let mut sessions = SessionsClient::new(channel.clone());
     let mut budgets = BudgetsClient::new(channel.clone());
@@ -197,8 +200,8 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
     let mut halts = HaltsClient::new(channel.clone());
     let mut approvals = ApprovalsClient::new(channel.clone());
     let (session_id, approval_id, scope) = (ids.session.clone(), ids.approval.clone(), ids.scope.to_owned());
-    let of_session = format!("session/{session_id}");
-    let (request_id, justification) = ("looks".to_owned(), "looks".to_owned());
+    let session_scope = format!("session/{session_id}");
+    let (request_id, justification) = ("probe".to_owned(), "probe".to_owned());
     match lookup {
         "PreExec" => agent.pre_exec(call(&session_id, 1)).await.map(drop),
         "PostExec" => {
@@ -210,11 +213,11 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             agent.post_exec(report).await.map(drop)
         }
         "Heartbeat" => {
-            let pulse = shackle::Heartbeat {
+            let heartbeat = shackle::Heartbeat {
                 session_id,
                 ..Default::default()
             };
-            agent.heartbeat(pulse).await.map(drop)
+            agent.heartbeat(heartbeat).await.map(drop)
         }
         "GetSessionState" | "GetSessionState, stale" => {
             let allow_stale = lookup.ends_with("stale");
@@ -314,13 +317,13 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
         }
         "Budgets.Get" => budgets.get(admin::BudgetsGetRequest { scope }).await.map(drop),
         "Budgets.Get, session" => {
-            let get = admin::BudgetsGetRequest { scope: of_session };
+            let get = admin::BudgetsGetRequest { scope: session_scope };
             budgets.get(get).await.map(drop)
         }
         "Budgets.Set, session" => {
             let set = admin::BudgetsSetRequest {
                 request_id,
-                scope: of_session,
+                scope: session_scope,
                 limit: Some(admin::budgets_set_request::Limit::AmountNanos(1)),
                 justification,
             };
@@ -329,7 +332,7 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
         "Budgets.Grant, session" => {
             let grant = admin::BudgetsGrantRequest {
                 request_id,
-                scope: of_session,
+                scope: session_scope,
                 amount_nanos: 1,
                 justification,
             };
@@ -338,7 +341,7 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
         "Budgets.Adjust, session" => {
             let adjust = admin::BudgetsAdjustRequest {
                 request_id,
-                scope: of_session,
+                scope: session_scope,
                 amount_nanos: 1,
                 justification,
             };
@@ -347,7 +350,7 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
         "Budgets.Allocate, session" => {
             let allocate = admin::BudgetsAllocateRequest {
                 request_id,
-                scope: of_session,
+                scope: session_scope,
                 guard_id: "team".to_owned(),
                 amount_nanos: 1,
                 ..Default::default()
@@ -355,12 +358,12 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             budgets.allocate(allocate).await.map(drop)
         }
         "Budgets.Return, session" => {
-            let order = admin::BudgetsReturnRequest {
+            let request = admin::BudgetsReturnRequest {
                 request_id,
-                scope: of_session,
+                scope: session_scope,
                 ..Default::default()
             };
-            budgets.r#return(order).await.map(drop)
+            budgets.r#return(request).await.map(drop)
         }
         "Budgets.List" => {
             let list = admin::BudgetsListRequest {
@@ -404,7 +407,7 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             let engage = admin::HaltsEngageRequest {
                 request_id,
                 scope: if lookup.ends_with("session") {
-                    of_session
+                    session_scope
                 } else {
                     scope
                 },
@@ -417,7 +420,7 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             let release = admin::HaltsReleaseRequest {
                 request_id,
                 scope: if lookup.ends_with("session") {
-                    of_session
+                    session_scope
                 } else {
                     scope
                 },
@@ -481,31 +484,32 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_others_have_is_answered_like_what_is_not_there() {
+async fn other_tenants_resources_appear_not_to_exist() {
     let site = Site::start("[limits]\nregisters_per_second_per_address = 0\n")
         .await
         .unwrap();
-    let there = something(&site).await.unwrap();
-    // As long, and of the same letters.
-    let none = |id: &str| id.chars().rev().collect::<String>();
-    let nowhere = Ids {
-        session: format!("ses_{}", none(&there.session[4..])),
-        approval: format!("apr_{}", none(&there.approval[4..])),
+    let existing = populate_acme(&site).await.unwrap();
+    // Reversing an ID gives an unused one with the same length and characters.
+    let reversed = |id: &str| id.chars().rev().collect::<String>();
+    let missing = Ids {
+        session: format!("ses_{}", reversed(&existing.session[4..])),
+        approval: format!("apr_{}", reversed(&existing.approval[4..])),
         scope: "org/acme/guard/none",
-        key: none(&there.key),
+        key: reversed(&existing.key),
         entry: 1_000_000,
     };
     for lookup in LOOKUPS {
         let mut answers = Vec::new();
-        for ids in [&there, &nowhere] {
-            let status = ask(&site, lookup, ids).await.expect_err(lookup);
+        for ids in [&existing, &missing] {
+            let status = send_lookup(&site, lookup, ids).await.expect_err(lookup);
             assert!(
                 matches!(status.code(), Grpc::NotFound | Grpc::PermissionDenied),
                 "{lookup}: {status:?}"
             );
-            // Its leader's address is the same in each, and may have an entry's number in it.
+            // Drop the leader's address, because its port may happen to contain the entry's
+            // sequence number.
             let failure = RpcError::from_status(&status).with_leader(None);
-            let mut said = format!("{:?} {failure:?}", status.code());
+            let mut text = format!("{:?} {failure:?}", status.code());
             for id in [
                 &ids.session,
                 &ids.approval,
@@ -513,9 +517,9 @@ async fn what_others_have_is_answered_like_what_is_not_there() {
                 ids.scope,
                 &ids.entry.to_string(),
             ] {
-                said = said.replace(id, "…");
+                text = text.replace(id, "…");
             }
-            answers.push(said.replace(&ids.scope.replace("/guard/", "/operator/"), "…"));
+            answers.push(text.replace(&ids.scope.replace("/guard/", "/operator/"), "…"));
         }
         assert_eq!(answers[0], answers[1], "{lookup}");
     }

@@ -1,4 +1,5 @@
-//! A connection and its streams outlive neither the certificate that opened them nor the trust in it.
+//! Checks that open connections and streams end when their certificate expires, is revoked or is no
+//! longer trusted.
 
 #![expect(
     clippy::unwrap_used,
@@ -31,11 +32,11 @@ const AGENT: &str = "org/acme/agent/bot-1";
 const AUDITOR: &str = "org/acme/auditor/ayo";
 const APPROVER: &str = "org/acme/approver/ada";
 
-type Told = Pin<Box<dyn Stream<Item = Result<(), Status>> + Send>>;
+type ResponseStream = Pin<Box<dyn Stream<Item = Result<(), Status>> + Send>>;
 
-/// Has one tool asked for, and calls it: gives the approval that waits.
-async fn held(site: &Site, session: &str) -> Result<String, Anything> {
-    let asks = shackle::GuardConfig {
+/// Requires approval for the tool `pay`, calls it, and returns the ID of the pending approval.
+async fn create_pending_call(site: &Site, session: &str) -> Result<String, Anything> {
+    let require_approval = shackle::GuardConfig {
         pause_scope: shackle::PauseScope::Call.into(),
         tool_overrides: vec![shackle::ToolOverride {
             tool: "pay".to_owned(),
@@ -47,7 +48,7 @@ async fn held(site: &Site, session: &str) -> Result<String, Anything> {
     let put = admin::GuardsPutRequest {
         request_id: "asks".to_owned(),
         scope: "org/acme".to_owned(),
-        config: Some(asks),
+        config: Some(require_approval),
         ..Default::default()
     };
     GuardsClient::new(site.connect("cluster/admin/root").await?)
@@ -61,55 +62,56 @@ async fn held(site: &Site, session: &str) -> Result<String, Anything> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_says_that_its_certificate_ends_soon() {
+async fn node_warns_before_its_certificate_expires() {
     let site = Site::start("").await.unwrap();
     let mut cluster = ClusterClient::new(site.connect("cluster/auditor/ayo").await.unwrap());
     let mut warnings = async || {
-        let asked = admin::ClusterStatusRequest::default();
-        cluster.status(asked).await.unwrap().into_inner().warnings
+        let request = admin::ClusterStatusRequest::default();
+        cluster.status(request).await.unwrap().into_inner().warnings
     };
     assert_eq!(warnings().await, [""; 0]);
     let soon = Duration::from_secs(3 * 86_400 + 3_600);
     write_pair(&site.dir, &site.authority.issue_for("node/1", soon).unwrap()).unwrap();
     let start = Instant::now();
-    let warned = loop {
-        assert!(start.elapsed() < Duration::from_secs(20), "no warning");
+    let warning = loop {
+        assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for the expiry warning");
         match warnings().await.pop() {
-            Some(warned) => break warned,
+            Some(warning) => break warning,
             None => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    assert!(warned.starts_with("its certificate expires in 3 days"), "{warned}");
+    assert!(warning.starts_with("its certificate expires in 3 days"), "{warning}");
     site.stop().await;
 }
 
-/// Every RPC that streams, opened with these certificates; one of them is asked without end.
+/// Opens every streaming RPC with certificates from `pair`. `PreExecStream` is opened twice: one
+/// stream sends requests continuously, and the other is idle.
 async fn streams(
     site: &Site,
     session: &str,
     pair: impl Fn(&str) -> Pair,
-) -> Result<Vec<(&'static str, Told)>, Anything> {
+) -> Result<Vec<(&'static str, ResponseStream)>, Anything> {
     let wait = shackle::WaitApprovalRequest {
         session_id: session.to_owned(),
-        approval_id: held(site, session).await?,
+        approval_id: create_pending_call(site, session).await?,
     };
-    fn told<T: Send + 'static>(stream: tonic::Streaming<T>) -> Told {
+    fn erase_type<T: Send + 'static>(stream: tonic::Streaming<T>) -> ResponseStream {
         Box::pin(stream.map(|message| message.map(drop)))
     }
     let mut agent = ShackleDaemonClient::new(site.connect_with(Some(&pair(AGENT))).await?);
     let auditor = site.connect_with(Some(&pair(AUDITOR))).await?;
     let approver = site.connect_with(Some(&pair(APPROVER))).await?;
-    let (questions, asking) = mpsc::channel(1);
-    let asked = session.to_owned();
+    let (sender, requests) = mpsc::channel(1);
+    let session_id = session.to_owned();
     tokio::spawn(async move {
         for number in 1_000.. {
-            if questions.send(call(&asked, number)).await.is_err() {
+            if sender.send(call(&session_id, number)).await.is_err() {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
-    let asking = ReceiverStream::new(asking);
+    let requests = ReceiverStream::new(requests);
     let watch = shackle::WatchControlRequest {
         session_ids: vec![session.to_owned()],
     };
@@ -120,27 +122,27 @@ async fn streams(
     Ok(vec![
         (
             "PreExecStream",
-            told(agent.pre_exec_stream(asking).await?.into_inner()),
+            erase_type(agent.pre_exec_stream(requests).await?.into_inner()),
         ),
         (
-            "PreExecStream, silent",
-            told(agent.pre_exec_stream(tokio_stream::pending()).await?.into_inner()),
+            "PreExecStream, idle",
+            erase_type(agent.pre_exec_stream(tokio_stream::pending()).await?.into_inner()),
         ),
         (
             "WaitApproval",
-            told(agent.wait_approval(wait).await?.into_inner()),
+            erase_type(agent.wait_approval(wait).await?.into_inner()),
         ),
         (
             "WatchControl",
-            told(agent.watch_control(watch).await?.into_inner()),
+            erase_type(agent.watch_control(watch).await?.into_inner()),
         ),
         (
             "Audit.Stream",
-            told(AuditClient::new(auditor).stream(follow).await?.into_inner()),
+            erase_type(AuditClient::new(auditor).stream(follow).await?.into_inner()),
         ),
         (
             "Approvals.Watch",
-            told(
+            erase_type(
                 ApprovalsClient::new(approver)
                     .watch(admin::ApprovalsWatchRequest::default())
                     .await?
@@ -150,20 +152,20 @@ async fn streams(
     ])
 }
 
-/// Waits until each has ended for want of an identity; says when the last one had.
-async fn end(streams: Vec<(&'static str, Told)>) -> Instant {
+/// Waits until every stream has failed with `UNAUTHENTICATED`, and returns when the last one did.
+async fn wait_until_rejected(streams: Vec<(&'static str, ResponseStream)>) -> Instant {
     let ends = streams.into_iter().map(async |(name, mut stream)| {
         let ended = async {
             loop {
                 match stream.next().await {
                     Some(Ok(())) => {}
                     Some(Err(status)) => break status,
-                    None => panic!("{name} ended without a word"),
+                    None => panic!("{name} ended without an error status"),
                 }
             }
         };
         let status = tokio::time::timeout(Duration::from_secs(20), ended).await;
-        let status = status.unwrap_or_else(|_| panic!("{name} goes on"));
+        let status = status.unwrap_or_else(|_| panic!("{name} is still open"));
         assert_eq!(status.code(), Grpc::Unauthenticated, "{name}: {status}");
         Instant::now()
     });
@@ -171,19 +173,19 @@ async fn end(streams: Vec<(&'static str, Told)>) -> Instant {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_stream_outlives_its_certificate() {
+async fn streams_end_when_the_certificate_expires() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    held(&site, &session).await.unwrap();
+    create_pending_call(&site, &session).await.unwrap();
     let valid = Duration::from_secs(4);
     let pair = |path: &str| site.authority.issue_for(path, valid).unwrap();
     let begun = Instant::now();
     let mut open = ShackleDaemonClient::new(site.connect_with(Some(&pair(AGENT))).await.unwrap());
     assert!(open.pre_exec(call(&session, 1)).await.is_ok());
     let streams = streams(&site, &session, pair).await.unwrap();
-    let last = end(streams).await;
-    // A certificate's end is a full second.
+    let last = wait_until_rejected(streams).await;
+    // Allow some slack, because a certificate's expiry time has a resolution of one second.
     assert!(
         last - begun < valid + Duration::from_secs(3),
         "{:?}",
@@ -195,7 +197,7 @@ async fn no_stream_outlives_its_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_from_an_authority_that_is_gone_is_out() {
+async fn removing_a_ca_disconnects_its_clients() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
@@ -203,13 +205,13 @@ async fn who_comes_from_an_authority_that_is_gone_is_out() {
         .await
         .unwrap();
     let next = Authority::new().unwrap();
-    let of_next = next.issue(AGENT).unwrap();
+    let next_cert = next.issue(AGENT).unwrap();
     let trust = |authorities: String| fs::write(site.dir.join("ca.pem"), authorities).unwrap();
     let begun = Instant::now();
-    // While both count nobody notices.
+    // While both CAs are trusted, clients of either one are served.
     trust(format!("{}{}", site.authority.pem, next.pem));
     loop {
-        if let Ok(channel) = site.connect_with(Some(&of_next)).await
+        if let Ok(channel) = site.connect_with(Some(&next_cert)).await
             && ShackleDaemonClient::new(channel)
                 .pre_exec(call(&session, 1))
                 .await
@@ -219,29 +221,29 @@ async fn who_comes_from_an_authority_that_is_gone_is_out() {
         }
         assert!(
             begun.elapsed() < Duration::from_secs(20),
-            "the new authority is not read"
+            "timed out waiting for the node to load the new CA"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(agent.pre_exec(call(&session, 2)).await.is_ok());
     trust(next.pem);
-    end(streams).await;
+    wait_until_rejected(streams).await;
     let late = agent.pre_exec(call(&session, 3)).await.unwrap_err();
     assert_eq!(late.code(), Grpc::Unauthenticated);
-    // Nor do their connections stay open for whoever might ask again.
+    // The node also closes the connections that are no longer trusted.
     while !site
         .http("/metrics")
         .unwrap()
         .contains("haltgate_connections{port=\"clients\"} 0")
     {
-        assert!(begun.elapsed() < Duration::from_secs(60), "they are open still");
+        assert!(begun.elapsed() < Duration::from_secs(60), "the untrusted connections are still open");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     site.stop().await;
 }
 
-/// What a certificate is revoked by where its name goes on: `serial/…` and `spki/…`.
-fn marks(pair: &Pair) -> [String; 2] {
+/// Returns the keys that revoke a single certificate and not its identity: `serial/…` and `spki/…`.
+fn revocation_keys(pair: &Pair) -> [String; 2] {
     let (_, pem) = x509_parser::pem::parse_x509_pem(pair.cert.as_bytes()).unwrap();
     let certificate = pem.parse_x509().unwrap();
     let key = decision::Digest::sha256(certificate.public_key().raw);
@@ -250,26 +252,26 @@ fn marks(pair: &Pair) -> [String; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_is_revoked_and_its_name_goes_on() {
+async fn revoking_a_certificate_leaves_its_identity_valid() {
     let site = Site::start("").await.unwrap();
     let mut root = IdentitiesClient::new(site.connect("cluster/admin/root").await.unwrap());
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    for (place, numbers) in [(0, [1, 2]), (1, [3, 4])] {
-        let lost = site.authority.issue(AGENT).unwrap();
-        let mut thief = ShackleDaemonClient::new(site.connect_with(Some(&lost)).await.unwrap());
+    for (index, numbers) in [(0, [1, 2]), (1, [3, 4])] {
+        let stolen = site.authority.issue(AGENT).unwrap();
+        let mut thief = ShackleDaemonClient::new(site.connect_with(Some(&stolen)).await.unwrap());
         assert!(thief.pre_exec(call(&session, numbers[0])).await.is_ok());
-        let mark = &marks(&lost)[place];
-        revoke(&mut root, mark).await.unwrap();
+        let key = &revocation_keys(&stolen)[index];
+        revoke(&mut root, key).await.unwrap();
         let refused = thief.pre_exec(call(&session, numbers[1])).await.unwrap_err();
-        assert_eq!(refused.code(), Grpc::Unauthenticated, "{mark}");
-        assert!(agent.pre_exec(call(&session, numbers[1])).await.is_ok(), "{mark}");
+        assert_eq!(refused.code(), Grpc::Unauthenticated, "{key}");
+        assert!(agent.pre_exec(call(&session, numbers[1])).await.is_ok(), "{key}");
     }
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_revoked_is_out_at_once_and_who_is_restored_comes_back() {
+async fn revocation_applies_immediately_and_can_be_reversed() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
@@ -280,18 +282,18 @@ async fn who_is_revoked_is_out_at_once_and_who_is_restored_comes_back() {
     for identity in [AGENT, AUDITOR, APPROVER] {
         revoke(&mut admin, identity).await.unwrap();
     }
-    let answered = Instant::now();
-    let last = end(streams).await;
-    let took = last.saturating_duration_since(answered);
-    println!("all streams ended {took:?} after the answer");
-    // Each looks once a second where nothing happens.
+    let revoked_at = Instant::now();
+    let last = wait_until_rejected(streams).await;
+    let took = last.saturating_duration_since(revoked_at);
+    println!("all streams ended {took:?} after the revocation");
+    // An idle stream rechecks its credential once per second.
     assert!(took < Duration::from_millis(1_500), "{took:?}");
     assert_eq!(
         agent.pre_exec(call(&session, 9)).await.unwrap_err().code(),
         Grpc::Unauthenticated
     );
 
-    // Each organization its own; nobody itself.
+    // An admin cannot revoke a member of another organization, or their own identity.
     for (identity, code) in [
         ("org/globex/admin/cem", Grpc::PermissionDenied),
         ("org/acme/admin/ann", Grpc::FailedPrecondition),
@@ -305,7 +307,7 @@ async fn who_is_revoked_is_out_at_once_and_who_is_restored_comes_back() {
     let reinstate = admin::IdentitiesReinstateRequest {
         request_id: "reinstate".to_owned(),
         identity: AGENT.to_owned(),
-        justification: "looked at".to_owned(),
+        justification: "investigated".to_owned(),
     };
     admin.reinstate(reinstate).await.unwrap();
     assert!(agent.pre_exec(call(&session, 9)).await.is_ok());
@@ -313,22 +315,22 @@ async fn who_is_revoked_is_out_at_once_and_who_is_restored_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_on_an_authoritys_list_is_out_whoever_let_it_in_before() {
+async fn crl_update_ends_existing_streams() {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    let lost = std::cell::RefCell::new(Vec::new());
+    let stolen = std::cell::RefCell::new(Vec::new());
     let streams = streams(&site, &session, |path| {
         let pair = site.authority.issue(path).unwrap();
-        lost.borrow_mut().push(pair.serial);
+        stolen.borrow_mut().push(pair.serial);
         pair
     })
     .await
     .unwrap();
-    let list = site.authority.revoked(&lost.take()).unwrap();
+    let list = site.authority.revoked(&stolen.take()).unwrap();
     std::fs::write(site.dir.join("revoked.pem"), list).unwrap();
-    end(streams).await;
-    // Others of the same names go on.
+    wait_until_rejected(streams).await;
+    // Other certificates for the same identities remain valid.
     assert!(agent.pre_exec(call(&session, 9)).await.is_ok());
     site.stop().await;
 }

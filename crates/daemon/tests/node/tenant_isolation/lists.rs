@@ -1,4 +1,4 @@
-//! No list changes with what another tenant has.
+//! Checks that one tenant's resources have no effect on the lists that another tenant sees.
 
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
@@ -13,26 +13,26 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-use super::something;
+use super::populate_acme;
 use crate::fixture::{Site, call};
 
-/// All pages of a list, each of one row, the tokens between them included.
+/// Fetches a list with one row per page, and formats every page together with its page token.
 macro_rules! pages {
     ($client:expr, $request:expr, $rows:ident) => {{
-        let (mut client, mut request, mut said) = ($client, $request, String::new());
+        let (mut client, mut request, mut output) = ($client, $request, String::new());
         loop {
             let page = client.list(request.clone()).await.unwrap().into_inner();
-            said += &format!("{:?} {:?}\n", page.$rows, page.next_page_token);
+            output += &format!("{:?} {:?}\n", page.$rows, page.next_page_token);
             if page.next_page_token.is_empty() {
-                break said;
+                break output;
             }
             (request.page_size, request.page_token) = (1, page.next_page_token);
         }
     }};
 }
 
-/// What globex's people are told when they ask for everything.
-async fn told(site: &Site) -> Vec<(&'static str, String)> {
+/// Returns the name and formatted contents of every list that users of `globex` can read.
+async fn all_lists(site: &Site) -> Vec<(&'static str, String)> {
     let admin = site.connect("org/globex/admin/ann").await.unwrap();
     let approver = site.connect("org/globex/approver/ada").await.unwrap();
     let auditor = site.connect("org/globex/auditor/aki").await.unwrap();
@@ -43,7 +43,7 @@ async fn told(site: &Site) -> Vec<(&'static str, String)> {
         .into_inner();
     let mut audited = String::new();
     while let Some(message) = entries.message().await.unwrap() {
-        // When it is signed is a matter of time.
+        // Ignore the signatures, because entries are signed asynchronously.
         if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item {
             let unsigned = shackle::AuditEntry {
                 signature: Vec::new(),
@@ -109,20 +109,20 @@ async fn told(site: &Site) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// The position at which it was asked is the cluster's, and moves for everybody.
-fn of_no_moment(told: &str) -> String {
-    let parts = told.split("log_index: ");
+/// Removes log indexes, which are cluster-wide and advance with every tenant's writes.
+fn without_log_indexes(text: &str) -> String {
+    let parts = text.split("log_index: ");
     parts
         .map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()))
         .collect()
 }
 
-/// Two of everything that globex can have.
-async fn everything_of_globex(site: &Site) {
+/// Creates two resources of every kind in `globex`, so that each list has several pages.
+async fn populate_globex(site: &Site) {
     let root = site.connect("cluster/admin/root").await.unwrap();
     let ann = site.connect("org/globex/admin/ann").await.unwrap();
     let mut agent = ShackleDaemonClient::new(site.connect("org/globex/agent/bot-1").await.unwrap());
-    let asks = shackle::GuardConfig {
+    let require_approval = shackle::GuardConfig {
         hitl_mode: shackle::HitlMode::HitlAlways.into(),
         budget_usd: 1.0,
         pause_scope: shackle::PauseScope::Call.into(),
@@ -140,7 +140,7 @@ async fn everything_of_globex(site: &Site) {
         let put = admin::GuardsPutRequest {
             request_id,
             scope: scope.to_owned(),
-            config: Some(asks.clone()),
+            config: Some(require_approval.clone()),
             ..Default::default()
         };
         GuardsClient::new(root.clone()).put(put).await.unwrap();
@@ -151,8 +151,8 @@ async fn everything_of_globex(site: &Site) {
             ..Default::default()
         };
         let session = agent.register(register).await.unwrap().into_inner().session_id;
-        let held = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
-        assert_eq!(held.verdict(), shackle::Verdict::Hitl, "{held:?}");
+        let pending = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
+        assert_eq!(pending.verdict(), shackle::Verdict::Hitl, "{pending:?}");
         let engage = admin::HaltsEngageRequest {
             request_id: format!("stop-{number}"),
             scope: format!("org/globex/agent/bot-{}", 5 + number),
@@ -178,35 +178,35 @@ async fn everything_of_globex(site: &Site) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_list_changes_with_what_others_have() {
+async fn lists_are_unaffected_by_other_tenants() {
     let site = Site::start("[limits]\nregisters_per_second_per_address = 0\n")
         .await
         .unwrap();
-    everything_of_globex(&site).await;
+    populate_globex(&site).await;
     let approver = site.connect("org/globex/approver/ada").await.unwrap();
     let mut watched = ApprovalsClient::new(approver)
         .watch(admin::ApprovalsWatchRequest {})
         .await
         .unwrap()
         .into_inner();
-    let before = told(&site).await;
-    something(&site).await.unwrap();
-    for ((list, before), (_, after)) in before.into_iter().zip(told(&site).await) {
+    let before = all_lists(&site).await;
+    populate_acme(&site).await.unwrap();
+    for ((list, before), (_, after)) in before.into_iter().zip(all_lists(&site).await) {
         assert!(before.lines().count() >= 2, "{list}: {before}");
-        assert_eq!(of_no_moment(&before), of_no_moment(&after), "{list}");
+        assert_eq!(without_log_indexes(&before), without_log_indexes(&after), "{list}");
     }
-    // A question of its own comes right after the two that were open.
+    // The watch delivers the two existing approvals and then the new one, with none from `acme`.
     let mut agent = ShackleDaemonClient::new(site.connect("org/globex/agent/bot-1").await.unwrap());
     let register = shackle::RegisterRequest {
         agent_id: "bot-1".to_owned(),
         ..Default::default()
     };
     let session = agent.register(register).await.unwrap().into_inner().session_id;
-    let held = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
+    let pending = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     let mut seen = Vec::new();
-    while !seen.contains(&held.approval_id) {
-        let told = watched.message().await.unwrap().unwrap();
-        seen.extend(told.approval.map(|approval| approval.approval_id));
+    while !seen.contains(&pending.approval_id) {
+        let event = watched.message().await.unwrap().unwrap();
+        seen.extend(event.approval.map(|approval| approval.approval_id));
     }
     assert_eq!(seen.len(), 3, "{seen:?}");
     site.stop().await;
