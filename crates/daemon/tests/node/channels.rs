@@ -1,4 +1,5 @@
-//! Approval channels (docs/how-to/send-notifications.md) of one node: what arrives, from whom, and what becomes of receivers that fail.
+//! Tests of notification channels (docs/how-to/send-notifications.md): webhook delivery, retries
+//! and Slack buttons.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
@@ -14,21 +15,21 @@ use sha2::Sha256;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 
-use crate::console::held;
+use crate::console::create_pending_call;
 use crate::fixture::Site;
 use crate::json::{decide, issue};
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 11\r\nConnection: close\r\n\r\n{\"ok\":true}";
 
-/// Longer than two pauses after failures.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The time to wait for a delivery. It is longer than two retry delays.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Posted {
+struct Delivery {
     head: String,
     body: Value,
 }
 
-impl Posted {
+impl Delivery {
     fn header(&self, name: &str) -> &str {
         let mut lines = self.head.lines().filter_map(|line| line.split_once(": "));
         let found = lines.find(|(known, _)| known.eq_ignore_ascii_case(name));
@@ -36,11 +37,12 @@ impl Posted {
     }
 }
 
-/// Takes one request after the other, answers by these, then always `OK`; gives its address and what came.
-fn receiver(answers: &'static [&'static str]) -> (String, Receiver<Posted>) {
+/// Starts an HTTP server that returns `responses` in order and [`OK`] after that. Returns its URL
+/// and the requests that it receives.
+fn receiver(answers: &'static [&'static str]) -> (String, Receiver<Delivery>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
-    let (sender, posted) = channel();
+    let (sender, deliveries) = channel();
     std::thread::spawn(move || {
         for (number, stream) in listener.incoming().enumerate() {
             let mut stream = BufReader::new(stream.unwrap());
@@ -55,21 +57,21 @@ fn receiver(answers: &'static [&'static str]) -> (String, Receiver<Posted>) {
             let answer = answers.get(number).unwrap_or(&OK);
             stream.get_mut().write_all(answer.as_bytes()).unwrap();
             let body = serde_json::from_slice(&body).unwrap();
-            if sender.send(Posted { head, body }).is_err() {
+            if sender.send(Delivery { head, body }).is_err() {
                 return;
             }
         }
     });
-    (address, posted)
+    (address, deliveries)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_waits_for_people_is_told_until_somebody_takes_it() {
-    let (hook, hooked) = receiver(&[
+async fn webhook_is_retried_until_it_succeeds() {
+    let (hook, webhook_requests) = receiver(&[
         "HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 307 Elsewhere\r\nLocation: http://169.254.169.254/latest\r\nContent-Length: 0\r\n\r\n",
     ]);
-    let (slack, slacked) = receiver(&[]);
+    let (slack, slack_requests) = receiver(&[]);
     let secrets = std::env::temp_dir().join(format!("haltgate-secret-{}", std::process::id()));
     std::fs::write(&secrets, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
     let secret = secrets.display();
@@ -86,10 +88,10 @@ async fn what_waits_for_people_is_told_until_somebody_takes_it() {
     site.session(&mut agent).await.unwrap();
     let root = site.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
-    let approval = held(&site, &root, &key.key, "1", r#"{"to":"ada"}"#).await;
+    let approval = create_pending_call(&site, &root, &key.key, "1", r#"{"to":"ada"}"#).await;
 
-    let took = |posted: &Receiver<Posted>| posted.recv_timeout(PATIENCE).unwrap();
-    let [first, second, third] = [took(&hooked), took(&hooked), took(&hooked)];
+    let receive = |deliveries: &Receiver<Delivery>| deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap();
+    let [first, second, third] = [receive(&webhook_requests), receive(&webhook_requests), receive(&webhook_requests)];
     for again in [&second, &third] {
         assert_eq!(again.header("webhook-id"), first.header("webhook-id"));
     }
@@ -119,18 +121,19 @@ async fn what_waits_for_people_is_told_until_somebody_takes_it() {
         ..admin::ApprovalsDecideRequest::default()
     };
     decide(&mut ada, &approval, no).await;
-    let decided = took(&hooked);
+    let decided = receive(&webhook_requests);
     assert_eq!(decided.body["type"], "approval.decided");
     let data = &decided.body["data"];
     assert_eq!(
         [&data["operator_id"], &data["decision"], &data["note"]],
         ["org/acme/approver/ada", "reject", "not today"]
     );
-    // A call that costs nothing is too little for the one, and the other organization's has heard of nothing.
-    assert!(slacked.try_recv().is_err());
+    // The call costs less than the Slack channel's minimum, and the channel `others` belongs to
+    // another organization, so neither is notified.
+    assert!(slack_requests.try_recv().is_err());
     let status = site.http("/metrics").unwrap();
-    for quiet in ["on-call", "others"] {
-        let line = format!("haltgate_channel_failing_seconds{{channel=\"{quiet}\"}} 0");
+    for healthy in ["on-call", "others"] {
+        let line = format!("haltgate_channel_failing_seconds{{channel=\"{healthy}\"}} 0");
         assert!(status.contains(&line), "{status}");
     }
     site.stop().await;
@@ -138,10 +141,10 @@ async fn what_waits_for_people_is_told_until_somebody_takes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_button_in_slack_decides_in_the_name_of_its_person() {
-    let (slack, told) = receiver(&[]);
+async fn slack_button_decides_as_the_mapped_user() {
+    let (slack, slack_requests) = receiver(&[]);
     let secret = std::env::temp_dir().join(format!("haltgate-signing-{}", std::process::id()));
-    std::fs::write(&secret, SIGNING).unwrap();
+    std::fs::write(&secret, SIGNING_SECRET).unwrap();
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
     let file = secret.display();
     let site = Site::start(&format!(
@@ -156,45 +159,45 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
     site.session(&mut agent).await.unwrap();
     let root = site.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
-    let approval = held(&site, &root, &key.key, "1", "{}").await;
-    let took = || told.recv_timeout(PATIENCE).unwrap().body;
-    let asked = took();
-    let blocks = asked["blocks"].as_array().unwrap();
+    let approval = create_pending_call(&site, &root, &key.key, "1", "{}").await;
+    let receive = || slack_requests.recv_timeout(DELIVERY_TIMEOUT).unwrap().body;
+    let prompt = receive();
+    let blocks = prompt["blocks"].as_array().unwrap();
     let buttons = blocks.iter().find(|block| block["type"] == "actions").unwrap();
     let value = buttons["elements"][0]["value"].as_str().unwrap();
     assert!(value.starts_with(&format!("approve {approval} ")), "{value}");
 
-    let older = format!("approve {approval} 0101");
-    for (user, value, refused) in [
+    let stale = format!("approve {approval} 0101");
+    for (user, value, error) in [
         ("U9", value, "is not mapped to a Haltgate user"),
         ("U2", value, "no approval"),
-        ("U1", &older, "info_digest"),
+        ("U1", &stale, "info_digest"),
         ("U1", value, ""),
         ("U1", value, "already decided by org/acme/approver/ada"),
         ("U3", value, "already decided by org/acme/approver/ada"),
         ("U1", &value.replace("approve", "reject"), "approved already"),
     ] {
-        assert_eq!(press(&site, &slack, user, value, SIGNING).await, 200);
-        let mut said = took();
-        if refused.is_empty() {
-            // The channel hears of its own decision as of any other, before the answer or after it.
-            let mut heard = took();
-            if said.get("channel").is_some() {
-                std::mem::swap(&mut said, &mut heard);
+        assert_eq!(press(&site, &slack, user, value, SIGNING_SECRET).await, 200);
+        let mut reply = receive();
+        if error.is_empty() {
+            // The channel is also notified of the decision, either before or after the reply.
+            let mut notification = receive();
+            if reply.get("channel").is_some() {
+                std::mem::swap(&mut reply, &mut notification);
             }
-            assert!(heard["text"].as_str().unwrap().contains("with a button in Slack"));
+            assert!(notification["text"].as_str().unwrap().contains("with a button in Slack"));
         }
-        let (text, is_alone) = (
-            said["text"].as_str().unwrap(),
-            said["response_type"] == "ephemeral",
+        let (text, is_ephemeral) = (
+            reply["text"].as_str().unwrap(),
+            reply["response_type"] == "ephemeral",
         );
-        assert!(text.contains(refused), "{refused}: {text}");
+        assert!(text.contains(error), "{error}: {text}");
         assert_eq!(
             (
-                is_alone,
-                text.starts_with("as it was\norg/acme/approver/ada approved")
+                is_ephemeral,
+                text.starts_with("original message\norg/acme/approver/ada approved")
             ),
-            (!refused.is_empty(), refused.is_empty())
+            (!error.is_empty(), error.is_empty())
         );
     }
     assert_eq!(press(&site, &slack, "U1", value, "another secret").await, 401);
@@ -202,13 +205,13 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
     std::fs::remove_file(secret).unwrap();
 }
 
-const SIGNING: &str = "8f742231b10e8888abcd99yyyzzz85a5";
+const SIGNING_SECRET: &str = "8f742231b10e8888abcd99yyyzzz85a5";
 
-/// Posts what Slack does when somebody presses a button; gives the status.
+/// Sends the request that Slack makes when a user presses a button, and returns the status code.
 async fn press(site: &Site, slack: &str, user: &str, value: &str, secret: &str) -> u16 {
     let payload = serde_json::json!({
         "type": "block_actions", "user": { "id": user }, "response_url": format!("{slack}/answer"),
-        "message": { "text": "as it was" }, "actions": [{ "value": value, "action_ts": "1" }],
+        "message": { "text": "original message" }, "actions": [{ "value": value, "action_ts": "1" }],
     });
     let encoded: String = payload
         .to_string()

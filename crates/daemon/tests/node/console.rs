@@ -1,4 +1,5 @@
-//! People's console (docs/how-to/use-the-console.md): who gets in, and what a form may do.
+//! Tests of the web console (docs/how-to/use-the-console.md): login, CSRF protection, authorization
+//! and output escaping.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
@@ -14,13 +15,14 @@ use crate::json::{By, CALLS, ask, site};
 
 pub const APPROVALS: &str = "/console/approvals";
 
-/// Somebody's browser: what it shows of them, and what it has kept.
+/// The credentials that a simulated browser presents.
 #[derive(Clone, Copy, Default)]
 pub struct Browser<'a> {
     pub certificate: Option<&'a Pair>,
     pub cookie: &'a str,
 }
 
+/// An HTTP response from the console.
 pub struct Page {
     pub status: u16,
     pub head: String,
@@ -28,7 +30,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// What a header says.
+    /// Returns the value of a header, or an empty string if it is absent.
     pub fn header(&self, name: &str) -> &str {
         let mut lines = self.head.lines().filter_map(|line| line.split_once(": "));
         lines
@@ -36,12 +38,12 @@ impl Page {
             .map_or("", |(_, text)| text)
     }
 
-    /// The cookie that it gives, as a browser sends it back.
+    /// Returns the cookie that the response sets, in the form that a browser would send back.
     pub fn cookie(&self) -> &str {
         self.header("set-cookie").split(';').next().unwrap()
     }
 
-    /// The value of a hidden field.
+    /// Returns the value of a hidden form field.
     pub fn hidden(&self, name: &str) -> &str {
         let (_, rest) = self
             .text
@@ -51,13 +53,13 @@ impl Page {
     }
 }
 
-pub async fn request(site: &Site, by: Browser<'_>, line: &str, headers: &str, body: &str) -> Page {
+pub async fn request(site: &Site, browser: Browser<'_>, line: &str, headers: &str, body: &str) -> Page {
     let mut head = format!("{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}");
-    if !by.cookie.is_empty() {
-        head.push_str(&format!("Cookie: {}\r\n", by.cookie));
+    if !browser.cookie.is_empty() {
+        head.push_str(&format!("Cookie: {}\r\n", browser.cookie));
     }
     let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    let answer = site.send(by.certificate, request.as_bytes()).await.unwrap();
+    let answer = site.send(browser.certificate, request.as_bytes()).await.unwrap();
     let (head, text) = answer.split_once("\r\n\r\n").unwrap();
     Page {
         status: head[9..12].parse().unwrap(),
@@ -66,32 +68,32 @@ pub async fn request(site: &Site, by: Browser<'_>, line: &str, headers: &str, bo
     }
 }
 
-pub async fn get(site: &Site, by: Browser<'_>, path: &str) -> Page {
-    request(site, by, &format!("GET {path}"), "", "").await
+pub async fn get(site: &Site, browser: Browser<'_>, path: &str) -> Page {
+    request(site, browser, &format!("GET {path}"), "", "").await
 }
 
-pub async fn post(site: &Site, by: Browser<'_>, path: &str, headers: &str, fields: &[(&str, &str)]) -> Page {
+pub async fn post(site: &Site, browser: Browser<'_>, path: &str, headers: &str, fields: &[(&str, &str)]) -> Page {
     let encode = |text: &str| -> String { text.bytes().map(|byte| format!("%{byte:02x}")).collect() };
     let pairs: Vec<_> = fields
         .iter()
         .map(|(name, text)| format!("{name}={}", encode(text)))
         .collect();
     let headers = format!("Content-Type: application/x-www-form-urlencoded\r\n{headers}");
-    request(site, by, &format!("POST {path}"), &headers, &pairs.join("&")).await
+    request(site, browser, &format!("POST {path}"), &headers, &pairs.join("&")).await
 }
 
-/// A link for whoever calls, as the path that a browser asks for.
-async fn link(person: &Channel) -> String {
-    let mut person = CredentialsClient::new(person.clone());
-    let opened = person
+/// Creates a login link for the user of this connection and returns its path and query.
+async fn link(user: &Channel) -> String {
+    let mut user = CredentialsClient::new(user.clone());
+    let opened = user
         .open_console(admin::CredentialsOpenConsoleRequest::default())
         .await;
     let url = opened.unwrap().into_inner().url;
     url[url.find("/console").unwrap()..].to_owned()
 }
 
-/// A call of bot-1 that waits for people, with such arguments.
-pub async fn held(site: &Site, root: &Channel, key: &str, id: &str, params: &str) -> String {
+/// Requires approval for all calls, makes a call with `params`, and returns the approval ID.
+pub async fn create_pending_call(site: &Site, root: &Channel, key: &str, id: &str, params: &str) -> String {
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
@@ -116,25 +118,25 @@ pub async fn held(site: &Site, root: &Channel, key: &str, id: &str, params: &str
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_signs_one_browser_in_once() {
+async fn login_link_works_once_and_sets_a_secure_cookie() {
     let (site, root, key) = site().await;
     let ada = site.connect("org/acme/approver/ada").await.unwrap();
-    let nobody = Browser::default();
-    let stranger = get(&site, nobody, APPROVALS).await;
-    assert_eq!(stranger.status, 401);
-    assert!(stranger.text.contains("haltgate console"));
+    let anonymous = Browser::default();
+    let login_page = get(&site, anonymous, APPROVALS).await;
+    assert_eq!(login_page.status, 401);
+    assert!(login_page.text.contains("haltgate console"));
 
     let path = link(&ada).await;
-    // A preview, or another site's link, opens nothing by itself.
+    // Neither a cross-site navigation nor a prefetch consumes the link.
     for headers in ["Sec-Fetch-Site: cross-site\r\n", "Sec-Purpose: prefetch\r\n"] {
-        let asked = request(&site, nobody, &format!("GET {path}"), headers, "").await;
+        let response = request(&site, anonymous, &format!("GET {path}"), headers, "").await;
         assert!(
-            asked.status == 200 && asked.header("set-cookie").is_empty(),
+            response.status == 200 && response.header("set-cookie").is_empty(),
             "{}",
-            asked.head
+            response.head
         );
     }
-    let opened = get(&site, nobody, &path).await;
+    let opened = get(&site, anonymous, &path).await;
     assert_eq!(
         (opened.status, opened.header("location")),
         (303, APPROVALS),
@@ -143,14 +145,14 @@ async fn a_link_signs_one_browser_in_once() {
     );
     let set = opened.header("set-cookie");
     assert!(set.starts_with("__Host-haltgate="), "{set}");
-    for kept in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Strict"] {
-        assert!(set.contains(kept), "{set}");
+    for attribute in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Strict"] {
+        assert!(set.contains(attribute), "{set}");
     }
-    assert_eq!(get(&site, nobody, &path).await.status, 401, "it was used");
+    assert_eq!(get(&site, anonymous, &path).await.status, 401, "a login link must work only once");
 
     let browser = Browser {
         cookie: opened.cookie(),
-        ..nobody
+        ..anonymous
     };
     let page = get(&site, browser, APPROVALS).await;
     assert!(
@@ -164,7 +166,7 @@ async fn a_link_signs_one_browser_in_once() {
     );
     assert_eq!(page.header("cache-control"), "no-store");
 
-    // One bit: the case of its last letter.
+    // Change one bit of the cookie: the case of its last letter.
     let mut changed = browser.cookie.as_bytes().to_vec();
     *changed
         .iter_mut()
@@ -174,12 +176,12 @@ async fn a_link_signs_one_browser_in_once() {
     let (other, secret) = (
         Browser {
             cookie: &changed,
-            ..nobody
+            ..anonymous
         },
         &browser.cookie["__Host-haltgate=".len()..],
     );
     assert_eq!(get(&site, other, APPROVALS).await.status, 401);
-    // It is no key, and a key is no cookie.
+    // A console token is not valid as an API key, and an API key does not open the console.
     assert_eq!(
         request(&site, browser, "GET /v1/sessions/x", "", "").await.status,
         401
@@ -189,14 +191,14 @@ async fn a_link_signs_one_browser_in_once() {
         &decision::Digest::sha256(secret.as_bytes()).to_string()[..32]
     );
     assert_eq!(
-        request(&site, nobody, "GET /v1/sessions/x", &as_key, "")
+        request(&site, anonymous, "GET /v1/sessions/x", &as_key, "")
             .await
             .status,
         401
     );
     let agent = format!("Authorization: Bearer {}\r\n", key.key);
     assert_eq!(
-        request(&site, nobody, &format!("GET {APPROVALS}"), &agent, "")
+        request(&site, anonymous, &format!("GET {APPROVALS}"), &agent, "")
             .await
             .status,
         401
@@ -213,7 +215,7 @@ async fn a_link_signs_one_browser_in_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_revoked_or_signs_out_sees_nothing_more() {
+async fn sign_out_and_revocation_end_console_sessions() {
     let (site, root, _key) = site().await;
     let ada = site.connect("org/acme/approver/ada").await.unwrap();
     let cookies = [
@@ -226,11 +228,11 @@ async fn whoever_is_revoked_or_signs_out_sees_nothing_more() {
     });
     let page = get(&site, first, APPROVALS).await;
     let token = [("form", page.hidden("form"))];
-    let left = post(&site, first, "/console/sign-out", "", &token).await;
+    let signed_out = post(&site, first, "/console/sign-out", "", &token).await;
     assert!(
-        left.status == 200 && left.header("set-cookie").contains("Max-Age=0"),
+        signed_out.status == 200 && signed_out.header("set-cookie").contains("Max-Age=0"),
         "{}",
-        left.text
+        signed_out.text
     );
     assert_eq!(get(&site, first, APPROVALS).await.status, 401);
     assert_eq!(get(&site, second, APPROVALS).await.status, 200);
@@ -252,15 +254,15 @@ async fn whoever_is_revoked_or_signs_out_sees_nothing_more() {
     assert_eq!(
         get(&site, second, APPROVALS).await.status,
         401,
-        "she signs in anew"
+        "reinstating an identity must not restore its old console sessions"
     );
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_form_counts_from_our_own_page_alone() {
+async fn forms_reject_csrf_and_stale_approvals() {
     let (site, root, key) = site().await;
-    let approval = held(&site, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
+    let approval = create_pending_call(&site, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
     let path = format!("{APPROVALS}/{approval}");
     let ada = site.authority.issue("org/acme/approver/ada").unwrap();
     let first = get(
@@ -287,7 +289,7 @@ async fn a_form_counts_from_our_own_page_alone() {
             ("decision", "approve"),
         ]
     };
-    let elsewhere = [
+    let forgeries = [
         ("", ""),
         ("another", ""),
         (token, "Sec-Fetch-Site: cross-site\r\n"),
@@ -295,7 +297,7 @@ async fn a_form_counts_from_our_own_page_alone() {
         (token, "Origin: https://evil.example\r\n"),
         (token, "Origin: null\r\n"),
     ];
-    for (token, headers) in elsewhere {
+    for (token, headers) in forgeries {
         let refused = post(&site, browser, &path, headers, &approve(token, shown)).await;
         assert_eq!(refused.status, 403, "{token} {headers}: {}", refused.text);
     }
@@ -310,18 +312,18 @@ async fn a_form_counts_from_our_own_page_alone() {
         403
     );
     let other = "00".repeat(32);
-    let moved = post(&site, browser, &path, "", &approve(token, &other)).await;
+    let stale = post(&site, browser, &path, "", &approve(token, &other)).await;
     assert!(
-        moved.status == 409 && moved.text.contains("look at the approval again"),
+        stale.status == 409 && stale.text.contains("look at the approval again"),
         "{}",
-        moved.text
+        stale.text
     );
     assert!(
         get(&site, browser, &path)
             .await
             .text
             .contains("Approve this call"),
-        "nothing was decided"
+        "the approval must still be pending"
     );
 
     let own = "Sec-Fetch-Site: same-origin\r\nOrigin: https://localhost\r\n";
@@ -342,15 +344,15 @@ async fn a_form_counts_from_our_own_page_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_not_decide_has_no_button_and_is_refused() {
+async fn unauthorized_users_cannot_decide_approvals() {
     let (site, root, key) = site().await;
-    let approval = held(&site, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
+    let approval = create_pending_call(&site, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
     let path = format!("{APPROVALS}/{approval}");
-    for (who, sees, refused) in [
+    for (identity, get_status, post_status) in [
         ("org/acme/operator/olga", 200, 403),
         ("org/globex/approver/gus", 404, 404),
     ] {
-        let pair = site.authority.issue(who).unwrap();
+        let pair = site.authority.issue(identity).unwrap();
         let first = get(
             &site,
             Browser {
@@ -364,14 +366,14 @@ async fn who_may_not_decide_has_no_button_and_is_refused() {
             certificate: Some(&pair),
             cookie: first.cookie(),
         };
-        assert_eq!(first.status, sees, "{who}: {}", first.text);
-        assert!(!first.text.contains("Approve this call"), "{who}");
-        let stop = get(&site, browser, "/console/keys").await;
-        let olgas = stop
+        assert_eq!(first.status, get_status, "{identity}: {}", first.text);
+        assert!(!first.text.contains("Approve this call"), "{identity}");
+        let keys_page = get(&site, browser, "/console/keys").await;
+        let page_token = keys_page
             .text
             .contains("name=\"form\"")
-            .then(|| stop.hidden("form").to_owned());
-        let token = olgas.unwrap_or_else(|| form_token(browser.cookie));
+            .then(|| keys_page.hidden("form").to_owned());
+        let token = page_token.unwrap_or_else(|| csrf_token(browser.cookie));
         let digest = "00".repeat(32);
         let fields = [
             ("form", &*token),
@@ -380,23 +382,23 @@ async fn who_may_not_decide_has_no_button_and_is_refused() {
             ("shown", &*digest),
         ];
         let answer = post(&site, browser, &path, "", &fields).await;
-        assert_eq!(answer.status, refused, "{who}: {}", answer.text);
+        assert_eq!(answer.status, post_status, "{identity}: {}", answer.text);
     }
     site.stop().await;
 }
 
-/// The token of a page that has no form: whoever has the cookie can work it out.
-fn form_token(cookie: &str) -> String {
+/// Derives the CSRF token from the cookie, for users whose pages contain no form.
+fn csrf_token(cookie: &str) -> String {
     let (_, text) = cookie.split_once('=').unwrap();
     decision::Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes()).to_string()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_others_wrote_is_text() {
+async fn call_parameters_are_escaped() {
     let (site, root, key) = site().await;
     let params =
         r#"{"<script>alert(1)</script>":"</textarea>\u202e","n":1.0}"#.replace("\\u202e", "\u{202e}");
-    let approval = held(&site, &root, &key.key, "call-1", &params).await;
+    let approval = create_pending_call(&site, &root, &key.key, "call-1", &params).await;
     let ada = site.authority.issue("org/acme/approver/ada").unwrap();
     let browser = Browser {
         certificate: Some(&ada),
@@ -409,7 +411,7 @@ async fn what_others_wrote_is_text() {
         page.text
     );
     assert!(page.text.contains("<mark>\\u202e</mark>") && !page.text.contains('\u{202e}'));
-    assert_eq!(page.text.matches("<script").count(), 1, "our own");
+    assert_eq!(page.text.matches("only the console's own script may appear").count(), 1, "our own");
     assert_eq!(
         page.text.matches("</textarea>").count(),
         page.text.matches("<textarea").count()
@@ -418,18 +420,18 @@ async fn what_others_wrote_is_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_can_show_is_approved_by_who_types_so() {
+async fn approving_without_params_requires_typed_confirmation() {
     let (site, root, key) = site().await;
-    held(&site, &root, &key.key, "call-1", "{}").await;
+    create_pending_call(&site, &root, &key.key, "call-1", "{}").await;
     let mut agent = site.agent().await.unwrap();
     let session = site.session(&mut agent).await.unwrap();
-    let digest_alone = shackle::PreExecRequest {
+    let digest_only = shackle::PreExecRequest {
         params_json: Vec::new(),
         tool_params_hash: vec![7; 32],
         ..call(&session, 1)
     };
-    let asked = agent.pre_exec(digest_alone).await.unwrap().into_inner();
-    let path = format!("{APPROVALS}/{}", asked.approval_id);
+    let response = agent.pre_exec(digest_only).await.unwrap().into_inner();
+    let path = format!("{APPROVALS}/{}", response.approval_id);
     let ada = site.authority.issue("org/acme/approver/ada").unwrap();
     let mut browser = Browser {
         certificate: Some(&ada),
@@ -454,23 +456,24 @@ async fn what_nobody_can_show_is_approved_by_who_types_so() {
     site.stop().await;
 }
 
-/// Whoever took a certificate and opened a browser with it does not go on when the authority lists the certificate.
+/// A console session that was opened with a stolen certificate ends when a CRL lists that
+/// certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_browser_is_out_when_an_authority_lists_its_certificate() {
+async fn crl_update_ends_console_sessions() {
     let (site, _, _) = site().await;
-    let lost = site.authority.issue("org/acme/approver/ada").unwrap();
-    let path = link(&site.connect_with(Some(&lost)).await.unwrap()).await;
+    let stolen = site.authority.issue("org/acme/approver/ada").unwrap();
+    let path = link(&site.connect_with(Some(&stolen)).await.unwrap()).await;
     let opened = get(&site, Browser::default(), &path).await;
     let browser = Browser {
         cookie: opened.cookie(),
         ..Browser::default()
     };
     assert_eq!(get(&site, browser, APPROVALS).await.status, 200);
-    let list = site.authority.revoked(&[lost.serial]).unwrap();
+    let list = site.authority.revoked(&[stolen.serial]).unwrap();
     std::fs::write(site.dir.join("revoked.pem"), list).unwrap();
     let begun = std::time::Instant::now();
     while get(&site, browser, APPROVALS).await.status != 401 {
-        assert!(begun.elapsed() < std::time::Duration::from_secs(20), "it goes on");
+        assert!(begun.elapsed() < std::time::Duration::from_secs(20), "the console session is still valid");
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     site.stop().await;

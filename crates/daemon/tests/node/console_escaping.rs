@@ -1,4 +1,7 @@
-//! The console over rows that no door lets in: every name and note in them is hostile.
+//! Checks that the console escapes stored text, which prevents cross-site scripting (XSS).
+//!
+//! The API would reject the hostile names that this test uses, so the console runs against a mock
+//! gRPC service that returns them.
 
 #![expect(clippy::unwrap_used, reason = "a test's helper fails as the test does")]
 
@@ -21,13 +24,13 @@ use wire::rpc::{Rpc, Unary};
 const HOSTILE: &str = "javascript:\"><img onerror=x></textarea><script>\u{202e}\u{2066}\0";
 
 #[derive(Debug)]
-struct Nobody;
+struct NoMetrics;
 
-impl AdapterMetrics for Nobody {
+impl AdapterMetrics for NoMetrics {
     fn record_verdict(&self, _: &str, _: &str) {}
 }
 
-/// A message in which these fields are hostile.
+/// Builds a message in which the given fields contain [`HOSTILE`].
 macro_rules! hostile {
     ($message:path: $($field:ident)*) => {{
         use $message as Message;
@@ -35,31 +38,32 @@ macro_rules! hostile {
     }};
 }
 
-/// Opens a page of a cluster that answers one RPC, with this.
-async fn is_text<M: Unary>(page: &str, reply: M::Reply)
+/// Renders `page` against a mock that responds to the RPC `M` with `reply`, and asserts that the
+/// hostile text is escaped.
+async fn assert_escaped<M: Unary>(page: &str, reply: M::Reply)
 where
     M::Reply: Clone + Sync,
 {
     let rpcs = service_fn(move |request: Request<Body>| {
         let reply = (request.uri().path() == M::RPC.route()).then(|| reply.clone());
-        let answers = service_fn(move |_: tonic::Request<()>| {
+        let handler = service_fn(move |_: tonic::Request<()>| {
             std::future::ready(reply.clone().map(Response::new).ok_or(Status::not_found("")))
         });
         async {
             Ok(Grpc::new(ProstCodec::<M::Reply, ()>::default())
-                .unary(answers, request)
+                .unary(handler, request)
                 .await)
         }
     });
-    let visitor = AuthenticatedUser {
+    let user = AuthenticatedUser {
         name: HOSTILE.to_owned(),
         organization: None,
         allowed_rpcs: Rpc::ALL.iter().copied().collect(),
         login: Login::Certificate,
         signed_in_ago: Duration::ZERO,
     };
-    let request = Request::get(format!("/console/{page}")).extension(Arc::new(visitor));
-    let pages = console::router(RpcClient::new(Rpcs::new(rpcs), 0, Arc::new(Nobody)));
+    let request = Request::get(format!("/console/{page}")).extension(Arc::new(user));
+    let pages = console::router(RpcClient::new(Rpcs::new(rpcs), 0, Arc::new(NoMetrics)));
     let answer = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(answer.status(), 200, "{page}");
     let bytes = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
@@ -81,31 +85,31 @@ where
 }
 
 #[tokio::test]
-async fn planted_rows_are_text() {
+async fn hostile_stored_values_are_escaped() {
     let approval = hostile!(admin::Approval: approval_id session_id agent_id requested_by tool_name reason decided_by note);
     let list = admin::ApprovalsListResponse {
         approvals: vec![approval.clone()],
         ..Default::default()
     };
-    is_text::<admin::ApprovalsListRequest>("approvals", list).await;
+    assert_escaped::<admin::ApprovalsListRequest>("approvals", list).await;
     let one = admin::ApprovalsGetResponse {
         approval: Some(approval),
         ..Default::default()
     };
-    is_text::<admin::ApprovalsGetRequest>("approvals/a", one).await;
+    assert_escaped::<admin::ApprovalsGetRequest>("approvals/a", one).await;
     let halts = admin::HaltsListResponse {
         halts: vec![hostile!(admin::Halt: scope reason incident_id engaged_by release_requested_by)],
         ..Default::default()
     };
-    is_text::<admin::HaltsListRequest>("stop", halts).await;
+    assert_escaped::<admin::HaltsListRequest>("stop", halts).await;
     let keys = admin::CredentialsListResponse {
         credentials: vec![hostile!(admin::Credential: key_id identity issued_by)],
         ..Default::default()
     };
-    is_text::<admin::CredentialsListRequest>("keys", keys).await;
+    assert_escaped::<admin::CredentialsListRequest>("keys", keys).await;
     let session = admin::SessionsGetResponse {
         session: Some(hostile!(SessionState: session_id agent_id last_tool_name)),
         ..Default::default()
     };
-    is_text::<admin::SessionsGetRequest>("sessions/a", session).await;
+    assert_escaped::<admin::SessionsGetRequest>("sessions/a", session).await;
 }

@@ -1,4 +1,5 @@
-//! Agents that speak HTTP and JSON (docs/reference/http.md), by key and by certificate.
+//! Tests of the HTTP API for agents (docs/reference/http.md), with API keys and client
+//! certificates.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
@@ -15,16 +16,16 @@ use crate::fixture::{Pair, Site};
 
 pub const CALLS: &str = "/v1/calls";
 
-/// What a client sends besides its body.
+/// The credentials and idempotency key of a request. Empty values are not sent.
 #[derive(Clone, Copy, Default)]
 pub struct By<'a> {
     pub key: &'a str,
     pub certificate: Option<&'a Pair>,
-    /// Idempotency-Key
+    /// The value of the `Idempotency-Key` header.
     pub id: &'a str,
 }
 
-/// One request; its status, and its body.
+/// Sends one request and returns the status code and JSON body of the response.
 pub async fn ask(site: &Site, by: By<'_>, method: &str, path: &str, body: &str) -> (u16, Value) {
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
     for (name, value) in [("Authorization: Bearer", by.key), ("Idempotency-Key:", by.id)] {
@@ -50,7 +51,8 @@ pub async fn issue(root: &Channel, identity: &str) -> admin::CredentialsIssueRes
     issued.unwrap().into_inner()
 }
 
-/// A site whose organization has five dollars, its root, and a key of bot-1.
+/// Starts a node on which `acme` has a budget of 5 USD. Returns the node, a connection as the root
+/// admin and an API key for `bot-1`.
 pub async fn site() -> (Site, Channel, admin::CredentialsIssueResponse) {
     let site = Site::start("").await.unwrap();
     let mut agent = site.agent().await.unwrap();
@@ -68,13 +70,13 @@ pub async fn approve(approver: &mut ApprovalsClient<Channel>, approval: &str) {
     decide(approver, approval, yes).await;
 }
 
-/// Decides about what is shown now.
+/// Submits `decision` with the approval's current digest.
 pub async fn decide(
     approver: &mut ApprovalsClient<Channel>,
     approval: &str,
     decision: admin::ApprovalsDecideRequest,
 ) {
-    let shown = approver
+    let current = approver
         .get(admin::ApprovalsGetRequest {
             approval_id: approval.to_owned(),
         })
@@ -82,7 +84,7 @@ pub async fn decide(
     let decide = admin::ApprovalsDecideRequest {
         request_id: format!("decided-{approval}"),
         approval_id: approval.to_owned(),
-        info_digest: shown.unwrap().into_inner().approval.unwrap().info_digest,
+        info_digest: current.unwrap().into_inner().approval.unwrap().info_digest,
         ..decision
     };
     approver.decide(decide).await.unwrap();
@@ -94,7 +96,7 @@ fn pay(amount: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_with_a_key_asks_reports_and_ends() {
+async fn agent_completes_a_session_with_an_api_key() {
     let (site, _root, key) = site().await;
     let by = |id| By {
         key: &key.key,
@@ -115,7 +117,7 @@ async fn an_agent_with_a_key_asks_reports_and_ends() {
     assert_eq!(again["audit_sequence"], first["audit_sequence"]);
     let (status, conflict) = ask(&site, by("call-1"), "POST", CALLS, &pay(2)).await;
     assert_eq!((status, &conflict["code"]), (409, &json!("REQUEST_CONFLICT")));
-    let (status, no_run) = ask(
+    let (status, no_session_key) = ask(
         &site,
         by("call-1"),
         "POST",
@@ -123,9 +125,9 @@ async fn an_agent_with_a_key_asks_reports_and_ends() {
         r#"{"tool":"pay","params":{}}"#,
     )
     .await;
-    assert_eq!((status, &no_run["field"]), (400, &json!("session_key")));
-    let (status, nameless) = ask(&site, by(""), "POST", CALLS, &pay(1)).await;
-    assert_eq!((status, &nameless["field"]), (400, &json!("Idempotency-Key")));
+    assert_eq!((status, &no_session_key["field"]), (400, &json!("session_key")));
+    let (status, no_request_id) = ask(&site, by(""), "POST", CALLS, &pay(1)).await;
+    assert_eq!((status, &no_request_id["field"]), (400, &json!("Idempotency-Key")));
 
     let (_, second) = ask(&site, by("call-2"), "POST", CALLS, &pay(2)).await;
     assert_eq!(
@@ -147,23 +149,23 @@ async fn an_agent_with_a_key_asks_reports_and_ends() {
     assert_eq!(fourth["verdict"], "ALLOW", "{fourth}");
 
     let path = format!("/v1/sessions/{session}");
-    let (status, standing) = ask(&site, by(""), "GET", &path, "").await;
+    let (status, state) = ask(&site, by(""), "GET", &path, "").await;
     assert_eq!(
-        (status, &standing["status"], &standing["total_calls"]),
+        (status, &state["status"], &state["total_calls"]),
         (200, &json!("ACTIVE"), &json!("3"))
     );
-    let (status, alive) = ask(&site, by(""), "POST", &format!("{path}/heartbeat"), "").await;
-    assert_eq!((status, &alive["halted"]), (200, &json!(false)));
+    let (status, heartbeat) = ask(&site, by(""), "POST", &format!("{path}/heartbeat"), "").await;
+    assert_eq!((status, &heartbeat["halted"]), (200, &json!(false)));
     let (status, _) = ask(&site, by("end"), "POST", &format!("{path}/end"), "").await;
     assert_eq!(status, 200);
-    // Its agent ended it: the name stands for a new one.
+    // The agent ended the session itself, so the same session key now starts a new one.
     let (_, next) = ask(&site, by("call-5"), "POST", CALLS, &pay(5)).await;
     assert_ne!(next["session"], first["session"], "{next}");
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_an_operator_ended_keeps_its_name() {
+async fn terminated_session_keeps_its_session_key() {
     let (site, root, key) = site().await;
     let by = |id| By {
         key: &key.key,
@@ -188,7 +190,7 @@ async fn a_session_that_an_operator_ended_keeps_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_waits_for_people() {
+async fn request_can_wait_for_approval() {
     let (site, root, key) = site().await;
     let ask_always = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
@@ -203,30 +205,31 @@ async fn an_answer_waits_for_people() {
         id: "call-1",
         ..By::default()
     };
-    let (_, held) = ask(&site, by, "POST", CALLS, &pay(1)).await;
-    assert_eq!(held["verdict"], "HITL", "{held}");
-    let approval = held["approval"]["id"].as_str().unwrap().to_owned();
-    assert!(held["approval"]["expires_at"].as_str().unwrap().ends_with('Z'));
+    let (_, pending) = ask(&site, by, "POST", CALLS, &pay(1)).await;
+    assert_eq!(pending["verdict"], "HITL", "{pending}");
+    let approval = pending["approval"]["id"].as_str().unwrap().to_owned();
+    assert!(pending["approval"]["expires_at"].as_str().unwrap().ends_with('Z'));
     let mut approver = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
     let body = pay(1);
     let waiting = ask(&site, by, "POST", "/v1/calls?wait=60s", &body);
     let approving = async {
-        // The one that waits has asked, too.
-        let asked = "haltgate_rpc_total{rpc=\"shackle.v1.ShackleDaemon/PreExec\",status=\"OK\"} 2";
-        while !site.http("/metrics").unwrap().contains(asked) {
+        // Approve only after the waiting request has made its own PreExec call.
+        let metric = "haltgate_rpc_total{rpc=\"shackle.v1.ShackleDaemon/PreExec\",status=\"OK\"} 2";
+        while !site.http("/metrics").unwrap().contains(metric) {
             tokio::task::yield_now().await;
         }
         approve(&mut approver, &approval).await;
     };
     let ((status, allowed), ()) = tokio::join!(waiting, approving);
     assert_eq!((status, &allowed["verdict"]), (200, &json!("ALLOW")), "{allowed}");
-    let (_, told) = ask(&site, by, "GET", &format!("/v1/approvals/{approval}"), "").await;
-    assert_eq!(told["status"], "consumed", "{told}");
+    let (_, polled) = ask(&site, by, "GET", &format!("/v1/approvals/{approval}"), "").await;
+    assert_eq!(polled["status"], "consumed", "{polled}");
 
-    // What people gave, a pause above still holds back: it is asked about again once, not all the time.
+    // A pause blocks even an approved call. The waiting request must retry once and not in a busy
+    // loop, which would fill the log.
     let by = By { id: "call-2", ..by };
-    let (_, held) = ask(&site, by, "POST", CALLS, &pay(2)).await;
-    approve(&mut approver, held["approval"]["id"].as_str().unwrap()).await;
+    let (_, pending) = ask(&site, by, "POST", CALLS, &pay(2)).await;
+    approve(&mut approver, pending["approval"]["id"].as_str().unwrap()).await;
     let pause = admin::HaltsEngageRequest {
         request_id: "pause".to_owned(),
         scope: "org/acme".to_owned(),
@@ -236,14 +239,14 @@ async fn an_answer_waits_for_people() {
     };
     HaltsClient::new(root).engage(pause).await.unwrap();
     let before = site.last_entry().await.unwrap();
-    let (_, held) = ask(&site, by, "POST", "/v1/calls?wait=1s", &pay(2)).await;
-    assert_eq!(held["verdict"], "HITL", "{held}");
+    let (_, pending) = ask(&site, by, "POST", "/v1/calls?wait=1s", &pay(2)).await;
+    assert_eq!(pending["verdict"], "HITL", "{pending}");
     assert!(site.last_entry().await.unwrap() - before < 8);
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_speaks_for_its_holder_alone_and_only_while_it_holds() {
+async fn api_key_authenticates_only_its_agent_until_revoked() {
     let (site, root, key) = site().await;
     let other = issue(&root, "org/acme/agent/bot-2").await;
     let (bot_1, bot_2) = (
@@ -254,18 +257,18 @@ async fn a_key_speaks_for_its_holder_alone_and_only_while_it_holds() {
         Some(start) => format!("{start}b"),
         None => format!("{}a", &key.key[..key.key.len() - 1]),
     };
-    let rest = site.last_entry().await.unwrap();
+    let before = site.last_entry().await.unwrap();
     let for_bot_1 =
         json!({ "agent": "bot-1", "session_key": "theirs", "tool": "pay", "params": {} }).to_string();
     let rows: [(&str, &str, Option<&Pair>, u16); 6] = [
-        ("nothing shown", "", None, 401),
-        ("a changed letter", &changed, None, 401),
-        ("no key", "sk-1234", None, 401),
+        ("no credentials", "", None, 401),
+        ("a key with one character changed", &changed, None, 401),
+        ("no key", "a malformed key", None, 401),
         ("a key of another agent", &other.key, None, 403),
-        ("a key and a certificate of another", &key.key, Some(&bot_2), 401),
-        ("a certificate of another", "", Some(&bot_2), 403),
+        ("a valid key with another agent's certificate", &key.key, Some(&bot_2), 401),
+        ("another agent's certificate", "", Some(&bot_2), 403),
     ];
-    for (what, key, certificate, expected) in rows {
+    for (case, key, certificate, expected) in rows {
         let by = By {
             key,
             certificate,
@@ -275,12 +278,12 @@ async fn a_key_speaks_for_its_holder_alone_and_only_while_it_holds() {
         assert_eq!(
             (status, &refused["code"]),
             (expected, &json!("AUTHENTICATION_FAILED")),
-            "{what}: {refused}"
+            "{case}: {refused}"
         );
     }
     assert!(
-        site.last_entry().await.unwrap() - rest < 8,
-        "refusals are recorded, and seldom"
+        site.last_entry().await.unwrap() - before < 8,
+        "authentication failures must write only a few log entries"
     );
     for (key, certificate) in [(&*key.key, None), (&*key.key, Some(&bot_1)), ("", Some(&bot_1))] {
         let by = By {
@@ -302,14 +305,14 @@ async fn a_key_speaks_for_its_holder_alone_and_only_while_it_holds() {
         id: "call",
         ..By::default()
     };
-    // Not even again.
+    // A revoked key cannot even replay an earlier request.
     assert_eq!(ask(&site, by, "POST", CALLS, &for_bot_1).await.0, 401);
     site.stop().await;
 }
 
-/// Nothing of it may be decided, or stop the node.
+/// A malformed request must neither produce a verdict nor crash the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_request_changes_nothing() {
+async fn malformed_requests_do_not_change_state() {
     let (site, _root, key) = site().await;
     let hash = site.state_hash().await.unwrap();
     let deep = format!(

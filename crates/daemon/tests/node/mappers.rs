@@ -1,4 +1,5 @@
-//! Clients that speak words of their own (docs/integrations): Claude Code, LiteLLM, AuthZEN.
+//! Tests of the adapters for third-party protocols (docs/integrations): Claude Code, LiteLLM and
+//! AuthZEN.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
@@ -18,8 +19,8 @@ use crate::json::{By, approve, ask, decide, site};
 const HOOK: &str = "/v1/hooks/claude-code";
 const LITELLM: &str = "/beta/litellm_basic_guardrail_api";
 
-/// Tools called `rm` are denied, `mail` asks a person.
-async fn guard(root: &tonic::transport::Channel) {
+/// Installs a guard that denies the tool `rm` and requires approval for `mail`.
+async fn put_guard(root: &tonic::transport::Channel) {
     let config = r#"
         [[rules]]
         id = "no-rm"
@@ -49,19 +50,20 @@ fn event(name: &str, tool: &str, id: &str) -> String {
     .to_string()
 }
 
-/// A status of 400 and above, or an answer that says nothing, has Claude Code run the tool.
+/// Claude Code runs the tool if the hook returns a status of 400 or above, or no decision. The
+/// adapter must therefore report every failure as a denial with status 200.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claude_code_reads_a_denial_whatever_fails() {
+async fn claude_code_hook_fails_closed() {
     let (site, root, key) = site().await;
-    guard(&root).await;
+    put_guard(&root).await;
     let decision = |answer: &Value| answer["hookSpecificOutput"]["permissionDecision"].clone();
     let good = event("PreToolUse", "Bash", "toolu_1");
     let long = "x".repeat(3 << 20);
     let rows: [(&str, &str, &str, &str, Value); 12] = [
         ("allowed", &key.key, "", &good, Value::Null),
-        ("the same again", &key.key, "", &good, Value::Null),
+        ("retried", &key.key, "", &good, Value::Null),
         (
-            "decided",
+            "explicitly allowed",
             &key.key,
             "?allow=decide",
             &event("PreToolUse", "Bash", "toolu_2"),
@@ -75,29 +77,29 @@ async fn claude_code_reads_a_denial_whatever_fails() {
             json!("deny"),
         ),
         (
-            "a person is asked",
+            "requires approval",
             &key.key,
             "",
             &event("PreToolUse", "mail", "toolu_4"),
             json!("deny"),
         ),
         (
-            "put off",
+            "deferred",
             &key.key,
             "?hitl=defer",
             &event("PreToolUse", "mail", "toolu_5"),
             json!("defer"),
         ),
         ("no key", "", "", &good, json!("deny")),
-        ("a wrong key", "hg_wrong", "", &good, json!("deny")),
+        ("an invalid key", "hg_wrong", "", &good, json!("deny")),
         (
-            "an unknown word in the address",
+            "an invalid query parameter",
             &key.key,
             "?allow=always",
             &good,
             json!("deny"),
         ),
-        ("no JSON", &key.key, "", "{", json!("deny")),
+        ("invalid JSON", &key.key, "", "{", json!("deny")),
         (
             "no id",
             &key.key,
@@ -107,13 +109,13 @@ async fn claude_code_reads_a_denial_whatever_fails() {
         ),
         ("too long", &key.key, "", &long, json!("deny")),
     ];
-    for (what, key, query, body, expected) in rows {
+    for (case, key, query, body, expected) in rows {
         let by = By { key, ..By::default() };
         let (status, answer) = ask(&site, by, "POST", &format!("{HOOK}{query}"), body).await;
-        assert_eq!((status, decision(&answer)), (200, expected), "{what}: {answer}");
+        assert_eq!((status, decision(&answer)), (200, expected), "{case}: {answer}");
         assert_eq!(
             answer["hookSpecificOutput"]["hookEventName"], "PreToolUse",
-            "{what}"
+            "{case}"
         );
     }
     let by = By {
@@ -132,11 +134,11 @@ async fn claude_code_reads_a_denial_whatever_fails() {
     site.stop().await;
 }
 
-/// A model that is told to wait calls again, under another id, and a person may decide between the two.
+/// A model that is told to wait repeats the call with a new ID. One approval covers one such retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_claude_code_repeats_runs_once_people_agree() {
+async fn claude_code_retry_runs_once_after_approval() {
     let (site, root, key) = site().await;
-    guard(&root).await;
+    put_guard(&root).await;
     let by = By {
         key: &key.key,
         ..By::default()
@@ -164,28 +166,28 @@ async fn a_call_that_claude_code_repeats_runs_once_people_agree() {
     site.stop().await;
 }
 
-/// A model that is told why, and what it may do instead, does that.
+/// The model needs the approver's note and the edited parameters to make the replacement call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_model_reads_what_a_person_said_and_changed() {
+async fn claude_code_receives_the_approvers_note_and_edits() {
     let (site, root, key) = site().await;
-    guard(&root).await;
+    put_guard(&root).await;
     let by = By {
         key: &key.key,
         ..By::default()
     };
     let mut approver = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
-    let mut told = Vec::new();
+    let mut reasons = Vec::new();
     for (call, decision, params) in [
         ("toolu_1", admin::ApprovalDecision::Modify, br#"{"n":7}"#.to_vec()),
         ("toolu_2", admin::ApprovalDecision::Reject, Vec::new()),
     ] {
-        let mail = event("PreToolUse", "mail", call).replace("\"n\":1", &format!("\"n\":{}", told.len() + 1));
+        let mail = event("PreToolUse", "mail", call).replace("\"n\":1", &format!("\"n\":{}", reasons.len() + 1));
         ask(&site, by, "POST", HOOK, &mail).await;
         let open = approver.list(admin::ApprovalsListRequest::default()).await;
         let open = open.unwrap().into_inner().approvals;
-        let pending = |it: &&admin::Approval| it.status() == shackle::ApprovalStatus::Pending;
+        let pending = |approval: &&admin::Approval| approval.status() == shackle::ApprovalStatus::Pending;
         let approval = open.iter().find(pending).unwrap().approval_id.clone();
-        let ruled = admin::ApprovalsDecideRequest {
+        let request = admin::ApprovalsDecideRequest {
             decision: decision.into(),
             note: "seven will do".to_owned(),
             successor: (!params.is_empty()).then(|| shackle::Successor {
@@ -194,21 +196,21 @@ async fn a_model_reads_what_a_person_said_and_changed() {
             }),
             ..Default::default()
         };
-        decide(&mut approver, &approval, ruled).await;
+        decide(&mut approver, &approval, request).await;
         let (_, answer) = ask(&site, by, "POST", HOOK, &mail).await;
-        let why = &answer["hookSpecificOutput"]["permissionDecisionReason"];
-        told.push(why.as_str().unwrap().to_owned());
+        let reason = &answer["hookSpecificOutput"]["permissionDecisionReason"];
+        reasons.push(reason.as_str().unwrap().to_owned());
     }
     assert!(
-        told.iter()
-            .all(|why| why.contains("The approver's note: \"seven will do\".")),
-        "{told:?}"
+        reasons.iter()
+            .all(|reason| reason.contains("The approver's note: \"seven will do\".")),
+        "{reasons:?}"
     );
     assert!(
-        told[0].ends_with("with exactly these arguments: {\"n\":7}"),
-        "{told:?}"
+        reasons[0].ends_with("with exactly these arguments: {\"n\":7}"),
+        "{reasons:?}"
     );
-    assert!(told[1].contains("An approver rejected the call."), "{told:?}");
+    assert!(reasons[1].contains("An approver rejected the call."), "{reasons:?}");
     let seven = event("PreToolUse", "mail", "toolu_3").replace("\"n\":1", "\"n\":7");
     let (_, answer) = ask(&site, by, "POST", HOOK, &seven).await;
     let passed = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
@@ -217,48 +219,48 @@ async fn a_model_reads_what_a_person_said_and_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn litellm_hands_on_an_answer_whole_or_not_at_all() {
+async fn litellm_blocks_a_response_unless_all_calls_are_allowed() {
     let (site, root, key) = site().await;
-    guard(&root).await;
+    put_guard(&root).await;
     let by = By {
         key: &key.key,
         ..By::default()
     };
     let answer = |id: &str, tools: &[&str]| {
-        let call = |(place, tool): (usize, &&str)| json!({ "id": place.to_string(), "function": { "name": tool, "arguments": "{}" } });
+        let call = |(index, tool): (usize, &&str)| json!({ "id": index.to_string(), "function": { "name": tool, "arguments": "{}" } });
         let calls: Vec<Value> = tools.iter().enumerate().map(call).collect();
         json!({ "input_type": "response", "litellm_call_id": id, "request_headers": { "x-litellm-trace-id": "t" }, "tool_calls": calls, "texts": [] }).to_string()
     };
-    for (what, tools, action) in [
-        ("text alone", &[][..], "NONE"),
+    for (case, tools, action) in [
+        ("no tool calls", &[][..], "NONE"),
         ("both allowed", &["read", "write"], "NONE"),
         ("one denied", &["read", "rm"], "BLOCKED"),
-        ("one asks a person", &["mail"], "BLOCKED"),
+        ("one requires approval", &["mail"], "BLOCKED"),
     ] {
-        let (status, judged) = ask(&site, by, "POST", LITELLM, &answer(what, tools)).await;
+        let (status, response) = ask(&site, by, "POST", LITELLM, &answer(case, tools)).await;
         assert_eq!(
-            (status, &judged["action"]),
+            (status, &response["action"]),
             (200, &json!(action)),
-            "{what}: {judged}"
+            "{case}: {response}"
         );
         assert_eq!(
-            judged["blocked_reason"].is_string(),
+            response["blocked_reason"].is_string(),
             action == "BLOCKED",
-            "{what}: {judged}"
+            "{case}: {response}"
         );
     }
     site.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn authzen_has_its_three_semantics_and_one_subject() {
+async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
     let (site, root, key) = site().await;
-    guard(&root).await;
+    put_guard(&root).await;
     let by = By {
         key: &key.key,
         ..By::default()
     };
-    let one = |agent: &str, tool: &str| json!({ "subject": { "type": "agent", "id": agent }, "action": { "name": "use" }, "resource": { "type": "tool", "id": tool } });
+    let evaluation = |agent: &str, tool: &str| json!({ "subject": { "type": "agent", "id": agent }, "action": { "name": "use" }, "resource": { "type": "tool", "id": tool } });
     let path = "/access/v1/evaluation";
     for (agent, tool, status, decision) in [
         ("bot-1", "read", 200, json!(true)),
@@ -266,9 +268,9 @@ async fn authzen_has_its_three_semantics_and_one_subject() {
         ("bot-1", "mail", 200, json!(false)),
         ("bot-2", "read", 403, Value::Null),
     ] {
-        let (told, answer) = ask(&site, by, "POST", path, &one(agent, tool).to_string()).await;
+        let (actual_status, answer) = ask(&site, by, "POST", path, &evaluation(agent, tool).to_string()).await;
         assert_eq!(
-            (told, &answer["decision"]),
+            (actual_status, &answer["decision"]),
             (status, &decision),
             "{agent} {tool}: {answer}"
         );
@@ -283,14 +285,15 @@ async fn authzen_has_its_three_semantics_and_one_subject() {
     .await;
     assert_eq!(status, 400);
 
-    // A gateway asks the same all day, and people whom one request waits for stop no other.
+    // Gateways repeat identical requests, which must not trigger loop detection. The pending
+    // approval above must not block them either.
     for _ in 0..6 {
-        let (status, answer) = ask(&site, by, "POST", path, &one("bot-1", "read").to_string()).await;
+        let (status, answer) = ask(&site, by, "POST", path, &evaluation("bot-1", "read").to_string()).await;
         assert_eq!((status, &answer["decision"]), (200, &json!(true)), "{answer}");
     }
-    let twice = r#"{"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"},"resource":{"type":"tool","id":"read"},
+    let duplicate_key = r#"{"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"},"resource":{"type":"tool","id":"read"},
         "context":{"n":1,"n":2}}"#;
-    let (_, answer) = ask(&site, by, "POST", path, twice).await;
+    let (_, answer) = ask(&site, by, "POST", path, duplicate_key).await;
     assert_eq!(
         answer["context"]["reason"], "policy_violation:malformed_input",
         "{answer}"
@@ -304,24 +307,24 @@ async fn authzen_has_its_three_semantics_and_one_subject() {
         ("deny_on_first_deny", &[false]),
         ("permit_on_first_permit", &[false, true]),
     ] {
-        let mut list = one("bot-1", "read");
+        let mut list = evaluation("bot-1", "read");
         list["evaluations"] = tools.clone().into();
         list["options"] = json!({ "evaluations_semantic": semantic });
         let (status, answer) = ask(&site, by, "POST", "/access/v1/evaluations", &list.to_string()).await;
-        let made: Vec<bool> = answer["evaluations"]
+        let actual: Vec<bool> = answer["evaluations"]
             .as_array()
             .unwrap()
             .iter()
             .map(|each| each["decision"] == true)
             .collect();
-        assert_eq!((status, &*made), (200, decisions), "{semantic}: {answer}");
+        assert_eq!((status, &*actual), (200, decisions), "{semantic}: {answer}");
     }
     site.stop().await;
 }
 
-/// What a long list permitted at its beginning is looked at again at its end.
+/// The adapter rechecks a batch's earlier permits for halts before it sends the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_halt_reaches_what_a_list_has_permitted_before() {
+async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     let (site, root, _) = site().await;
     let issue = admin::CredentialsIssueRequest {
         request_id: "sidecar".to_owned(),
@@ -341,17 +344,17 @@ async fn a_halt_reaches_what_a_list_has_permitted_before() {
     let list = json!({ "action": { "name": "use" }, "resource": { "type": "tool", "id": "read" }, "evaluations": each });
     let list = list.to_string();
     let listing = async {
-        let (_, told) = ask(&site, by, "POST", "/access/v1/evaluations", &list).await;
-        (told, Instant::now())
+        let (_, response) = ask(&site, by, "POST", "/access/v1/evaluations", &list).await;
+        (response, Instant::now())
     };
     let halting = async {
         let sessions = admin::SessionsListRequest {
             scope: "org/acme/agent/bot-7".to_owned(),
             ..Default::default()
         };
-        let mut looking = SessionsClient::new(root.clone());
+        let mut client = SessionsClient::new(root.clone());
         loop {
-            let listed = looking
+            let listed = client
                 .list(sessions.clone())
                 .await
                 .unwrap()
@@ -370,9 +373,9 @@ async fn a_halt_reaches_what_a_list_has_permitted_before() {
         HaltsClient::new(root.clone()).engage(engage).await.unwrap();
         Instant::now()
     };
-    let ((told, answered), halted) = tokio::join!(listing, halting);
-    assert!(halted < answered, "the list was shorter than the halt");
-    let decisions: Vec<_> = told["evaluations"]
+    let ((response, answered), halted) = tokio::join!(listing, halting);
+    assert!(halted < answered, "the test requires that the halt is engaged before the batch finishes");
+    let decisions: Vec<_> = response["evaluations"]
         .as_array()
         .unwrap()
         .iter()
@@ -381,7 +384,7 @@ async fn a_halt_reaches_what_a_list_has_permitted_before() {
     assert_eq!(
         (decisions[0], decisions[99]),
         (&json!(false), &json!(true)),
-        "{told}"
+        "{response}"
     );
     site.stop().await;
 }
