@@ -1,7 +1,7 @@
 //! Tests of notification channels (docs/how-to/send-notifications.md): webhook delivery, retries
 //! and Slack buttons.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
@@ -16,8 +16,8 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 
 use crate::console::create_pending_call;
-use crate::fixture::Site;
-use crate::json::{decide, issue};
+use crate::fixture::TestNode;
+use crate::http_api::{decide, issue};
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 11\r\nConnection: close\r\n\r\n{\"ok\":true}";
 
@@ -39,7 +39,7 @@ impl Delivery {
 
 /// Starts an HTTP server that returns `responses` in order and [`OK`] after that. Returns its URL
 /// and the requests that it receives.
-fn receiver(answers: &'static [&'static str]) -> (String, Receiver<Delivery>) {
+fn receiver(responses: &'static [&'static str]) -> (String, Receiver<Delivery>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     let (sender, deliveries) = channel();
@@ -54,8 +54,8 @@ fn receiver(answers: &'static [&'static str]) -> (String, Receiver<Delivery>) {
             let (_, length) = length.split_once("content-length: ").unwrap();
             let mut body = vec![0; length.lines().next().unwrap().parse().unwrap()];
             stream.read_exact(&mut body).unwrap();
-            let answer = answers.get(number).unwrap_or(&OK);
-            stream.get_mut().write_all(answer.as_bytes()).unwrap();
+            let response = responses.get(number).unwrap_or(&OK);
+            stream.get_mut().write_all(response.as_bytes()).unwrap();
             let body = serde_json::from_slice(&body).unwrap();
             if sender.send(Delivery { head, body }).is_err() {
                 return;
@@ -75,7 +75,7 @@ async fn webhook_is_retried_until_it_succeeds() {
     let secrets = std::env::temp_dir().join(format!("haltgate-secret-{}", std::process::id()));
     std::fs::write(&secrets, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
     let secret = secrets.display();
-    let site = Site::start(&format!(
+    let node = TestNode::start(&format!(
         "[[channel]]\nname = \"on-call\"\nshow_params = true\n\
          to.webhook = {{ url = \"{hook}/hook\", secrets = [\"{secret}\", \"{secret}\"], allow_private_addresses = true }}\n\
          [[channel]]\nname = \"chat\"\nmin_cost_usd = \"0.02\"\nhalts = false\n\
@@ -84,11 +84,11 @@ async fn webhook_is_retried_until_it_succeeds() {
     ))
     .await
     .unwrap();
-    let mut agent = site.agent().await.unwrap();
-    site.session(&mut agent).await.unwrap();
-    let root = site.connect("cluster/admin/root").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    node.session(&mut agent).await.unwrap();
+    let root = node.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
-    let approval = create_pending_call(&site, &root, &key.key, "1", r#"{"to":"ada"}"#).await;
+    let approval = create_pending_call(&node, &root, &key.key, "1", r#"{"to":"ada"}"#).await;
 
     let receive = |deliveries: &Receiver<Delivery>| deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap();
     let [first, second, third] = [receive(&webhook_requests), receive(&webhook_requests), receive(&webhook_requests)];
@@ -114,7 +114,7 @@ async fn webhook_is_retried_until_it_succeeds() {
             .ends_with(&format!("/console/approvals/{approval}"))
     );
 
-    let mut ada = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
+    let mut ada = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
     let no = admin::ApprovalsDecideRequest {
         decision: admin::ApprovalDecision::Reject.into(),
         note: "not today".to_owned(),
@@ -131,12 +131,12 @@ async fn webhook_is_retried_until_it_succeeds() {
     // The call costs less than the Slack channel's minimum, and the channel `others` belongs to
     // another organization, so neither is notified.
     assert!(slack_requests.try_recv().is_err());
-    let status = site.http("/metrics").unwrap();
+    let status = node.http("/metrics").unwrap();
     for healthy in ["on-call", "others"] {
         let line = format!("haltgate_channel_failing_seconds{{channel=\"{healthy}\"}} 0");
         assert!(status.contains(&line), "{status}");
     }
-    site.stop().await;
+    node.stop().await;
     std::fs::remove_file(secrets).unwrap();
 }
 
@@ -147,7 +147,7 @@ async fn slack_button_decides_as_the_mapped_user() {
     std::fs::write(&secret, SIGNING_SECRET).unwrap();
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
     let file = secret.display();
-    let site = Site::start(&format!(
+    let node = TestNode::start(&format!(
         "[[channel]]\nname = \"chat\"\nshow_params = true\n\
          [channel.to.slack]\nurl = \"{slack}\"\ntoken = \"{file}\"\nchannel = \"C1\"\nallow_private_addresses = true\n\
          [channel.to.slack.decide]\nsigning_secret = \"{file}\"\n\
@@ -155,11 +155,11 @@ async fn slack_button_decides_as_the_mapped_user() {
     ))
     .await
     .unwrap();
-    let mut agent = site.agent().await.unwrap();
-    site.session(&mut agent).await.unwrap();
-    let root = site.connect("cluster/admin/root").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    node.session(&mut agent).await.unwrap();
+    let root = node.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
-    let approval = create_pending_call(&site, &root, &key.key, "1", "{}").await;
+    let approval = create_pending_call(&node, &root, &key.key, "1", "{}").await;
     let receive = || slack_requests.recv_timeout(DELIVERY_TIMEOUT).unwrap().body;
     let prompt = receive();
     let blocks = prompt["blocks"].as_array().unwrap();
@@ -177,7 +177,7 @@ async fn slack_button_decides_as_the_mapped_user() {
         ("U3", value, "already decided by org/acme/approver/ada"),
         ("U1", &value.replace("approve", "reject"), "approved already"),
     ] {
-        assert_eq!(press(&site, &slack, user, value, SIGNING_SECRET).await, 200);
+        assert_eq!(press(&node, &slack, user, value, SIGNING_SECRET).await, 200);
         let mut reply = receive();
         if error.is_empty() {
             // The channel is also notified of the decision, either before or after the reply.
@@ -200,15 +200,15 @@ async fn slack_button_decides_as_the_mapped_user() {
             (!error.is_empty(), error.is_empty())
         );
     }
-    assert_eq!(press(&site, &slack, "U1", value, "another secret").await, 401);
-    site.stop().await;
+    assert_eq!(press(&node, &slack, "U1", value, "another secret").await, 401);
+    node.stop().await;
     std::fs::remove_file(secret).unwrap();
 }
 
 const SIGNING_SECRET: &str = "8f742231b10e8888abcd99yyyzzz85a5";
 
 /// Sends the request that Slack makes when a user presses a button, and returns the status code.
-async fn press(site: &Site, slack: &str, user: &str, value: &str, secret: &str) -> u16 {
+async fn press(node: &TestNode, slack: &str, user: &str, value: &str, secret: &str) -> u16 {
     let payload = serde_json::json!({
         "type": "block_actions", "user": { "id": user }, "response_url": format!("{slack}/answer"),
         "message": { "text": "original message" }, "actions": [{ "value": value, "action_ts": "1" }],
@@ -229,6 +229,6 @@ async fn press(site: &Site, slack: &str, user: &str, value: &str, secret: &str) 
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    let answer = site.send(None, request.as_bytes()).await.unwrap();
-    answer[9..12].parse().unwrap()
+    let response = node.send(None, request.as_bytes()).await.unwrap();
+    response[9..12].parse().unwrap()
 }

@@ -1,7 +1,7 @@
 //! Tests of the web console (docs/how-to/use-the-console.md): login, CSRF protection, authorization
 //! and output escaping.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use tonic::transport::Channel;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -10,15 +10,15 @@ use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
 use wire::proto::shackle::v1 as shackle;
 
-use crate::fixture::{Pair, Site, call};
-use crate::json::{By, CALLS, ask, site};
+use crate::fixture::{CertifiedKey, TestNode, call};
+use crate::http_api::{Caller, CALLS, send_json, start_with_api_key};
 
 pub const APPROVALS: &str = "/console/approvals";
 
 /// The credentials that a simulated browser presents.
 #[derive(Clone, Copy, Default)]
 pub struct Browser<'a> {
-    pub certificate: Option<&'a Pair>,
+    pub certificate: Option<&'a CertifiedKey>,
     pub cookie: &'a str,
 }
 
@@ -53,14 +53,14 @@ impl Page {
     }
 }
 
-pub async fn request(site: &Site, browser: Browser<'_>, line: &str, headers: &str, body: &str) -> Page {
+pub async fn request(node: &TestNode, browser: Browser<'_>, line: &str, headers: &str, body: &str) -> Page {
     let mut head = format!("{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}");
     if !browser.cookie.is_empty() {
         head.push_str(&format!("Cookie: {}\r\n", browser.cookie));
     }
     let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    let answer = site.send(browser.certificate, request.as_bytes()).await.unwrap();
-    let (head, text) = answer.split_once("\r\n\r\n").unwrap();
+    let response = node.send(browser.certificate, request.as_bytes()).await.unwrap();
+    let (head, text) = response.split_once("\r\n\r\n").unwrap();
     Page {
         status: head[9..12].parse().unwrap(),
         head: head.to_owned(),
@@ -68,18 +68,18 @@ pub async fn request(site: &Site, browser: Browser<'_>, line: &str, headers: &st
     }
 }
 
-pub async fn get(site: &Site, browser: Browser<'_>, path: &str) -> Page {
-    request(site, browser, &format!("GET {path}"), "", "").await
+pub async fn get(node: &TestNode, browser: Browser<'_>, path: &str) -> Page {
+    request(node, browser, &format!("GET {path}"), "", "").await
 }
 
-pub async fn post(site: &Site, browser: Browser<'_>, path: &str, headers: &str, fields: &[(&str, &str)]) -> Page {
+pub async fn post(node: &TestNode, browser: Browser<'_>, path: &str, headers: &str, fields: &[(&str, &str)]) -> Page {
     let encode = |text: &str| -> String { text.bytes().map(|byte| format!("%{byte:02x}")).collect() };
     let pairs: Vec<_> = fields
         .iter()
         .map(|(name, text)| format!("{name}={}", encode(text)))
         .collect();
     let headers = format!("Content-Type: application/x-www-form-urlencoded\r\n{headers}");
-    request(site, browser, &format!("POST {path}"), &headers, &pairs.join("&")).await
+    request(node, browser, &format!("POST {path}"), &headers, &pairs.join("&")).await
 }
 
 /// Creates a login link for the user of this connection and returns its path and query.
@@ -93,7 +93,7 @@ async fn link(user: &Channel) -> String {
 }
 
 /// Requires approval for all calls, makes a call with `params`, and returns the approval ID.
-pub async fn create_pending_call(site: &Site, root: &Channel, key: &str, id: &str, params: &str) -> String {
+pub async fn create_pending_call(node: &TestNode, root: &Channel, key: &str, id: &str, params: &str) -> String {
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
@@ -102,14 +102,14 @@ pub async fn create_pending_call(site: &Site, root: &Channel, key: &str, id: &st
         signature: Vec::new(),
     };
     GuardsClient::new(root.clone()).put(put).await.unwrap();
-    let by = By {
+    let caller = Caller {
         key,
         id,
-        ..By::default()
+        ..Caller::default()
     };
     let body = format!(r#"{{"session_key":"run","tool":"pay","params":{params}}}"#);
-    let (_, answer) = ask(site, by, "POST", CALLS, &body).await;
-    answer
+    let (_, response) = send_json(node, caller, "POST", CALLS, &body).await;
+    response
         .pointer("/approval/id")
         .unwrap()
         .as_str()
@@ -119,24 +119,24 @@ pub async fn create_pending_call(site: &Site, root: &Channel, key: &str, id: &st
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_link_works_once_and_sets_a_secure_cookie() {
-    let (site, root, key) = site().await;
-    let ada = site.connect("org/acme/approver/ada").await.unwrap();
+    let (node, root, key) = start_with_api_key().await;
+    let ada = node.connect("org/acme/approver/ada").await.unwrap();
     let anonymous = Browser::default();
-    let login_page = get(&site, anonymous, APPROVALS).await;
+    let login_page = get(&node, anonymous, APPROVALS).await;
     assert_eq!(login_page.status, 401);
     assert!(login_page.text.contains("haltgate console"));
 
     let path = link(&ada).await;
     // Neither a cross-site navigation nor a prefetch consumes the link.
     for headers in ["Sec-Fetch-Site: cross-site\r\n", "Sec-Purpose: prefetch\r\n"] {
-        let response = request(&site, anonymous, &format!("GET {path}"), headers, "").await;
+        let response = request(&node, anonymous, &format!("GET {path}"), headers, "").await;
         assert!(
             response.status == 200 && response.header("set-cookie").is_empty(),
             "{}",
             response.head
         );
     }
-    let opened = get(&site, anonymous, &path).await;
+    let opened = get(&node, anonymous, &path).await;
     assert_eq!(
         (opened.status, opened.header("location")),
         (303, APPROVALS),
@@ -148,13 +148,13 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
     for attribute in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Strict"] {
         assert!(set.contains(attribute), "{set}");
     }
-    assert_eq!(get(&site, anonymous, &path).await.status, 401, "a login link must work only once");
+    assert_eq!(get(&node, anonymous, &path).await.status, 401, "a login link must work only once");
 
     let browser = Browser {
         cookie: opened.cookie(),
         ..anonymous
     };
-    let page = get(&site, browser, APPROVALS).await;
+    let page = get(&node, browser, APPROVALS).await;
     assert!(
         page.status == 200 && page.text.contains("org/acme/approver/ada"),
         "{}",
@@ -180,10 +180,10 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
         },
         &browser.cookie["__Host-haltgate=".len()..],
     );
-    assert_eq!(get(&site, other, APPROVALS).await.status, 401);
+    assert_eq!(get(&node, other, APPROVALS).await.status, 401);
     // A console token is not valid as an API key, and an API key does not open the console.
     assert_eq!(
-        request(&site, browser, "GET /v1/sessions/x", "", "").await.status,
+        request(&node, browser, "GET /v1/sessions/x", "", "").await.status,
         401
     );
     let as_key = format!(
@@ -191,14 +191,14 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
         &decision::Digest::sha256(secret.as_bytes()).to_string()[..32]
     );
     assert_eq!(
-        request(&site, anonymous, "GET /v1/sessions/x", &as_key, "")
+        request(&node, anonymous, "GET /v1/sessions/x", &as_key, "")
             .await
             .status,
         401
     );
     let agent = format!("Authorization: Bearer {}\r\n", key.key);
     assert_eq!(
-        request(&site, anonymous, &format!("GET {APPROVALS}"), &agent, "")
+        request(&node, anonymous, &format!("GET {APPROVALS}"), &agent, "")
             .await
             .status,
         401
@@ -210,32 +210,32 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
     };
     let ended = CredentialsClient::new(root).end_console(end).await.unwrap();
     assert!(ended.into_inner().ended);
-    assert_eq!(get(&site, browser, APPROVALS).await.status, 401);
-    site.stop().await;
+    assert_eq!(get(&node, browser, APPROVALS).await.status, 401);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sign_out_and_revocation_end_console_sessions() {
-    let (site, root, _key) = site().await;
-    let ada = site.connect("org/acme/approver/ada").await.unwrap();
+    let (node, root, _key) = start_with_api_key().await;
+    let ada = node.connect("org/acme/approver/ada").await.unwrap();
     let cookies = [
-        get(&site, Browser::default(), &link(&ada).await).await,
-        get(&site, Browser::default(), &link(&ada).await).await,
+        get(&node, Browser::default(), &link(&ada).await).await,
+        get(&node, Browser::default(), &link(&ada).await).await,
     ];
     let [first, second] = cookies.each_ref().map(|opened| Browser {
         cookie: opened.cookie(),
         ..Browser::default()
     });
-    let page = get(&site, first, APPROVALS).await;
+    let page = get(&node, first, APPROVALS).await;
     let token = [("form", page.hidden("form"))];
-    let signed_out = post(&site, first, "/console/sign-out", "", &token).await;
+    let signed_out = post(&node, first, "/console/sign-out", "", &token).await;
     assert!(
         signed_out.status == 200 && signed_out.header("set-cookie").contains("Max-Age=0"),
         "{}",
         signed_out.text
     );
-    assert_eq!(get(&site, first, APPROVALS).await.status, 401);
-    assert_eq!(get(&site, second, APPROVALS).await.status, 200);
+    assert_eq!(get(&node, first, APPROVALS).await.status, 401);
+    assert_eq!(get(&node, second, APPROVALS).await.status, 200);
     let mut identities = IdentitiesClient::new(root);
     let revoke = admin::IdentitiesRevokeRequest {
         request_id: "revoke".to_owned(),
@@ -244,7 +244,7 @@ async fn sign_out_and_revocation_end_console_sessions() {
         ..Default::default()
     };
     identities.revoke(revoke).await.unwrap();
-    assert_eq!(get(&site, second, APPROVALS).await.status, 401);
+    assert_eq!(get(&node, second, APPROVALS).await.status, 401);
     let reinstate = admin::IdentitiesReinstateRequest {
         request_id: "reinstate".to_owned(),
         identity: "org/acme/approver/ada".to_owned(),
@@ -252,21 +252,21 @@ async fn sign_out_and_revocation_end_console_sessions() {
     };
     identities.reinstate(reinstate).await.unwrap();
     assert_eq!(
-        get(&site, second, APPROVALS).await.status,
+        get(&node, second, APPROVALS).await.status,
         401,
         "reinstating an identity must not restore its old console sessions"
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forms_reject_csrf_and_stale_approvals() {
-    let (site, root, key) = site().await;
-    let approval = create_pending_call(&site, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
+    let (node, root, key) = start_with_api_key().await;
+    let approval = create_pending_call(&node, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
     let path = format!("{APPROVALS}/{approval}");
-    let ada = site.authority.issue("org/acme/approver/ada").unwrap();
+    let ada = node.authority.issue("org/acme/approver/ada").unwrap();
     let first = get(
-        &site,
+        &node,
         Browser {
             certificate: Some(&ada),
             cookie: "",
@@ -279,7 +279,7 @@ async fn forms_reject_csrf_and_stale_approvals() {
         cookie: first.cookie(),
     };
     assert!(first.text.contains("Approve this call"), "{}", first.text);
-    let page = get(&site, browser, &path).await;
+    let page = get(&node, browser, &path).await;
     let (token, shown) = (page.hidden("form"), page.hidden("shown"));
     let approve = |token, shown| {
         [
@@ -298,28 +298,28 @@ async fn forms_reject_csrf_and_stale_approvals() {
         (token, "Origin: null\r\n"),
     ];
     for (token, headers) in forgeries {
-        let refused = post(&site, browser, &path, headers, &approve(token, shown)).await;
-        assert_eq!(refused.status, 403, "{token} {headers}: {}", refused.text);
+        let rejected = post(&node, browser, &path, headers, &approve(token, shown)).await;
+        assert_eq!(rejected.status, 403, "{token} {headers}: {}", rejected.text);
     }
     let no_cookie = Browser {
         cookie: "",
         ..browser
     };
     assert_eq!(
-        post(&site, no_cookie, &path, "", &approve(token, shown))
+        post(&node, no_cookie, &path, "", &approve(token, shown))
             .await
             .status,
         403
     );
     let other = "00".repeat(32);
-    let stale = post(&site, browser, &path, "", &approve(token, &other)).await;
+    let stale = post(&node, browser, &path, "", &approve(token, &other)).await;
     assert!(
         stale.status == 409 && stale.text.contains("look at the approval again"),
         "{}",
         stale.text
     );
     assert!(
-        get(&site, browser, &path)
+        get(&node, browser, &path)
             .await
             .text
             .contains("Approve this call"),
@@ -327,34 +327,34 @@ async fn forms_reject_csrf_and_stale_approvals() {
     );
 
     let own = "Sec-Fetch-Site: same-origin\r\nOrigin: https://localhost\r\n";
-    let done = post(&site, browser, &path, own, &approve(token, shown)).await;
+    let done = post(&node, browser, &path, own, &approve(token, shown)).await;
     assert!(
         done.status == 200 && done.text.contains("org/acme/approver/ada"),
         "{}",
         done.text
     );
-    let by = By {
+    let caller = Caller {
         key: &key.key,
         id: "call-1",
-        ..By::default()
+        ..Caller::default()
     };
     let body = r#"{"session_key":"run","tool":"pay","params":{"amount":1}}"#;
-    assert_eq!(ask(&site, by, "POST", CALLS, body).await.1["verdict"], "ALLOW");
-    site.stop().await;
+    assert_eq!(send_json(&node, caller, "POST", CALLS, body).await.1["verdict"], "ALLOW");
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unauthorized_users_cannot_decide_approvals() {
-    let (site, root, key) = site().await;
-    let approval = create_pending_call(&site, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
+    let (node, root, key) = start_with_api_key().await;
+    let approval = create_pending_call(&node, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
     let path = format!("{APPROVALS}/{approval}");
     for (identity, get_status, post_status) in [
         ("org/acme/operator/olga", 200, 403),
         ("org/globex/approver/gus", 404, 404),
     ] {
-        let pair = site.authority.issue(identity).unwrap();
+        let pair = node.authority.issue(identity).unwrap();
         let first = get(
-            &site,
+            &node,
             Browser {
                 certificate: Some(&pair),
                 cookie: "",
@@ -368,7 +368,7 @@ async fn unauthorized_users_cannot_decide_approvals() {
         };
         assert_eq!(first.status, get_status, "{identity}: {}", first.text);
         assert!(!first.text.contains("Approve this call"), "{identity}");
-        let keys_page = get(&site, browser, "/console/keys").await;
+        let keys_page = get(&node, browser, "/console/keys").await;
         let page_token = keys_page
             .text
             .contains("name=\"form\"")
@@ -381,10 +381,10 @@ async fn unauthorized_users_cannot_decide_approvals() {
             ("decision", "approve"),
             ("shown", &*digest),
         ];
-        let answer = post(&site, browser, &path, "", &fields).await;
-        assert_eq!(answer.status, post_status, "{identity}: {}", answer.text);
+        let response = post(&node, browser, &path, "", &fields).await;
+        assert_eq!(response.status, post_status, "{identity}: {}", response.text);
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// Derives the CSRF token from the cookie, for users whose pages contain no form.
@@ -395,16 +395,16 @@ fn csrf_token(cookie: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_parameters_are_escaped() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     let params =
         r#"{"<script>alert(1)</script>":"</textarea>\u202e","n":1.0}"#.replace("\\u202e", "\u{202e}");
-    let approval = create_pending_call(&site, &root, &key.key, "call-1", &params).await;
-    let ada = site.authority.issue("org/acme/approver/ada").unwrap();
+    let approval = create_pending_call(&node, &root, &key.key, "call-1", &params).await;
+    let ada = node.authority.issue("org/acme/approver/ada").unwrap();
     let browser = Browser {
         certificate: Some(&ada),
         cookie: "",
     };
-    let page = get(&site, browser, &format!("{APPROVALS}/{approval}")).await;
+    let page = get(&node, browser, &format!("{APPROVALS}/{approval}")).await;
     assert!(
         page.text.contains("&lt;script&gt;alert(1)&lt;/script&gt;"),
         "{}",
@@ -416,15 +416,15 @@ async fn call_parameters_are_escaped() {
         page.text.matches("</textarea>").count(),
         page.text.matches("<textarea").count()
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn approving_without_params_requires_typed_confirmation() {
-    let (site, root, key) = site().await;
-    create_pending_call(&site, &root, &key.key, "call-1", "{}").await;
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let (node, root, key) = start_with_api_key().await;
+    create_pending_call(&node, &root, &key.key, "call-1", "{}").await;
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let digest_only = shackle::PreExecRequest {
         params_json: Vec::new(),
         tool_params_hash: vec![7; 32],
@@ -432,16 +432,16 @@ async fn approving_without_params_requires_typed_confirmation() {
     };
     let response = agent.pre_exec(digest_only).await.unwrap().into_inner();
     let path = format!("{APPROVALS}/{}", response.approval_id);
-    let ada = site.authority.issue("org/acme/approver/ada").unwrap();
+    let ada = node.authority.issue("org/acme/approver/ada").unwrap();
     let mut browser = Browser {
         certificate: Some(&ada),
         cookie: "",
     };
-    let first = get(&site, browser, &path).await;
+    let first = get(&node, browser, &path).await;
     browser.cookie = first.cookie();
     assert!(first.text.contains("Approve without reviewing"), "{}", first.text);
     assert!(!first.text.contains("Approve this call"));
-    let page = get(&site, browser, &path).await;
+    let page = get(&node, browser, &path).await;
     for (typed, status) in [("", 409), ("yes", 409), ("approve without reviewing", 200)] {
         let fields = [
             ("form", page.hidden("form")),
@@ -450,31 +450,31 @@ async fn approving_without_params_requires_typed_confirmation() {
             ("decision", "approve"),
             ("without_params", typed),
         ];
-        let answer = post(&site, browser, &path, "", &fields).await;
-        assert_eq!(answer.status, status, "{typed}: {}", answer.text);
+        let response = post(&node, browser, &path, "", &fields).await;
+        assert_eq!(response.status, status, "{typed}: {}", response.text);
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// A console session that was opened with a stolen certificate ends when a CRL lists that
 /// certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crl_update_ends_console_sessions() {
-    let (site, _, _) = site().await;
-    let stolen = site.authority.issue("org/acme/approver/ada").unwrap();
-    let path = link(&site.connect_with(Some(&stolen)).await.unwrap()).await;
-    let opened = get(&site, Browser::default(), &path).await;
+    let (node, _, _) = start_with_api_key().await;
+    let stolen = node.authority.issue("org/acme/approver/ada").unwrap();
+    let path = link(&node.connect_with(Some(&stolen)).await.unwrap()).await;
+    let opened = get(&node, Browser::default(), &path).await;
     let browser = Browser {
         cookie: opened.cookie(),
         ..Browser::default()
     };
-    assert_eq!(get(&site, browser, APPROVALS).await.status, 200);
-    let list = site.authority.revoked(&[stolen.serial]).unwrap();
-    std::fs::write(site.dir.join("revoked.pem"), list).unwrap();
-    let begun = std::time::Instant::now();
-    while get(&site, browser, APPROVALS).await.status != 401 {
-        assert!(begun.elapsed() < std::time::Duration::from_secs(20), "the console session is still valid");
+    assert_eq!(get(&node, browser, APPROVALS).await.status, 200);
+    let list = node.authority.revoked(&[stolen.serial]).unwrap();
+    std::fs::write(node.dir.join("revoked.pem"), list).unwrap();
+    let start = std::time::Instant::now();
+    while get(&node, browser, APPROVALS).await.status != 401 {
+        assert!(start.elapsed() < std::time::Duration::from_secs(20), "the console session is still valid");
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    site.stop().await;
+    node.stop().await;
 }

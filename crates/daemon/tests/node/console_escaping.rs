@@ -3,7 +3,7 @@
 //! The API would reject the hostile names that this test uses, so the console runs against a mock
 //! gRPC service that returns them.
 
-#![expect(clippy::unwrap_used, reason = "a test's helper fails as the test does")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,9 +64,9 @@ where
     };
     let request = Request::get(format!("/console/{page}")).extension(Arc::new(user));
     let pages = console::router(RpcClient::new(Rpcs::new(rpcs), 0, Arc::new(NoMetrics)));
-    let answer = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
-    assert_eq!(answer.status(), 200, "{page}");
-    let bytes = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+    let response = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+    assert_eq!(response.status(), 200, "{page}");
+    let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
     let text = std::str::from_utf8(&bytes).unwrap();
     let (_, main) = text.split_once("<main").unwrap();
     assert!(main.contains("&lt;script&gt;<mark>\\u202e</mark>"), "{text}");

@@ -30,10 +30,10 @@ use wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-pub type Anything = Box<dyn Error + Send + Sync>;
+pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A PEM-encoded certificate with its private key and serial number.
-pub struct Pair {
+pub struct CertifiedKey {
     pub cert: String,
     pub key: String,
     pub serial: u64,
@@ -46,7 +46,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    pub fn new() -> Result<Self, Anything> {
+    pub fn new() -> Result<Self, BoxError> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -61,22 +61,22 @@ impl Authority {
     }
 
     /// Issues a long-lived certificate for the identity `spiffe://haltgate/{path}`.
-    pub fn issue(&self, path: &str) -> Result<Pair, Anything> {
+    pub fn issue(&self, path: &str) -> Result<CertifiedKey, BoxError> {
         self.issue_until(path, 2100)
     }
 
     /// Issues a certificate that expires at the start of `year`.
-    pub fn issue_until(&self, path: &str, year: i32) -> Result<Pair, Anything> {
+    pub fn issue_until(&self, path: &str, year: i32) -> Result<CertifiedKey, BoxError> {
         self.issue_to(path, rcgen::date_time_ymd(year, 1, 1), &[])
     }
 
     /// Issues a certificate that is restricted to the given extended key usages.
-    pub fn issue_as(&self, path: &str, uses: &[ExtendedKeyUsagePurpose]) -> Result<Pair, Anything> {
+    pub fn issue_as(&self, path: &str, uses: &[ExtendedKeyUsagePurpose]) -> Result<CertifiedKey, BoxError> {
         self.issue_to(path, rcgen::date_time_ymd(2100, 1, 1), uses)
     }
 
     /// Issues a certificate that expires after the duration `valid`.
-    pub fn issue_for(&self, path: &str, valid: Duration) -> Result<Pair, Anything> {
+    pub fn issue_for(&self, path: &str, valid: Duration) -> Result<CertifiedKey, BoxError> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
         self.issue_to(path, rcgen::date_time_ymd(1970, 1, 1) + now + valid, &[])
     }
@@ -86,7 +86,7 @@ impl Authority {
         path: &str,
         not_after: time::OffsetDateTime,
         uses: &[ExtendedKeyUsagePurpose],
-    ) -> Result<Pair, Anything> {
+    ) -> Result<CertifiedKey, BoxError> {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()])?;
         let uri = format!("spiffe://haltgate/{path}");
         params
@@ -99,7 +99,7 @@ impl Authority {
         params.serial_number = Some(serial.into());
         let key = KeyPair::generate()?;
         let cert = params.signed_by(&key, &self.issuer)?.pem();
-        Ok(Pair {
+        Ok(CertifiedKey {
             cert,
             key: key.serialize_pem(),
             serial,
@@ -107,7 +107,7 @@ impl Authority {
     }
 
     /// Returns a PEM-encoded certificate revocation list (CRL) that contains `serials`.
-    pub fn revoked(&self, serials: &[u64]) -> Result<String, Anything> {
+    pub fn revoked(&self, serials: &[u64]) -> Result<String, BoxError> {
         let at = rcgen::date_time_ymd(2020, 1, 1);
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: (*serial).into(),
@@ -128,20 +128,20 @@ impl Authority {
 }
 
 /// A running node, with its temporary directory and the CA that it trusts.
-pub struct Site {
+pub struct TestNode {
     pub dir: PathBuf,
     pub authority: Authority,
-    pub node: Option<Running>,
+    pub server: Option<Running>,
 }
 
 static NEXT_SERIAL: AtomicU64 = AtomicU64::new(1_000);
 static NEXT_NODE: AtomicU32 = AtomicU32::new(0);
 
-impl Site {
+impl TestNode {
     /// Starts a node with `settings` appended to its configuration, and waits until it is ready.
     ///
     /// Signed commands are not required, because the generated gRPC clients do not sign requests.
-    pub async fn start(settings: &str) -> Result<Self, Anything> {
+    pub async fn start(settings: &str) -> Result<Self, BoxError> {
         let number = NEXT_NODE.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("haltgate-node-{}-{number}", std::process::id()));
         let _may_fail = fs::remove_dir_all(&dir);
@@ -149,7 +149,7 @@ impl Site {
         let authority = Authority::new()?;
         fs::write(dir.join("ca.pem"), &authority.pem)?;
         fs::write(dir.join("revoked.pem"), authority.revoked(&[])?)?;
-        write_pair(&dir, &authority.issue("node/1")?)?;
+        install_certificate(&dir, &authority.issue("node/1")?)?;
         let any = "127.0.0.1:0";
         let text = format!(
             "[node]\nid = 1\ndata_dir = \"data\"\n[listen]\ngrpc = \"{any}\"\npeer = \"{any}\"\nhttp = \"{any}\"\nhttps = \"{any}\"\n\
@@ -161,9 +161,9 @@ impl Site {
         let file = dir.join("node.toml");
         fs::write(&file, text)?;
         let node = Running::start(Config::load(&file)?).await?;
-        let until = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         while !node.readiness_failures().is_empty() {
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return Err(format!("not ready: {:?}", node.readiness_failures()).into());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -171,16 +171,16 @@ impl Site {
         Ok(Self {
             dir,
             authority,
-            node: Some(node),
+            server: Some(node),
         })
     }
 
     pub fn port(&self) -> u16 {
-        self.node.as_ref().map_or(0, |node| node.addresses().grpc.port())
+        self.server.as_ref().map_or(0, |node| node.addresses().grpc.port())
     }
 
     /// Sends raw bytes to the HTTPS port and reads until the node closes the connection.
-    pub async fn send(&self, client_cert: Option<&Pair>, request: &[u8]) -> Result<String, Anything> {
+    pub async fn send(&self, client_cert: Option<&CertifiedKey>, request: &[u8]) -> Result<String, BoxError> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.pem.as_bytes())?)?;
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -188,12 +188,12 @@ impl Site {
             .with_root_certificates(roots);
         let config = match client_cert {
             None => config.with_no_client_auth(),
-            Some(Pair { cert, key, .. }) => config.with_client_auth_cert(
+            Some(CertifiedKey { cert, key, .. }) => config.with_client_auth_cert(
                 vec![CertificateDer::from_pem_slice(cert.as_bytes())?],
                 PrivateKeyDer::from_pem_slice(key.as_bytes())?,
             )?,
         };
-        let address = self.node.as_ref().and_then(|node| node.addresses().https);
+        let address = self.server.as_ref().and_then(|node| node.addresses().https);
         let tcp = tokio::net::TcpStream::connect(address.ok_or("no HTTPS port")?).await?;
         let name = ServerName::try_from("localhost")?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
@@ -202,26 +202,26 @@ impl Site {
         let _may_fail = stream.write_all(request).await;
         // The TLS layer buffers data that the socket did not accept immediately.
         let _may_fail = stream.flush().await;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // The node may close the connection without a TLS `close_notify` alert.
-        let _closed = stream.read_to_end(&mut answer).await;
-        Ok(String::from_utf8(answer)?)
+        let _closed = stream.read_to_end(&mut response).await;
+        Ok(String::from_utf8(response)?)
     }
 
     /// Connects to the gRPC port with a new certificate for the identity `path`.
-    pub async fn connect(&self, path: &str) -> Result<Channel, Anything> {
+    pub async fn connect(&self, path: &str) -> Result<Channel, BoxError> {
         self.connect_with(Some(&self.authority.issue(path)?)).await
     }
 
-    pub async fn connect_with(&self, pair: Option<&Pair>) -> Result<Channel, Anything> {
+    pub async fn connect_with(&self, pair: Option<&CertifiedKey>) -> Result<Channel, BoxError> {
         self.connect_to(self.port(), pair).await
     }
 
-    pub async fn connect_to(&self, port: u16, pair: Option<&Pair>) -> Result<Channel, Anything> {
+    pub async fn connect_to(&self, port: u16, pair: Option<&CertifiedKey>) -> Result<Channel, BoxError> {
         let mut tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(&self.authority.pem))
             .domain_name("localhost");
-        if let Some(Pair { cert, key, .. }) = pair {
+        if let Some(CertifiedKey { cert, key, .. }) = pair {
             tls = tls.identity(Identity::from_pem(cert, key));
         }
         let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{port}"))?;
@@ -230,14 +230,14 @@ impl Site {
         Ok(endpoint.tls_config(tls)?.connect().await?)
     }
 
-    pub async fn agent(&self) -> Result<ShackleDaemonClient<Channel>, Anything> {
+    pub async fn agent(&self) -> Result<ShackleDaemonClient<Channel>, BoxError> {
         Ok(ShackleDaemonClient::new(
             self.connect("org/acme/agent/bot-1").await?,
         ))
     }
 
     /// Gives the organization `acme` a budget of 5 USD, registers a session and returns its ID.
-    pub async fn session(&self, agent: &mut ShackleDaemonClient<Channel>) -> Result<String, Anything> {
+    pub async fn session(&self, agent: &mut ShackleDaemonClient<Channel>) -> Result<String, BoxError> {
         let mut budgets = BudgetsClient::new(self.connect("cluster/admin/root").await?);
         budgets
             .set(admin::BudgetsSetRequest {
@@ -256,7 +256,7 @@ impl Site {
 
     /// Waits until the audit log is sealed and the state stops changing, and returns the state
     /// hash.
-    pub async fn state_hash(&self) -> Result<Vec<u8>, Anything> {
+    pub async fn state_hash(&self) -> Result<Vec<u8>, BoxError> {
         let mut cluster = ClusterClient::new(self.connect("cluster/auditor/ayo").await?);
         let mut last = Vec::new();
         for _ in 0..100 {
@@ -280,7 +280,7 @@ impl Site {
 
     /// Waits until the audit log is sealed and returns the last Raft log index. After that, the
     /// node writes nothing on its own.
-    pub async fn last_entry(&self) -> Result<u64, Anything> {
+    pub async fn last_entry(&self) -> Result<u64, BoxError> {
         let mut cluster = ClusterClient::new(self.connect("cluster/auditor/ayo").await?);
         loop {
             let status = cluster
@@ -298,9 +298,9 @@ impl Site {
     }
 
     /// Sends a GET request to the plain HTTP port and returns the raw response.
-    pub fn http(&self, path: &str) -> Result<String, Anything> {
+    pub fn http(&self, path: &str) -> Result<String, BoxError> {
         let address = self
-            .node
+            .server
             .as_ref()
             .map(|node| node.addresses().http)
             .ok_or("stopped")?;
@@ -309,13 +309,13 @@ impl Site {
             stream,
             "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
         )?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     }
 
     pub async fn stop(mut self) {
-        if let Some(node) = self.node.take() {
+        if let Some(node) = self.server.take() {
             node.stop().await;
         }
         let _may_fail = fs::remove_dir_all(&self.dir);
@@ -323,7 +323,7 @@ impl Site {
 }
 
 /// Installs `pair` as the node's certificate and key.
-pub fn write_pair(dir: &Path, pair: &Pair) -> Result<(), Anything> {
+pub fn install_certificate(dir: &Path, pair: &CertifiedKey) -> Result<(), BoxError> {
     fs::write(dir.join("node.pem"), &pair.cert)?;
     let key = dir.join("node.key");
     fs::write(&key, &pair.key)?;

@@ -1,6 +1,6 @@
 //! End-to-end tests of guards: policy rules, tool allowlists, guard hierarchies and `Guards.Check`.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use wire::{Code, RpcError};
 
-use crate::fixture::{Site, call};
+use crate::fixture::{TestNode, call};
 
 const BOT: &str = "org/acme/agent/bot-1";
 
@@ -27,17 +27,17 @@ fn parse_guard(text: &str) -> shackle::GuardConfig {
 
 /// A node, a connection as the root admin, and a counter for generating request IDs.
 struct Acme {
-    site: Site,
+    node: TestNode,
     root: Channel,
     requests: u32,
 }
 
 impl Acme {
     async fn start() -> Self {
-        let site = Site::start("").await.unwrap();
-        let root = site.connect("cluster/admin/root").await.unwrap();
+        let node = TestNode::start("").await.unwrap();
+        let root = node.connect("cluster/admin/root").await.unwrap();
         Self {
-            site,
+            node,
             root,
             requests: 0,
         }
@@ -52,8 +52,8 @@ impl Acme {
             justification: String::new(),
             signature: Vec::new(),
         };
-        let answer = GuardsClient::new(self.root.clone()).put(put).await?.into_inner();
-        Ok(answer.guard.unwrap().config.unwrap().version)
+        let response = GuardsClient::new(self.root.clone()).put(put).await?.into_inner();
+        Ok(response.guard.unwrap().config.unwrap().version)
     }
 
     async fn check(&self, check: admin::GuardsCheckRequest) -> admin::GuardsCheckResponse {
@@ -96,8 +96,8 @@ fn check_request(request: &shackle::PreExecRequest) -> admin::GuardsCheckRequest
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checks_and_dry_runs_agree_with_real_verdicts() {
     let mut acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
-    let session = acme.site.session(&mut agent).await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
+    let session = acme.node.session(&mut agent).await.unwrap();
     let rules = parse_guard(
         r#"
         pause_scope = "call"
@@ -162,8 +162,8 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
             ..request.clone()
         };
         let dry = agent.pre_exec(dry).await.unwrap().into_inner();
-        let answer = agent.pre_exec(request.clone()).await.unwrap().into_inner();
-        let got = (answer.verdict().as_str_name(), answer.reason.as_str());
+        let response = agent.pre_exec(request.clone()).await.unwrap().into_inner();
+        let got = (response.verdict().as_str_name(), response.reason.as_str());
         assert_eq!(got, (verdict, reason), "call {}", request.call_number);
         let reasons = (checked.verdict().as_str_name(), checked.reason.as_str());
         assert_eq!(reasons, got, "Guards.Check disagrees with PreExec on call {}", request.call_number);
@@ -172,28 +172,28 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
         assert_eq!(checked.guards, ["org/acme"]);
         assert_eq!(dry.reason, format!("dry_run:{reason}"));
         // Only an allowed call receives a ticket.
-        assert_eq!(answer.authorization.is_empty(), verdict != "ALLOW", "{reason}");
+        assert_eq!(response.authorization.is_empty(), verdict != "ALLOW", "{reason}");
         assert!(dry.authorization.is_empty(), "{reason}");
     }
     let state = acme.state(&session).await;
     assert_eq!(state.circuit_trip_reason, "policy:no-db");
     assert_eq!(state.guard_path, ["org/acme"]);
-    acme.site.stop().await;
+    acme.node.stop().await;
 }
 
 /// Reads use the current time, even if no recent write has advanced log time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_observe_expiry_without_a_write() {
     let mut acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
-    let session = acme.site.session(&mut agent).await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
+    let session = acme.node.session(&mut agent).await.unwrap();
     let short_lived = "ticket_ttl_seconds = 2\nwindow_duration_s = 2\nwindow_max_calls = 1";
     acme.put("org/acme", parse_guard(short_lived)).await.unwrap();
     let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     let next = call(&session, 2);
     assert_eq!(acme.check(check_request(&next)).await.reason, "window_exceeded");
-    let index = acme.site.last_entry().await.unwrap();
-    let until = Instant::now() + Duration::from_secs(6);
+    let index = acme.node.last_entry().await.unwrap();
+    let deadline = Instant::now() + Duration::from_secs(6);
     loop {
         let ticket = shackle::VerifyAuthorizationRequest {
             authorization: allowed.authorization.clone(),
@@ -217,26 +217,26 @@ async fn reads_observe_expiry_without_a_write() {
         if (&*reasons.0, &*reasons.1, &*reasons.2) == expected {
             break;
         }
-        assert!(Instant::now() < until, "{reasons:?}");
+        assert!(Instant::now() < deadline, "{reasons:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(
-        acme.site.last_entry().await.unwrap(),
+        acme.node.last_entry().await.unwrap(),
         index,
         "the test requires that nothing is written while it waits"
     );
-    acme.site.stop().await;
+    acme.node.stop().await;
 }
 
 /// Streams poll only every ten seconds, so an event that arrives within three seconds was pushed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn control_stream_pushes_circuit_resets_and_guard_moves() {
     let mut acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
     acme.put("org/acme/guard/halted", parse_guard("")).await.unwrap();
     let rule = "[[rules]]\nid = \"no\"\neffect = \"deny\"\ntrips = true\ntools = [\"wipe\"]";
     acme.put(BOT, parse_guard(rule)).await.unwrap();
-    let session = acme.site.session(&mut agent).await.unwrap();
+    let session = acme.node.session(&mut agent).await.unwrap();
     let watch = shackle::WatchControlRequest {
         session_ids: vec![session.clone()],
     };
@@ -272,31 +272,31 @@ async fn control_stream_pushes_circuit_resets_and_guard_moves() {
     HaltsClient::new(acme.root.clone()).engage(engage).await.unwrap();
     acme.put(BOT, parse_guard("parent_guard_id = \"halted\"")).await.unwrap();
     assert_eq!(next_event().await, shackle::ControlKind::Halt);
-    acme.site.stop().await;
+    acme.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_applies_as_soon_as_put_returns() {
     let mut acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
-    let session = acme.site.session(&mut agent).await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
+    let session = acme.node.session(&mut agent).await.unwrap();
     for (number, rule) in (1..=12).zip(["a", "b", "c"].into_iter().cycle()) {
         let config = format!("[[rules]]\nid = \"{rule}\"\neffect = \"deny\"");
         acme.put("default", parse_guard(&config)).await.unwrap();
-        let answer = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
-        assert_eq!(answer.reason, format!("policy:{rule}"));
+        let response = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
+        assert_eq!(response.reason, format!("policy:{rule}"));
     }
     acme.put("default", parse_guard("")).await.unwrap();
-    let answer = agent.pre_exec(call(&session, 13)).await.unwrap().into_inner();
-    assert_eq!(answer.reason, "within_thresholds");
-    acme.site.stop().await;
+    let response = agent.pre_exec(call(&session, 13)).await.unwrap().into_inner();
+    assert_eq!(response.reason, "within_thresholds");
+    acme.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_tool_list_allows_none_and_absent_list_allows_all() {
     let mut acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
-    let session = acme.site.session(&mut agent).await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
+    let session = acme.node.session(&mut agent).await.unwrap();
     let rows = [
         ("trip_policy = \"never\"", "within_thresholds"),
         (
@@ -318,10 +318,10 @@ async fn empty_tool_list_allows_none_and_absent_list_allows_all() {
     ];
     for (number, (config, reason)) in (1..).zip(rows) {
         acme.put("org/acme", parse_guard(config)).await.unwrap();
-        let answer = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
-        assert_eq!(answer.reason, reason, "{config}");
+        let response = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
+        assert_eq!(response.reason, reason, "{config}");
     }
-    acme.site.stop().await;
+    acme.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -339,14 +339,14 @@ async fn guard_put_rejects_a_stale_version_or_unknown_parent() {
         RpcError::from_status(&orphan.unwrap_err()).code,
         Code::InvalidRequest
     );
-    acme.site.stop().await;
+    acme.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_share_the_budget_of_a_parent_guard() {
     let mut acme = Acme::start().await;
-    let mut first = acme.site.agent().await.unwrap();
-    acme.site.session(&mut first).await.unwrap();
+    let mut first = acme.node.agent().await.unwrap();
+    acme.node.session(&mut first).await.unwrap();
     acme.put(
         "org/acme/guard/research",
         parse_guard("budget_usd = 0.75\nagents = [\"bot-*\"]"),
@@ -356,7 +356,7 @@ async fn agents_share_the_budget_of_a_parent_guard() {
     let leaf = "parent_guard_id = \"research\"\nagents = [\"bot-2\"]\nmax_repeat_calls = 1";
     acme.put("org/acme/guard/leaf", parse_guard(leaf)).await.unwrap();
 
-    let second = acme.site.connect("org/acme/agent/bot-2").await.unwrap();
+    let second = acme.node.connect("org/acme/agent/bot-2").await.unwrap();
     let mut second = ShackleDaemonClient::new(second);
     let register_request = |agent: &str, guard: &str| shackle::RegisterRequest {
         agent_id: agent.to_owned(),
@@ -401,13 +401,13 @@ async fn agents_share_the_budget_of_a_parent_guard() {
     ];
     for (by_first, number, reason) in rows {
         let checked = acme.check(new_session_check.clone()).await;
-        let answer = if by_first {
+        let response = if by_first {
             first.pre_exec(call(&one.session_id, number)).await
         } else {
             second.pre_exec(call(&two.session_id, number)).await
         };
-        let answer = answer.unwrap().into_inner();
-        assert_eq!(answer.reason, reason, "call {number}");
+        let response = response.unwrap().into_inner();
+        assert_eq!(response.reason, reason, "call {number}");
         assert_eq!(checked.reason, reason, "a new session must get the same reason");
         assert_eq!(checked.guards, ["default", "org/acme/guard/research"]);
     }
@@ -418,14 +418,14 @@ async fn agents_share_the_budget_of_a_parent_guard() {
     };
     let account = budgets.get(get).await.unwrap().into_inner().account.unwrap();
     assert_eq!((account.held_nanos, account.open_holds), (750_000_000, 3));
-    acme.site.stop().await;
+    acme.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
     let acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
-    acme.site.session(&mut agent).await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
+    acme.node.session(&mut agent).await.unwrap();
     let adjust = |request_id: &str, amount_nanos| admin::BudgetsAdjustRequest {
         request_id: request_id.to_owned(),
         scope: "org/acme".to_owned(),
@@ -439,12 +439,12 @@ async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
         ("b", -500_000_000, 1_500_000_000),
     ];
     for (request, amount, spent) in rows {
-        let answer = budgets
+        let response = budgets
             .adjust(adjust(request, amount))
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(answer.account.unwrap().spent_nanos, spent);
+        assert_eq!(response.account.unwrap().spent_nanos, spent);
     }
     let invalid = [
         adjust("c", 0),
@@ -456,24 +456,24 @@ async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
         },
     ];
     for request in invalid {
-        let refused = budgets.adjust(request).await.unwrap_err();
-        assert_eq!(RpcError::from_status(&refused).code, Code::InvalidRequest);
+        let rejected = budgets.adjust(request).await.unwrap_err();
+        assert_eq!(RpcError::from_status(&rejected).code, Code::InvalidRequest);
     }
-    let auditor = acme.site.connect("cluster/auditor/ayo").await.unwrap();
-    let refused = BudgetsClient::new(auditor)
+    let auditor = acme.node.connect("cluster/auditor/ayo").await.unwrap();
+    let rejected = BudgetsClient::new(auditor)
         .adjust(adjust("g", 1))
         .await
         .unwrap_err();
-    assert_eq!(RpcError::from_status(&refused).code, Code::PermissionDenied);
-    acme.site.stop().await;
+    assert_eq!(RpcError::from_status(&rejected).code, Code::PermissionDenied);
+    acme.node.stop().await;
 }
 
 /// The default guard charges at most 100 USD more than the hold for a single report.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uncharged_cost_is_reported_in_metrics() {
     let acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
-    let session = acme.site.session(&mut agent).await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
+    let session = acme.node.session(&mut agent).await.unwrap();
     agent.pre_exec(call(&session, 1)).await.unwrap();
     let report = shackle::PostExecNotification {
         session_id: session,
@@ -482,21 +482,21 @@ async fn uncharged_cost_is_reported_in_metrics() {
         ..Default::default()
     };
     agent.post_exec(report).await.unwrap();
-    let until = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + Duration::from_secs(5);
     let counted = "\nhaltgate_uncharged_usd_total 9199999899.75\n";
-    while !acme.site.http("/metrics").unwrap().contains(counted) {
-        assert!(Instant::now() < until, "{}", acme.site.http("/metrics").unwrap());
+    while !acme.node.http("/metrics").unwrap().contains(counted) {
+        assert!(Instant::now() < deadline, "{}", acme.node.http("/metrics").unwrap());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    acme.site.stop().await;
+    acme.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_is_read_only_and_limited_to_the_callers_scope() {
     let acme = Acme::start().await;
-    let mut agent = acme.site.agent().await.unwrap();
-    let session = acme.site.session(&mut agent).await.unwrap();
-    let before = acme.site.state_hash().await.unwrap();
+    let mut agent = acme.node.agent().await.unwrap();
+    let session = acme.node.session(&mut agent).await.unwrap();
+    let before = acme.node.state_hash().await.unwrap();
     let by_agent = admin::GuardsCheckRequest {
         subject: Some(Subject::Agent(BOT.to_owned())),
         tool_name: "tool".to_owned(),
@@ -513,17 +513,17 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
         ..by_agent.clone()
     };
     acme.check(by_session.clone()).await;
-    assert_eq!(acme.site.state_hash().await.unwrap(), before);
+    assert_eq!(acme.node.state_hash().await.unwrap(), before);
 
-    let other_tenant = acme.site.connect("org/globex/auditor/gil").await.unwrap();
+    let other_tenant = acme.node.connect("org/globex/auditor/gil").await.unwrap();
     let mut other_tenant = GuardsClient::new(other_tenant);
     // The response does not reveal whether another tenant's session exists.
     for (request, code) in [
         (by_agent.clone(), Code::PermissionDenied),
         (by_session.clone(), Code::SessionNotFound),
     ] {
-        let refused = other_tenant.check(request).await.unwrap_err();
-        assert_eq!(RpcError::from_status(&refused).code, code);
+        let rejected = other_tenant.check(request).await.unwrap_err();
+        assert_eq!(RpcError::from_status(&rejected).code, code);
     }
     let mut root = GuardsClient::new(acme.root.clone());
     let invalid = [
@@ -548,14 +548,14 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
         .into_iter()
         .zip(["subject", "agent", "tool_name", "guard_id"])
     {
-        let refused = root.check(request).await.unwrap_err();
-        assert_eq!(RpcError::from_status(&refused).field, field);
+        let rejected = root.check(request).await.unwrap_err();
+        assert_eq!(RpcError::from_status(&rejected).field, field);
     }
     let unknown = admin::GuardsCheckRequest {
         subject: Some(Subject::SessionId("ses_none".to_owned())),
         ..by_agent
     };
-    let refused = root.check(unknown).await.unwrap_err();
-    assert_eq!(RpcError::from_status(&refused).code, Code::SessionNotFound);
-    acme.site.stop().await;
+    let rejected = root.check(unknown).await.unwrap_err();
+    assert_eq!(RpcError::from_status(&rejected).code, Code::SessionNotFound);
+    acme.node.stop().await;
 }

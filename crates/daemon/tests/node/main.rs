@@ -3,18 +3,18 @@
 //! This file covers the basics of the gRPC API: error details, validation, streaming, rate limits
 //! and TLS. Each submodule covers one further topic.
 
+mod adapters;
 mod channels;
 mod console;
 mod console_escaping;
 mod fixture;
 mod guards;
-mod json;
-mod mappers;
+mod http_api;
 mod oidc;
 mod resource_limits;
+mod revocation;
 mod signed_commands;
 mod tenant_isolation;
-mod trust;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::{Code, RpcError};
 
-use fixture::{Authority, Site, call, write_pair};
+use fixture::{Authority, TestNode, call, install_certificate};
 
 /// A message that can carry invalid UTF-8 in field 1, where the server expects a string.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -43,9 +43,9 @@ struct RawMessage {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_error_has_details_including_transport_errors() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
 
     let large = shackle::PreExecRequest {
         params_json: vec![b'x'; 70_000],
@@ -67,12 +67,12 @@ async fn every_error_has_details_including_transport_errors() {
         (Grpc::ResourceExhausted, Code::MessageTooLarge)
     );
 
-    let channel = site.connect("org/acme/agent/bot-1").await.unwrap();
+    let channel = node.connect("org/acme/agent/bot-1").await.unwrap();
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();
     let raw: ProstCodec<RawMessage, shackle::PreExecResponse> = ProstCodec::default();
     let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/PreExec");
-    let refused = grpc
+    let rejected = grpc
         .unary(
             Request::new(RawMessage {
                 session_id: vec![0xff],
@@ -83,7 +83,7 @@ async fn every_error_has_details_including_transport_errors() {
         .await
         .unwrap_err();
     assert_eq!(
-        (refused.code(), RpcError::from_status(&refused).code),
+        (rejected.code(), RpcError::from_status(&rejected).code),
         (Grpc::InvalidArgument, Code::InvalidRequest)
     );
 
@@ -94,10 +94,10 @@ async fn every_error_has_details_including_transport_errors() {
         session_id: vec![0xff],
     };
     let requests = Request::new(tokio_stream::once(invalid_utf8));
-    let mut answers = grpc.streaming(requests, path, raw).await.unwrap().into_inner();
-    let refused = answers.message().await.unwrap_err();
+    let mut responses = grpc.streaming(requests, path, raw).await.unwrap().into_inner();
+    let rejected = responses.message().await.unwrap_err();
     assert_eq!(
-        (refused.code(), RpcError::from_status(&refused).code),
+        (rejected.code(), RpcError::from_status(&rejected).code),
         (Grpc::InvalidArgument, Code::InvalidRequest)
     );
 
@@ -133,15 +133,15 @@ async fn every_error_has_details_including_transport_errors() {
         .await
         .unwrap_err();
     assert_eq!(RpcError::from_status(&missing_nonce).field, "nonce");
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_amounts_are_rejected_without_changing_state() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
-    let root = site.connect("cluster/admin/root").await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
+    let root = node.connect("cluster/admin/root").await.unwrap();
     let (mut guards, mut budgets) = (GuardsClient::new(root.clone()), BudgetsClient::new(root));
     assert_eq!(
         agent
@@ -152,22 +152,22 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
             .verdict(),
         shackle::Verdict::Allow
     );
-    let before = site.state_hash().await.unwrap();
+    let before = node.state_hash().await.unwrap();
 
     for usd in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e-9, 1e308, 1e-10] {
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let request = shackle::PreExecRequest {
             estimated_cost_usd: usd,
             ..call(&session, 2)
         };
-        refused.push(agent.pre_exec(request).await.unwrap_err());
+        rejected.push(agent.pre_exec(request).await.unwrap_err());
         let report = shackle::PostExecNotification {
             session_id: session.clone(),
             call_number: 1,
             actual_cost_usd: usd,
             ..Default::default()
         };
-        refused.push(agent.post_exec(report).await.unwrap_err());
+        rejected.push(agent.post_exec(report).await.unwrap_err());
         let heartbeat = shackle::Heartbeat {
             session_id: session.clone(),
             local_budget_remaining: usd,
@@ -178,7 +178,7 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
         if usd == -1e-9 {
             result.unwrap();
         } else {
-            refused.push(result.unwrap_err());
+            rejected.push(result.unwrap_err());
         }
         for config in [
             shackle::GuardConfig {
@@ -201,9 +201,9 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
                 justification: String::new(),
                 signature: Vec::new(),
             };
-            refused.push(guards.put(put).await.unwrap_err());
+            rejected.push(guards.put(put).await.unwrap_err());
         }
-        for status in refused {
+        for status in rejected {
             assert_eq!(status.code(), Grpc::InvalidArgument, "{usd:e}: {status}");
             assert_eq!(RpcError::from_status(&status).code, Code::InvalidRequest);
         }
@@ -220,16 +220,16 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
             Grpc::InvalidArgument
         );
     }
-    assert_eq!(site.state_hash().await.unwrap(), before);
-    site.stop().await;
+    assert_eq!(node.state_hash().await.unwrap(), before);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dry_run_reports_the_reason_without_allowing_or_writing() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
-    let before = site.state_hash().await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
+    let before = node.state_hash().await.unwrap();
     let rows = [
         (0.25, "dry_run:within_thresholds"),
         (6.0, "dry_run:organization_quota_exceeded"),
@@ -242,15 +242,15 @@ async fn dry_run_reports_the_reason_without_allowing_or_writing() {
             request_id: "same".to_owned(),
             ..call(&session, 1)
         };
-        let answer = agent.pre_exec(request).await.unwrap().into_inner();
+        let response = agent.pre_exec(request).await.unwrap().into_inner();
         assert_eq!(
-            (answer.verdict(), answer.reason.as_str()),
+            (response.verdict(), response.reason.as_str()),
             (shackle::Verdict::Deny, reason)
         );
-        assert_eq!(answer.audit_sequence, 0);
-        assert!(answer.approval_id.is_empty());
+        assert_eq!(response.audit_sequence, 0);
+        assert!(response.approval_id.is_empty());
     }
-    assert_eq!(site.state_hash().await.unwrap(), before);
+    assert_eq!(node.state_hash().await.unwrap(), before);
     let real = shackle::PreExecRequest {
         request_id: "same".to_owned(),
         ..call(&session, 1)
@@ -259,55 +259,55 @@ async fn dry_run_reports_the_reason_without_allowing_or_writing() {
         agent.pre_exec(real).await.unwrap().into_inner().verdict(),
         shackle::Verdict::Allow
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_responds_in_order_and_ends_at_the_first_error() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let mut requests: Vec<_> = (1..=300).map(|number| call(&session, number)).collect();
     requests.push(shackle::PreExecRequest {
         nonce: 0,
         ..call(&session, 301)
     });
     requests.push(call(&session, 302));
-    let mut answers = agent
+    let mut responses = agent
         .pre_exec_stream(tokio_stream::iter(requests))
         .await
         .unwrap()
         .into_inner();
     let mut allowed = 0;
     for number in 1..=300 {
-        let answer = answers.message().await.unwrap().unwrap();
-        assert_eq!(answer.call_number, number);
-        allowed += u32::from(answer.verdict() == shackle::Verdict::Allow);
+        let response = responses.message().await.unwrap().unwrap();
+        assert_eq!(response.call_number, number);
+        allowed += u32::from(response.verdict() == shackle::Verdict::Allow);
     }
-    assert_eq!(allowed, 20, "a budget of 5 USD covers 20 holds of 0.25 USD");
-    let failed = answers.message().await.unwrap_err();
+    assert_eq!(allowed, 20, "a budget of 5 USD allows 20 calls of 0.25 USD");
+    let failed = responses.message().await.unwrap_err();
     assert_eq!(RpcError::from_status(&failed).field, "nonce");
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_calls_and_registrations_are_rate_limited() {
     let limits = "[limits]\ncalls_per_second_per_session = 5\nregisters_per_second_per_address = 2\n";
-    let site = Site::start(limits).await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
-    let mut refused = None;
+    let node = TestNode::start(limits).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
+    let mut rejected = None;
     for number in 1..=20 {
         if let Err(status) = agent.pre_exec(call(&session, number)).await {
-            refused = Some(RpcError::from_status(&status));
+            rejected = Some(RpcError::from_status(&status));
             break;
         }
     }
-    let refused = refused.unwrap();
-    assert_eq!(refused.code, Code::RateLimited);
-    assert!((1..=201).contains(&refused.retry_after_ms), "{refused:?}");
+    let rejected = rejected.unwrap();
+    assert_eq!(rejected.code, Code::RateLimited);
+    assert!((1..=201).contains(&rejected.retry_after_ms), "{rejected:?}");
     // Another tenant's call is rejected as not found. It does not count toward the session's limit.
-    let channel = site.connect("org/globex/agent/bot-1").await.unwrap();
+    let channel = node.connect("org/globex/agent/bot-1").await.unwrap();
     let mut other_tenant = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel);
     let status = other_tenant.pre_exec(call(&session, 50)).await.unwrap_err();
     assert_eq!(status.code(), Grpc::NotFound);
@@ -326,15 +326,15 @@ async fn session_calls_and_registrations_are_rate_limited() {
         );
     }
     assert!(codes.contains(&Err(Code::RateLimited)), "{codes:?}");
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authorization_failures_are_aggregated_in_the_audit_log() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
-    let channel = site.connect("org/globex/agent/bot-1").await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
+    let channel = node.connect("org/globex/agent/bot-1").await.unwrap();
     let mut other_tenant = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel.clone());
     let mut halts = HaltsClient::new(channel);
     let mut failures = 150;
@@ -370,9 +370,9 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
         );
     }
     // The node aggregates failures and writes them to the audit log about a second later.
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
-        let details = access_denied_details(&site).await.unwrap();
+        let details = access_denied_details(&node).await.unwrap();
         let aggregated = |detail: &String| {
             let counted = detail
                 .split_once("(and ")
@@ -386,17 +386,17 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
             break;
         }
         assert!(
-            begun.elapsed() < Duration::from_secs(10),
+            start.elapsed() < Duration::from_secs(10),
             "{counted} of {failures}: {details:#?}"
         );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// Returns the details of all `access_denied` audit entries.
-async fn access_denied_details(site: &Site) -> Result<Vec<String>, fixture::Anything> {
-    let mut auditor = AuditClient::new(site.connect("cluster/auditor/ayo").await?);
+async fn access_denied_details(node: &TestNode) -> Result<Vec<String>, fixture::BoxError> {
+    let mut auditor = AuditClient::new(node.connect("cluster/auditor/ayo").await?);
     let entries = auditor.stream(audit::AuditStreamRequest::default()).await;
     let mut entries = entries?.into_inner();
     let mut details = Vec::new();
@@ -413,7 +413,7 @@ async fn access_denied_details(site: &Site) -> Result<Vec<String>, fixture::Anyt
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_client_certificates_are_rejected() {
-    let site = Site::start("").await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let foreign = Authority::new().unwrap();
     let rows = [
         ("no certificate", None),
@@ -423,21 +423,21 @@ async fn invalid_client_certificates_are_rejected() {
         ),
         (
             "expired",
-            Some(site.authority.issue_until("org/acme/agent/bot-1", 2002).unwrap()),
+            Some(node.authority.issue_until("org/acme/agent/bot-1", 2002).unwrap()),
         ),
         (
             "server authentication only",
             Some(
-                site.authority
+                node.authority
                     .issue_as("org/acme/agent/bot-1", &[ExtendedKeyUsagePurpose::ServerAuth])
                     .unwrap(),
             ),
         ),
-        ("invalid identity", Some(site.authority.issue("nobody").unwrap())),
-        ("node identity", Some(site.authority.issue("node/2").unwrap())),
+        ("invalid identity", Some(node.authority.issue("nobody").unwrap())),
+        ("node identity", Some(node.authority.issue("node/2").unwrap())),
     ];
     for (name, pair) in rows {
-        let answer = match site.connect_with(pair.as_ref()).await {
+        let response = match node.connect_with(pair.as_ref()).await {
             Ok(channel) => {
                 let mut client = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel);
                 let register = shackle::RegisterRequest {
@@ -452,7 +452,7 @@ async fn invalid_client_certificates_are_rejected() {
             }
             Err(_no_connection) => Err(Grpc::Unavailable),
         };
-        let code = answer.unwrap_err();
+        let code = response.unwrap_err();
         let expected = match name {
             "node identity" => vec![Grpc::PermissionDenied],
             // The TLS handshake fails, and the client library reports that with one of several
@@ -461,41 +461,41 @@ async fn invalid_client_certificates_are_rejected() {
         };
         assert!(expected.contains(&code), "{name}: {code:?}");
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_reload_accepts_only_a_valid_pair() {
-    let site = Site::start("").await.unwrap();
-    let mut existing = site.agent().await.unwrap();
-    let session = site.session(&mut existing).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut existing = node.agent().await.unwrap();
+    let session = node.session(&mut existing).await.unwrap();
     let reload_count = |outcome: &str| -> u64 {
-        let metrics = site.http("/metrics").unwrap();
+        let metrics = node.http("/metrics").unwrap();
         let line = format!("haltgate_certificate_reloads_total{{outcome=\"{outcome}\"}} ");
         let count = metrics.lines().find_map(|found| found.strip_prefix(&line));
         count.map_or(0, |count| count.parse().unwrap())
     };
     let wait_for_reload = async |outcome: &str, before: u64| {
-        let until = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(10);
         while reload_count(outcome) <= before {
-            assert!(Instant::now() < until, "timed out waiting for a reload with the outcome {outcome}");
+            assert!(Instant::now() < deadline, "timed out waiting for a reload with the outcome {outcome}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     // The node ignores a new certificate that does not match the old key.
-    let next = site.authority.issue("node/1").unwrap();
-    fs::write(site.dir.join("node.pem"), &next.cert).unwrap();
+    let next = node.authority.issue("node/1").unwrap();
+    fs::write(node.dir.join("node.pem"), &next.cert).unwrap();
     wait_for_reload("ignored", 0).await;
     assert_eq!(reload_count("used"), 0);
-    site.agent().await.unwrap();
+    node.agent().await.unwrap();
     // It also ignores a valid pair that was issued to another node.
-    write_pair(&site.dir, &site.authority.issue("node/2").unwrap()).unwrap();
+    install_certificate(&node.dir, &node.authority.issue("node/2").unwrap()).unwrap();
     // One reload may have raced with the write, so wait for a second one, which read both files.
     wait_for_reload("ignored", reload_count("ignored") + 1).await;
     assert_eq!(reload_count("used"), 0);
-    write_pair(&site.dir, &next).unwrap();
+    install_certificate(&node.dir, &next).unwrap();
     wait_for_reload("used", 0).await;
-    let mut fresh = site.agent().await.unwrap();
+    let mut fresh = node.agent().await.unwrap();
     assert_eq!(
         fresh
             .pre_exec(call(&session, 1))
@@ -514,28 +514,28 @@ async fn certificate_reload_accepts_only_a_valid_pair() {
             .verdict(),
         shackle::Verdict::Allow
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ready_node_serves_probes_and_enforces_halts() {
-    let site = Site::start("").await.unwrap();
-    assert!(site.http("/livez").unwrap().starts_with("HTTP/1.1 200"));
-    assert!(site.http("/readyz").unwrap().starts_with("HTTP/1.1 200"));
-    let metrics = site.http("/metrics").unwrap();
+    let node = TestNode::start("").await.unwrap();
+    assert!(node.http("/livez").unwrap().starts_with("HTTP/1.1 200"));
+    assert!(node.http("/readyz").unwrap().starts_with("HTTP/1.1 200"));
+    let metrics = node.http("/metrics").unwrap();
     assert!(metrics.contains("\nhaltgate_ready 1\n"));
     // A single node's clock is the cluster median, so its skew is zero.
     assert!(metrics.contains("\nhaltgate_clock_skew_seconds 0\n"), "{metrics}");
-    assert!(site.http("/anything").unwrap().starts_with("HTTP/1.1 404"));
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    assert!(node.http("/anything").unwrap().starts_with("HTTP/1.1 404"));
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let engage = admin::HaltsEngageRequest {
         request_id: "stop".to_owned(),
         scope: "org/acme".to_owned(),
         reason: "runaway".to_owned(),
         ..Default::default()
     };
-    let mut halts = HaltsClient::new(site.connect("org/acme/operator/olga").await.unwrap());
+    let mut halts = HaltsClient::new(node.connect("org/acme/operator/olga").await.unwrap());
     let first = halts.engage(engage.clone()).await.unwrap().into_inner();
     assert_eq!((first.halt_epoch, first.already_engaged), (1, false));
     assert_eq!(
@@ -557,18 +557,18 @@ async fn ready_node_serves_probes_and_enforces_halts() {
     };
     let ack = agent.heartbeat(heartbeat).await.unwrap().into_inner();
     assert!(ack.halted && ack.halt_reason == "runaway");
-    let answer = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
+    let response = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     assert_eq!(
-        (answer.reason.as_str(), answer.blocked_by_scope.as_str()),
+        (response.reason.as_str(), response.blocked_by_scope.as_str()),
         ("run_halted:organization", "org/acme")
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_drill_leaves_no_halt() {
-    let site = Site::start("").await.unwrap();
-    let mut halts = HaltsClient::new(site.connect("cluster/admin/root").await.unwrap());
+    let node = TestNode::start("").await.unwrap();
+    let mut halts = HaltsClient::new(node.connect("cluster/admin/root").await.unwrap());
     for millis in 1..=20 {
         let mut drill = tonic::Request::new(admin::HaltsDrillRequest::default());
         drill.set_timeout(Duration::from_millis(millis));
@@ -577,15 +577,15 @@ async fn abandoned_drill_leaves_no_halt() {
     }
     let completed = halts.drill(admin::HaltsDrillRequest::default()).await.unwrap();
     assert!(completed.into_inner().passed);
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         let listed = halts.list(admin::HaltsListRequest::default()).await.unwrap();
         let remaining = listed.into_inner().halts;
         if remaining.is_empty() {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(10), "{remaining:?}");
+        assert!(start.elapsed() < Duration::from_secs(10), "{remaining:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    site.stop().await;
+    node.stop().await;
 }

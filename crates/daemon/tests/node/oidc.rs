@@ -3,7 +3,7 @@
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "a test that breaks says where"
+    reason = "a panic in a helper fails the test"
 )]
 
 use std::collections::HashMap;
@@ -35,7 +35,7 @@ use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 
 use crate::console::{APPROVALS, Browser, Page, get, post, request};
-use crate::fixture::Site;
+use crate::fixture::TestNode;
 
 const LOGIN_PATH: &str = "/console/oidc";
 const SECRET: &str = "it is+known:to two";
@@ -185,8 +185,8 @@ struct Login {
     query: HashMap<String, String>,
 }
 
-async fn start_login(site: &Site) -> Login {
-    let page = get(site, Browser::default(), LOGIN_PATH).await;
+async fn start_login(node: &TestNode) -> Login {
+    let page = get(node, Browser::default(), LOGIN_PATH).await;
     assert_eq!(page.status, 303, "{}", page.text);
     let cookie = page.header("set-cookie");
     assert!(cookie.starts_with("__Host-haltgate-signin="), "{cookie}");
@@ -218,9 +218,9 @@ impl Login {
     }
 
     /// Completes the login and returns the session cookie.
-    async fn complete(&self, site: &Site, provider: &Provider, claims: &Value) -> String {
+    async fn complete(&self, node: &TestNode, provider: &Provider, claims: &Value) -> String {
         self.register_code(provider, "good", provider.sign(Signer::ProviderKey, claims));
-        let response = self.callback_with_code(site, "good").await;
+        let response = self.callback_with_code(node, "good").await;
         assert_eq!(response.status, 200, "{}", response.text);
         let clears_cookie = response
             .header("set-cookie")
@@ -228,40 +228,40 @@ impl Login {
         assert!(clears_cookie, "{}", response.head);
         let link = response.header("refresh").strip_prefix("0; url=").unwrap();
         let own = "Sec-Fetch-Site: same-origin\r\n";
-        let opened = request(site, Browser::default(), &format!("GET {link}"), own, "").await;
+        let opened = request(node, Browser::default(), &format!("GET {link}"), own, "").await;
         opened.cookie().to_owned()
     }
 
-    async fn callback(&self, site: &Site, query: &str) -> Page {
+    async fn callback(&self, node: &TestNode, query: &str) -> Page {
         let browser = Browser {
             cookie: &self.cookie,
             ..Browser::default()
         };
         let line = format!("GET {LOGIN_PATH}/callback?{query}");
-        request(site, browser, &line, "Sec-Fetch-Site: cross-site\r\n", "").await
+        request(node, browser, &line, "Sec-Fetch-Site: cross-site\r\n", "").await
     }
 
-    async fn callback_with_code(&self, site: &Site, code: &str) -> Page {
-        self.callback(site, &format!("code={code}&state={}", self.query["state"]))
+    async fn callback_with_code(&self, node: &TestNode, code: &str) -> Page {
+        self.callback(node, &format!("code={code}&state={}", self.query["state"]))
             .await
     }
 }
 
-fn auth_failures(site: &Site) -> u32 {
-    let metrics = site.http("/metrics").unwrap();
+fn auth_failures(node: &TestNode) -> u32 {
+    let metrics = node.http("/metrics").unwrap();
     let line = "haltgate_auth_failures_total{reason=\"console\"} ";
     let count = metrics.lines().find_map(|found| found.strip_prefix(line));
     count.map_or(0, |count| count.parse().unwrap())
 }
 
 /// Asserts that the login failed with `reason`, created no session and was counted in the metrics.
-fn assert_refused(site: &Site, before: u32, page: &Page, reason: &str) {
+fn assert_login_failed(node: &TestNode, before: u32, page: &Page, reason: &str) {
     assert_eq!(page.status, 401, "{reason}: {}", page.text);
     assert!(page.text.contains(reason), "{reason}: {}", page.text);
     assert!(page.text.contains("Sign in with 127.0.0.1"), "{}", page.text);
     assert!(page.header("refresh").is_empty(), "{}", page.head);
     assert!(!page.head.contains("__Host-haltgate="), "{}", page.head);
-    assert_eq!(auth_failures(site), before + 1, "{reason}");
+    assert_eq!(auth_failures(node), before + 1, "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -269,29 +269,29 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
     let (provider, serving) = Provider::start().await;
     let dir = std::env::temp_dir().join(format!("haltgate-oidc-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
-    let site = Site::start(&provider.settings(&dir)).await.unwrap();
-    let login_page = get(&site, Browser::default(), APPROVALS).await;
+    let node = TestNode::start(&provider.settings(&dir)).await.unwrap();
+    let login_page = get(&node, Browser::default(), APPROVALS).await;
     assert!(
         login_page.text.contains("href=\"/console/oidc\""),
         "{}",
         login_page.text
     );
 
-    let login = start_login(&site).await;
-    let cookie = login.complete(&site, &provider, &login.claims(&provider)).await;
+    let login = start_login(&node).await;
+    let cookie = login.complete(&node, &provider, &login.claims(&provider)).await;
     let browser = Browser {
         cookie: &cookie,
         ..Browser::default()
     };
-    let page = get(&site, browser, APPROVALS).await;
+    let page = get(&node, browser, APPROVALS).await;
     assert!(
         page.status == 200 && page.text.contains("org/acme/approver/ada"),
         "{}",
         page.text
     );
-    let before = auth_failures(&site);
-    let again = login.callback_with_code(&site, "good").await;
-    assert_refused(&site, before, &again, "refused: 400 invalid_grant");
+    let before = auth_failures(&node);
+    let again = login.callback_with_code(&node, "good").await;
+    assert_login_failed(&node, before, &again, "rejected the request: 400 invalid_grant");
 
     let rows: [(&str, Value, Signer, &str); 14] = [
         ("iss", json!("https://id.example"), Signer::ProviderKey, "another issuer"),
@@ -325,16 +325,16 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         ),
     ];
     for (number, (claim, value, signer, reason)) in rows.into_iter().enumerate() {
-        let (login, code, before) = (start_login(&site).await, format!("code-{number}"), auth_failures(&site));
+        let (login, code, before) = (start_login(&node).await, format!("code-{number}"), auth_failures(&node));
         let mut claims = login.claims(&provider);
         claims[claim] = value;
         login.register_code(&provider, &code, provider.sign(signer, &claims));
-        let page = login.callback_with_code(&site, &code).await;
-        assert_refused(&site, before, &page, reason);
+        let page = login.callback_with_code(&node, &code).await;
+        assert_login_failed(&node, before, &page, reason);
         assert!(!page.text.contains(&code), "{}", page.text);
     }
 
-    let mut login = start_login(&site).await;
+    let mut login = start_login(&node).await;
     login.register_code(&provider, "own", provider.sign(Signer::ProviderKey, &login.claims(&provider)));
     for (query, reason) in [
         ("code=own&state=another".to_owned(), "not started in this browser"),
@@ -348,34 +348,34 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
             "no authorization code: access_denied",
         ),
     ] {
-        let before = auth_failures(&site);
-        assert_refused(&site, before, &login.callback(&site, &query).await, reason);
+        let before = auth_failures(&node);
+        assert_login_failed(&node, before, &login.callback(&node, &query).await, reason);
     }
     let cookie = std::mem::take(&mut login.cookie);
-    let before = auth_failures(&site);
-    assert_refused(
-        &site,
+    let before = auth_failures(&node);
+    assert_login_failed(
+        &node,
         before,
-        &login.callback_with_code(&site, "own").await,
+        &login.callback_with_code(&node, "own").await,
         "not started in this browser",
     );
     // None of the failed callbacks consumed the authorization code.
     login.cookie = cookie;
-    assert_eq!(login.callback_with_code(&site, "own").await.status, 200);
+    assert_eq!(login.callback_with_code(&node, "own").await.status, 200);
 
     // Every rejected token from the provider is audited. Of the failures that an unauthenticated
     // client can cause, only the first in each minute is audited.
-    let (actor, begun) = (
+    let (actor, start) = (
         format!("oidc/{}", &provider.issuer["http://".len()..]),
         Instant::now(),
     );
     let details = loop {
-        let details = access_denied_details(&site, &actor).await;
+        let details = access_denied_details(&node, &actor).await;
         let has = |text: &str| details.iter().any(|reason| reason.contains(text));
         if has("../admin/ada") && has("not started in this browser") {
             break details;
         }
-        assert!(begun.elapsed() < Duration::from_secs(10), "{details:#?}");
+        assert!(start.elapsed() < Duration::from_secs(10), "{details:#?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
     let log = details.join("\n");
@@ -396,22 +396,22 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         reason: "left".to_owned(),
         ..Default::default()
     };
-    let root = site.connect("cluster/admin/root").await.unwrap();
+    let root = node.connect("cluster/admin/root").await.unwrap();
     IdentitiesClient::new(root).revoke(revoke).await.unwrap();
-    let (login, before) = (start_login(&site).await, auth_failures(&site));
+    let (login, before) = (start_login(&node).await, auth_failures(&node));
     login.register_code(&provider, "left", provider.sign(Signer::ProviderKey, &login.claims(&provider)));
-    assert_refused(&site, before, &login.callback_with_code(&site, "left").await, "was revoked");
+    assert_login_failed(&node, before, &login.callback_with_code(&node, "left").await, "was revoked");
 
-    let (login, before) = (start_login(&site).await, auth_failures(&site));
+    let (login, before) = (start_login(&node).await, auth_failures(&node));
     serving.abort();
     let _aborted = serving.await;
-    assert_refused(
-        &site,
+    assert_login_failed(
+        &node,
         before,
-        &login.callback_with_code(&site, "away").await,
+        &login.callback_with_code(&node, "away").await,
         "cannot reach",
     );
-    site.stop().await;
+    node.stop().await;
     std::fs::remove_dir_all(dir).unwrap();
 }
 
@@ -422,23 +422,23 @@ async fn oidc_outage_blocks_neither_startup_nor_certificate_login() {
     let _aborted = serving.await;
     let dir = std::env::temp_dir().join(format!("haltgate-oidc-away-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
-    let site = Site::start(&provider.settings(&dir)).await.unwrap();
-    let before = auth_failures(&site);
-    let page = get(&site, Browser::default(), LOGIN_PATH).await;
-    assert_refused(&site, before, &page, "cannot reach");
-    let ada = site.authority.issue("org/acme/approver/ada").unwrap();
+    let node = TestNode::start(&provider.settings(&dir)).await.unwrap();
+    let before = auth_failures(&node);
+    let page = get(&node, Browser::default(), LOGIN_PATH).await;
+    assert_login_failed(&node, before, &page, "cannot reach");
+    let ada = node.authority.issue("org/acme/approver/ada").unwrap();
     let browser = Browser {
         certificate: Some(&ada),
         cookie: "",
     };
-    assert_eq!(get(&site, browser, APPROVALS).await.status, 200);
-    site.stop().await;
+    assert_eq!(get(&node, browser, APPROVALS).await.status, 200);
+    node.stop().await;
     std::fs::remove_dir_all(dir).unwrap();
 }
 
 /// Returns the details of the `access_denied` audit entries that are attributed to `actor`.
-async fn access_denied_details(site: &Site, actor: &str) -> Vec<String> {
-    let mut auditor = AuditClient::new(site.connect("cluster/auditor/ayo").await.unwrap());
+async fn access_denied_details(node: &TestNode, actor: &str) -> Vec<String> {
+    let mut auditor = AuditClient::new(node.connect("cluster/auditor/ayo").await.unwrap());
     let entries = auditor.stream(audit::AuditStreamRequest::default()).await;
     let mut entries = entries.unwrap().into_inner();
     let mut details = Vec::new();
@@ -458,8 +458,8 @@ async fn oidc_and_certificate_logins_count_as_one_person() {
     let (provider, _serving) = Provider::start().await;
     let dir = std::env::temp_dir().join(format!("haltgate-oidc-two-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
-    let site = Site::start(&provider.settings(&dir)).await.unwrap();
-    let halts = async |identity: &str| HaltsClient::new(site.connect(identity).await.unwrap());
+    let node = TestNode::start(&provider.settings(&dir)).await.unwrap();
+    let halts = async |identity: &str| HaltsClient::new(node.connect(identity).await.unwrap());
     let engage = admin::HaltsEngageRequest {
         request_id: "stop".to_owned(),
         scope: "org/acme".to_owned(),
@@ -475,20 +475,20 @@ async fn oidc_and_certificate_logins_count_as_one_person() {
             justification: "fixed".to_owned(),
             incident_id: String::new(),
         };
-        let answer = halts(identity).await.release(release).await.unwrap();
-        answer.into_inner().needs_second_approver
+        let response = halts(identity).await.release(release).await.unwrap();
+        response.into_inner().needs_second_approver
     };
     assert!(release("org/acme/admin/ada").await);
 
-    let login = start_login(&site).await;
+    let login = start_login(&node).await;
     let mut claims = login.claims(&provider);
     claims["role"] = json!("admin");
-    let cookie = login.complete(&site, &provider, &claims).await;
+    let cookie = login.complete(&node, &provider, &claims).await;
     let browser = Browser {
         cookie: &cookie,
         ..Browser::default()
     };
-    let page = get(&site, browser, "/console/stop").await;
+    let page = get(&node, browser, "/console/stop").await;
     assert!(page.text.contains("org/acme/admin/ada"), "{}", page.text);
     let fields = [
         ("form", page.hidden("form")),
@@ -496,11 +496,11 @@ async fn oidc_and_certificate_logins_count_as_one_person() {
         ("scope", "org/acme"),
         ("justification", "fixed"),
     ];
-    let answer = post(&site, browser, "/console/stop", "", &fields).await;
-    assert!(answer.text.contains("Release org/acme"), "{}", answer.text);
+    let response = post(&node, browser, "/console/stop", "", &fields).await;
+    assert!(response.text.contains("Release org/acme"), "{}", response.text);
 
     assert!(!release("org/acme/admin/bob").await, "a second user must complete the release");
-    site.stop().await;
+    node.stop().await;
     std::fs::remove_dir_all(dir).unwrap();
 }
 
@@ -509,37 +509,37 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     let (provider, _serving) = Provider::start().await;
     let dir = std::env::temp_dir().join(format!("haltgate-oidc-ill-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
-    let site = Site::start(&provider.settings(&dir)).await.unwrap();
+    let node = TestNode::start(&provider.settings(&dir)).await.unwrap();
     for (behavior, reason) in [
-        (Behavior::Redirects, "refused: 303"),
+        (Behavior::Redirects, "rejected the request: 303"),
         (Behavior::EndlessBody, "larger than"),
-        (Behavior::WrongIssuer, "calls itself https://id.example"),
+        (Behavior::WrongIssuer, "reports the issuer https://id.example"),
     ] {
         provider.behavior.send_replace(behavior);
-        let before = auth_failures(&site);
-        assert_refused(&site, before, &get(&site, Browser::default(), LOGIN_PATH).await, reason);
+        let before = auth_failures(&node);
+        assert_login_failed(&node, before, &get(&node, Browser::default(), LOGIN_PATH).await, reason);
     }
 
     provider.behavior.send_replace(Behavior::Hangs);
-    let pending = (0..48).map(|_| get(&site, Browser::default(), LOGIN_PATH));
+    let pending = (0..48).map(|_| get(&node, Browser::default(), LOGIN_PATH));
     let mut pending: FuturesUnordered<_> = pending.collect();
     // One address may use at most half of the pool, which leaves capacity for other addresses.
-    let mut refused = 0;
+    let mut rejected = 0;
     while let Ok(Some(page)) = tokio::time::timeout(Duration::from_secs(4), pending.next()).await {
         assert_eq!(page.status, 503, "{}", page.text);
         assert!(page.text.contains("too many concurrent requests"), "{}", page.text);
-        refused += 1;
+        rejected += 1;
     }
-    assert!(refused >= 12, "{refused} of 48");
-    let ada = site.authority.issue("org/acme/approver/ada").unwrap();
+    assert!(rejected >= 12, "{rejected} of 48");
+    let ada = node.authority.issue("org/acme/approver/ada").unwrap();
     let browser = Browser {
         certificate: Some(&ada),
         cookie: "",
     };
-    assert_eq!(get(&site, browser, APPROVALS).await.status, 200);
+    assert_eq!(get(&node, browser, APPROVALS).await.status, 200);
     provider.behavior.send_replace(Behavior::Healthy);
     let pages: Vec<Page> = pending.collect().await;
     assert!(pages.iter().all(|page| page.status == 303));
-    site.stop().await;
+    node.stop().await;
     std::fs::remove_dir_all(dir).unwrap();
 }

@@ -1,7 +1,7 @@
 //! Tests of denial-of-service protection. A client that floods the node, stays idle or sends
 //! incomplete requests must neither starve other clients nor fill the log.
 
-#![expect(clippy::unwrap_used, reason = "what goes wrong in a helper fails the test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::time::{Duration, Instant};
 
@@ -22,11 +22,11 @@ use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use wire::{Code, RpcError};
 
-use crate::fixture::{Anything, Site, call};
+use crate::fixture::{BoxError, TestNode, call};
 
 /// Returns the error code of a failed call. Panics if the call succeeded.
-fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
-    RpcError::from_status(&answer.unwrap_err()).code
+fn code<T: std::fmt::Debug>(response: Result<T, Status>) -> Code {
+    RpcError::from_status(&response.unwrap_err()).code
 }
 
 async fn state(agent: &mut ShackleDaemonClient<Channel>, session: &str) -> Result<(), Status> {
@@ -54,10 +54,10 @@ fn end(session: &str) -> shackle::EndSessionRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_session_writes_no_log_entry() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    site.session(&mut agent).await.unwrap();
-    let before = site.state_hash().await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    node.session(&mut agent).await.unwrap();
+    let before = node.state_hash().await.unwrap();
     for number in 1..=50 {
         let unknown = format!("ses_{number}");
         let wait = shackle::WaitApprovalRequest {
@@ -82,8 +82,8 @@ async fn unknown_session_writes_no_log_entry() {
         ];
         assert_eq!(codes, [Code::SessionNotFound; 7]);
     }
-    assert_eq!(site.state_hash().await.unwrap(), before);
-    site.stop().await;
+    assert_eq!(node.state_hash().await.unwrap(), before);
+    node.stop().await;
 }
 
 /// Failing requests consume CPU time that other clients need, so their responses are delayed. All
@@ -91,15 +91,15 @@ async fn unknown_session_writes_no_log_entry() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_that_mostly_causes_errors_is_throttled() {
     const REQUESTS: usize = 1_000;
-    let site = Site::start("").await.unwrap();
-    let agent = site.agent().await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let agent = node.agent().await.unwrap();
     let calls = (0..REQUESTS).map(async |_| {
         let (mut agent, start) = (agent.clone(), Instant::now());
-        let refused = state(&mut agent, "none").await.unwrap_err();
+        let rejected = state(&mut agent, "none").await.unwrap_err();
         assert_eq!(
-            RpcError::from_status(&refused).code,
+            RpcError::from_status(&rejected).code,
             Code::SessionNotFound,
-            "{refused:?}"
+            "{rejected:?}"
         );
         start.elapsed()
     });
@@ -107,15 +107,15 @@ async fn client_that_mostly_causes_errors_is_throttled() {
     // The first 100 errors are returned immediately, as are another 100 for each elapsed second.
     let late = waits.iter().filter(|wait| **wait >= Duration::from_millis(100));
     assert!(late.count() >= REQUESTS / 2, "{waits:?}");
-    site.stop().await;
+    node.stop().await;
 }
 
 /// The limit applies neither to cluster operators nor to commands that engage a halt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenant_admin_commands_are_rate_limited() {
-    let site = Site::start("").await.unwrap();
+    let node = TestNode::start("").await.unwrap();
     let fund = async |identity: &str| {
-        let channel = site.connect(identity).await.unwrap();
+        let channel = node.connect(identity).await.unwrap();
         let calls = (0..300).map(async |number| {
             let set = admin::BudgetsSetRequest {
                 request_id: format!("{number}"),
@@ -125,8 +125,8 @@ async fn tenant_admin_commands_are_rate_limited() {
             };
             BudgetsClient::new(channel.clone()).set(set).await.map(drop)
         });
-        let answers = futures::future::join_all(calls).await;
-        let limited = answers.into_iter().filter_map(Result::err);
+        let responses = futures::future::join_all(calls).await;
+        let limited = responses.into_iter().filter_map(Result::err);
         limited
             .filter(|status| RpcError::from_status(status).code == Code::RateLimited)
             .count()
@@ -134,7 +134,7 @@ async fn tenant_admin_commands_are_rate_limited() {
     let limited = fund("org/acme/operator/olga").await;
     assert!(limited > 50, "{limited}");
     assert_eq!(fund("cluster/admin/root").await, 0);
-    let mut halts = HaltsClient::new(site.connect("org/acme/operator/olga").await.unwrap());
+    let mut halts = HaltsClient::new(node.connect("org/acme/operator/olga").await.unwrap());
     for number in 0..150 {
         let engage = admin::HaltsEngageRequest {
             request_id: format!("stop-{number}"),
@@ -144,15 +144,15 @@ async fn tenant_admin_commands_are_rate_limited() {
         };
         halts.engage(engage).await.unwrap();
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// A tenant's user may engage a burst of 100 halts, and 100 per second after that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenant_halt_commands_are_paced() {
-    let site = Site::start("").await.unwrap();
-    let channel = site.connect("org/acme/operator/olga").await.unwrap();
-    let began = Instant::now();
+    let node = TestNode::start("").await.unwrap();
+    let channel = node.connect("org/acme/operator/olga").await.unwrap();
+    let start = Instant::now();
     let calls = (0..400).map(async |number| {
         let engage = admin::HaltsEngageRequest {
             request_id: format!("stop-{number}"),
@@ -162,20 +162,20 @@ async fn tenant_halt_commands_are_paced() {
         };
         HaltsClient::new(channel.clone()).engage(engage).await
     });
-    let answers = futures::future::join_all(calls).await;
-    let (done, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
-    let max = 102 + usize::try_from(began.elapsed().as_millis() / 10).unwrap();
+    let responses = futures::future::join_all(calls).await;
+    let (done, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
+    let max = 102 + usize::try_from(start.elapsed().as_millis() / 10).unwrap();
     assert!((100..=max).contains(&done.len()), "{} of {max}", done.len());
-    assert!(refused.into_iter().all(|result| code(result) == Code::DaemonUnavailable));
-    site.stop().await;
+    assert!(rejected.into_iter().all(|result| code(result) == Code::DaemonUnavailable));
+    node.stop().await;
 }
 
 /// All agent RPCs that write a log entry share one token bucket per identity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_of_one_identity_share_a_rate_limit() {
     let limits = "[limits]\ncalls_per_second_per_identity = 4\nregisters_per_second_per_address = 0\n";
-    let site = Site::start(limits).await.unwrap();
-    let mut agent = site.agent().await.unwrap();
+    let node = TestNode::start(limits).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
     let tickets = shackle::GuardConfig {
         ticket_ttl_seconds: 60,
         ..Default::default()
@@ -186,16 +186,16 @@ async fn writes_of_one_identity_share_a_rate_limit() {
         config: Some(tickets),
         ..Default::default()
     };
-    let root = site.connect("cluster/admin/root").await.unwrap();
+    let root = node.connect("cluster/admin/root").await.unwrap();
     GuardsClient::new(root).put(put).await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     // Wait for a seal, which guarantees that the key for signing tickets is registered.
-    site.last_entry().await.unwrap();
+    node.last_entry().await.unwrap();
     let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     for rpc in ["PreExec", "PostExec", "Redeem", "Register", "EndSession"] {
         let limited = async |number: u64| {
             let mut agent = agent.clone();
-            let answer = match rpc {
+            let response = match rpc {
                 "PreExec" => agent.pre_exec(call(&session, number)).await.map(drop),
                 "PostExec" => agent.post_exec(report(&session, 1)).await.map(drop),
                 "Redeem" => {
@@ -214,10 +214,10 @@ async fn writes_of_one_identity_share_a_rate_limit() {
                 }
                 _ => agent.end_session(end(&session)).await.map(drop),
             };
-            answer.is_err_and(|status| RpcError::from_status(&status).code == Code::RateLimited)
+            response.is_err_and(|status| RpcError::from_status(&status).code == Code::RateLimited)
         };
-        let answers = futures::future::join_all((10..40).map(limited)).await;
-        assert!(answers.contains(&true), "{rpc} is not rate limited");
+        let responses = futures::future::join_all((10..40).map(limited)).await;
+        assert!(responses.contains(&true), "{rpc} is not rate limited");
     }
     // Streamed requests are delayed instead of rejected.
     let (start, session_id) = (Instant::now(), session.clone());
@@ -232,58 +232,58 @@ async fn writes_of_one_identity_share_a_rate_limit() {
         start.elapsed()
     );
     // Another identity has its own bucket.
-    let mut other = ShackleDaemonClient::new(site.connect("org/acme/agent/bot-2").await.unwrap());
+    let mut other = ShackleDaemonClient::new(node.connect("org/acme/agent/bot-2").await.unwrap());
     let register = shackle::RegisterRequest {
         agent_id: "bot-2".to_owned(),
         ..Default::default()
     };
     other.register(register).await.unwrap();
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_stream_does_not_block_other_calls() {
     const REQUESTS: u64 = 5_000;
-    let site = Site::start("[limits]\nstream_in_flight = 16\n").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("[limits]\nstream_in_flight = 16\n").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let session_id = session.clone();
     let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session_id, number)));
-    let mut answers = agent.pre_exec_stream(requests).await.unwrap().into_inner();
+    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
     // Unary calls on the same connection succeed both before and while the responses are read.
     for number in 1..=REQUESTS {
         if number % 100 == 1 {
             state(&mut agent, &session).await.unwrap();
         }
-        assert_eq!(answers.message().await.unwrap().unwrap().call_number, number);
+        assert_eq!(responses.message().await.unwrap().unwrap().call_number, number);
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// A full queue rejects a unary call. A stream must wait instead, because an error would end it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_waits_when_the_proposal_queue_is_full() {
     const REQUESTS: u64 = 5_000;
-    let site = Site::start("[limits]\nstream_in_flight = 2000\ncalls_per_second_per_session = 0\n")
+    let node = TestNode::start("[limits]\nstream_in_flight = 2000\ncalls_per_second_per_session = 0\n")
         .await
         .unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session, number)));
-    let mut answers = agent.pre_exec_stream(requests).await.unwrap().into_inner();
+    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
     for number in 1..=REQUESTS {
-        assert_eq!(answers.message().await.unwrap().unwrap().call_number, number);
+        assert_eq!(responses.message().await.unwrap().unwrap().call_number, number);
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// A halt is engaged while ALLOW verdicts are buffered for a client that is not reading.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buffered_allow_is_not_sent_after_a_halt() {
     const REQUESTS: u64 = 2_000;
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     // Each call uses a different tool, so that all of them are allowed.
     let request = move |number| shackle::PreExecRequest {
         tool_name: format!("read_{number}"),
@@ -291,9 +291,9 @@ async fn buffered_allow_is_not_sent_after_a_halt() {
         ..call(&session, number)
     };
     let requests = tokio_stream::iter((1..=REQUESTS).map(request));
-    let mut answers = agent.pre_exec_stream(requests).await.unwrap().into_inner();
-    site.state_hash().await.unwrap();
-    let mut halts = HaltsClient::new(site.connect("org/acme/admin/ann").await.unwrap());
+    let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
+    node.state_hash().await.unwrap();
+    let mut halts = HaltsClient::new(node.connect("org/acme/admin/ann").await.unwrap());
     let engage = admin::HaltsEngageRequest {
         request_id: "stop".to_owned(),
         scope: "org/acme".to_owned(),
@@ -301,26 +301,26 @@ async fn buffered_allow_is_not_sent_after_a_halt() {
         ..Default::default()
     };
     halts.engage(engage).await.unwrap();
-    let refused = loop {
-        match answers.message().await {
-            Ok(answer) => {
-                let answer = answer.unwrap();
-                assert_eq!(answer.verdict(), shackle::Verdict::Allow, "{answer:?}");
+    let rejected = loop {
+        match responses.message().await {
+            Ok(response) => {
+                let response = response.unwrap();
+                assert_eq!(response.verdict(), shackle::Verdict::Allow, "{response:?}");
             }
-            Err(refused) => break refused,
+            Err(rejected) => break rejected,
         }
     };
     assert_eq!(
-        RpcError::from_status(&refused).code,
+        RpcError::from_status(&rejected).code,
         Code::DaemonUnavailable,
-        "{refused:?}"
+        "{rejected:?}"
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 /// Starts calls that send their headers but never send a message.
-async fn start_incomplete_calls(site: &Site, identity: &str, calls: usize) -> Result<JoinSet<Result<(), Status>>, Anything> {
-    let channel = site.connect(identity).await?;
+async fn start_incomplete_calls(node: &TestNode, identity: &str, calls: usize) -> Result<JoinSet<Result<(), Status>>, BoxError> {
+    let channel = node.connect(identity).await?;
     let mut tasks = JoinSet::new();
     for _ in 0..calls {
         let mut grpc = tonic::client::Grpc::new(channel.clone());
@@ -337,11 +337,11 @@ async fn start_incomplete_calls(site: &Site, identity: &str, calls: usize) -> Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_calls_use_no_quota_and_time_out() {
-    let site = Site::start("[limits]\nin_flight = 8\n").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("[limits]\nin_flight = 8\n").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let start = Instant::now();
-    let mut incomplete = start_incomplete_calls(&site, "org/globex/agent/bot-1", 50).await.unwrap();
+    let mut incomplete = start_incomplete_calls(&node, "org/globex/agent/bot-1", 50).await.unwrap();
     let mut number = 0;
     while !incomplete.is_empty() {
         number += 1;
@@ -352,53 +352,53 @@ async fn incomplete_calls_use_no_quota_and_time_out() {
         assert!(start.elapsed() < Duration::from_secs(15), "{} incomplete calls are still open", incomplete.len());
     }
     println!("the incomplete calls timed out after {:?}", start.elapsed());
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_streams_leave_capacity_for_other_tenants() {
-    let site = Site::start("[limits]\nstreams = 16\n").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("[limits]\nstreams = 16\n").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let watch = || shackle::WatchControlRequest {
         session_ids: vec![session.clone()],
     };
-    let (mut streams, mut refused) = (Vec::new(), None);
+    let (mut streams, mut rejected) = (Vec::new(), None);
     for _ in 0..16 {
         match agent.watch_control(watch()).await {
             Ok(stream) => streams.push(stream),
-            Err(status) => refused = Some(status),
+            Err(status) => rejected = Some(status),
         }
     }
-    let refused = refused.unwrap();
-    assert_eq!(RpcError::from_status(&refused).code, Code::DaemonUnavailable);
+    let rejected = rejected.unwrap();
+    assert_eq!(RpcError::from_status(&rejected).code, Code::DaemonUnavailable);
     assert!(streams.len() > 1, "{} streams", streams.len());
-    let mut other = ShackleDaemonClient::new(site.connect("org/acme/agent/bot-1").await.unwrap());
+    let mut other = ShackleDaemonClient::new(node.connect("org/acme/agent/bot-1").await.unwrap());
     assert!(
         other.watch_control(watch()).await.is_err(),
         "the quota must apply to the identity across connections"
     );
-    let approver = site.connect("org/globex/approver/ada").await.unwrap();
+    let approver = node.connect("org/globex/approver/ada").await.unwrap();
     let mut approver = admin::approvals_client::ApprovalsClient::new(approver);
     approver
         .watch(admin::ApprovalsWatchRequest::default())
         .await
         .unwrap();
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_session_ids_are_watched_once() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let watch = shackle::WatchControlRequest {
         session_ids: vec![session; 100],
     };
     let mut responses = agent.watch_control(watch).await.unwrap().into_inner();
     let mut next = async || responses.message().await.unwrap().unwrap().kind();
     assert_eq!(next().await, shackle::ControlKind::Ready);
-    let mut halts = HaltsClient::new(site.connect("org/acme/admin/ann").await.unwrap());
+    let mut halts = HaltsClient::new(node.connect("org/acme/admin/ann").await.unwrap());
     let engage = admin::HaltsEngageRequest {
         request_id: "stop".to_owned(),
         scope: "org/acme".to_owned(),
@@ -415,7 +415,7 @@ async fn duplicate_session_ids_are_watched_once() {
     };
     halts.release(release).await.unwrap();
     assert_eq!(next().await, shackle::ControlKind::Resume);
-    site.stop().await;
+    node.stop().await;
 }
 
 /// Opens `count` connections from the address `from` and sends nothing on them.
@@ -431,11 +431,11 @@ async fn idle_connections(from: &str, to: std::net::SocketAddr, count: usize) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_do_not_block_probes_operators_or_peers() {
-    let site = Site::start("").await.unwrap();
-    let addresses = site.node.as_ref().unwrap().addresses();
+    let node = TestNode::start("").await.unwrap();
+    let addresses = node.server.as_ref().unwrap().addresses();
     let mut idle = idle_connections("127.0.0.2", addresses.http, 200).await;
     for path in ["/livez", "/readyz", "/metrics"] {
-        assert!(site.http(path).unwrap().starts_with("HTTP/1.1 200"), "{path}");
+        assert!(node.http(path).unwrap().starts_with("HTTP/1.1 200"), "{path}");
     }
     // Start more handshakes than the listener allows, from two addresses.
     for from in ["127.0.0.2", "127.0.0.3"] {
@@ -447,7 +447,7 @@ async fn idle_connections_do_not_block_probes_operators_or_peers() {
         idle.extend(idle_connections(&from, addresses.grpc, 1).await);
     }
     let start = Instant::now();
-    let mut halts = HaltsClient::new(site.connect("cluster/operator/omar").await.unwrap());
+    let mut halts = HaltsClient::new(node.connect("cluster/operator/omar").await.unwrap());
     let engage = admin::HaltsEngageRequest {
         request_id: "stop".to_owned(),
         scope: "global".to_owned(),
@@ -463,8 +463,8 @@ async fn idle_connections_do_not_block_probes_operators_or_peers() {
         idle.extend(idle_connections(from, addresses.peer, 400).await);
     }
     let start = Instant::now();
-    let peer_cert = site.authority.issue("node/2").unwrap();
-    let channel = site
+    let peer_cert = node.authority.issue("node/2").unwrap();
+    let channel = node
         .connect_to(addresses.peer.port(), Some(&peer_cert))
         .await
         .unwrap();
@@ -484,5 +484,5 @@ async fn idle_connections_do_not_block_probes_operators_or_peers() {
     let ended = tokio::time::timeout(Duration::from_secs(1), probe.read_to_end(&mut received));
     assert!(ended.await.is_ok(), "the node must close an idle connection to the probe port");
     drop(idle);
-    site.stop().await;
+    node.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Tests of signed commands (section 23 of docs/internals/specification.md), sent by a browser and
 //! by a client that is written from the specification alone.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,13 +15,13 @@ use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
 
 use crate::console::{Browser, get, post};
-use crate::fixture::{Pair, Site};
+use crate::fixture::{CertifiedKey, TestNode};
 
 const ROOT: &str = "cluster/admin/root";
 const STOP: &str = "/console/stop";
 
 /// Signs `command` as the root admin and attaches the signature to the request.
-fn signed<M>(message: M, root: &Pair, cluster: &str, command: &str) -> Request<M> {
+fn signed<M>(message: M, root: &CertifiedKey, cluster: &str, command: &str) -> Request<M> {
     let at = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos()).unwrap();
     let text = format!("haltgate command v1\ncluster {cluster}\nby {ROOT}\nat {at}\n{command}");
     let signature = KeyPair::from_pem(&root.key)
@@ -36,10 +36,10 @@ fn signed<M>(message: M, root: &Pair, cluster: &str, command: &str) -> Request<M
 
 /// Starts a node that requires signed commands from everyone except the approvers of `globex`.
 /// Returns the node, the root admin's certificate and the cluster ID.
-async fn start_with_signing_required() -> (Site, Pair, String) {
-    let site = Site::start("").await.unwrap();
-    let root = site.authority.issue(ROOT).unwrap();
-    let mut identities = IdentitiesClient::new(site.connect_with(Some(&root)).await.unwrap());
+async fn start_with_signing_required() -> (TestNode, CertifiedKey, String) {
+    let node = TestNode::start("").await.unwrap();
+    let root = node.authority.issue(ROOT).unwrap();
+    let mut identities = IdentitiesClient::new(node.connect_with(Some(&root)).await.unwrap());
     let current = identities
         .get_authorities(admin::IdentitiesGetAuthoritiesRequest {})
         .await
@@ -64,17 +64,17 @@ async fn start_with_signing_required() -> (Site, Pair, String) {
         .set_authorities(signed(set, &root, &current.cluster_id, &command))
         .await
         .unwrap();
-    (site, root, current.cluster_id)
+    (node, root, current.cluster_id)
 }
 
-async fn engage(site: &Site) {
+async fn engage(node: &TestNode) {
     let engage = admin::HaltsEngageRequest {
         request_id: "e".to_owned(),
         scope: "org/acme".to_owned(),
         reason: "test".to_owned(),
         ..Default::default()
     };
-    HaltsClient::new(site.connect(ROOT).await.unwrap())
+    HaltsClient::new(node.connect(ROOT).await.unwrap())
         .engage(engage)
         .await
         .unwrap();
@@ -82,19 +82,19 @@ async fn engage(site: &Site) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn engaging_needs_no_signature_but_releasing_does() {
-    let (site, root, cluster) = start_with_signing_required().await;
-    engage(&site).await;
-    let mut halts = HaltsClient::new(site.connect_with(Some(&root)).await.unwrap());
+    let (node, root, cluster) = start_with_signing_required().await;
+    engage(&node).await;
+    let mut halts = HaltsClient::new(node.connect_with(Some(&root)).await.unwrap());
     let release = admin::HaltsReleaseRequest {
         request_id: "r".to_owned(),
         scope: "org/acme".to_owned(),
         justification: "100% over".to_owned(),
         incident_id: String::new(),
     };
-    let refused = halts.release(release.clone()).await.unwrap_err();
+    let rejected = halts.release(release.clone()).await.unwrap_err();
     assert!(
-        refused.code() == Code::PermissionDenied && refused.message().contains("require_signed_commands"),
-        "{refused}"
+        rejected.code() == Code::PermissionDenied && rejected.message().contains("require_signed_commands"),
+        "{rejected}"
     );
     let command = "command release\nrequest r\nreason 100%25 over\nscope org/acme\n";
     halts
@@ -102,7 +102,7 @@ async fn engaging_needs_no_signature_but_releasing_does() {
         .await
         .unwrap();
 
-    let mut tenant = IdentitiesClient::new(site.connect("org/acme/admin/ann").await.unwrap());
+    let mut tenant = IdentitiesClient::new(node.connect("org/acme/admin/ann").await.unwrap());
     let response = tenant
         .get_authorities(admin::IdentitiesGetAuthoritiesRequest {})
         .await
@@ -112,15 +112,15 @@ async fn engaging_needs_no_signature_but_releasing_does() {
         [""; 0],
         "a tenant must not see another organization's exemptions"
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn console_release_requires_a_signed_login_link() {
-    let (site, root, cluster) = start_with_signing_required().await;
-    engage(&site).await;
+    let (node, root, cluster) = start_with_signing_required().await;
+    engage(&node).await;
     let release = async |browser: Browser<'_>| {
-        let page = get(&site, browser, STOP).await;
+        let page = get(&node, browser, STOP).await;
         let cookie = if browser.cookie.is_empty() {
             page.cookie()
         } else {
@@ -132,7 +132,7 @@ async fn console_release_requires_a_signed_login_link() {
             ("scope", "org/acme"),
             ("justification", "over"),
         ];
-        post(&site, Browser { cookie, ..browser }, STOP, "", &fields)
+        post(&node, Browser { cookie, ..browser }, STOP, "", &fields)
             .await
             .text
     };
@@ -146,7 +146,7 @@ async fn console_release_requires_a_signed_login_link() {
         "{by_certificate}"
     );
 
-    let mut credentials = CredentialsClient::new(site.connect_with(Some(&root)).await.unwrap());
+    let mut credentials = CredentialsClient::new(node.connect_with(Some(&root)).await.unwrap());
     for is_signed in [false, true] {
         let secret = daemon::ConsoleToken::generate().secret().to_owned();
         let key = decision::hex(&::audit::signed_command::browser_key(&secret).public());
@@ -168,7 +168,7 @@ async fn console_release_requires_a_signed_login_link() {
             .into_inner();
         assert_eq!(link.signing_unavailable, !is_signed);
         let opened = get(
-            &site,
+            &node,
             Browser::default(),
             &format!("/console/enter?link={}", link.secret),
         )
@@ -180,5 +180,5 @@ async fn console_release_requires_a_signed_login_link() {
         .await;
         assert_eq!(page_text.contains("Could not release"), !is_signed, "{page_text}");
     }
-    site.stop().await;
+    node.stop().await;
 }

@@ -4,7 +4,7 @@
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "what goes wrong in a helper fails the test"
+    reason = "a panic in a helper fails the test"
 )]
 
 mod lists;
@@ -25,7 +25,7 @@ use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use wire::rpc::Rpc;
 
-use crate::fixture::{Anything, Site, call};
+use crate::fixture::{BoxError, TestNode, call};
 
 /// The identifiers that a lookup refers to. They either belong to `acme` or do not exist.
 struct Ids {
@@ -38,10 +38,10 @@ struct Ids {
 
 /// Creates resources in `acme`: a halted session with a pending call, a budget, guards and an API
 /// key.
-async fn populate_acme(site: &Site) -> Result<Ids, Anything> {
-    let mut agent = site.agent().await?;
-    let session = site.session(&mut agent).await?;
-    let root = site.connect("cluster/admin/root").await?;
+async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
+    let mut agent = node.agent().await?;
+    let session = node.session(&mut agent).await?;
+    let root = node.connect("cluster/admin/root").await?;
     let require_approval = shackle::GuardConfig {
         hitl_mode: shackle::HitlMode::HitlAlways.into(),
         budget_usd: 1.0,
@@ -185,14 +185,14 @@ fn every_rpc_is_classified_for_tenant_isolation() {
 }
 
 /// Sends the request `lookup` as a member of `globex` whose role permits the RPC.
-async fn send_lookup(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
+async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Status> {
     let identity = match lookup.split('.').next().unwrap_or_default() {
         "Approvals" => "org/globex/approver/ada",
         "Audit" => "org/globex/auditor/aki",
         prefix if prefix == lookup.split(',').next().unwrap_or_default() => "org/globex/agent/bot-1",
         _ => "org/globex/admin/ann",
     };
-    let channel = site.connect(identity).await.unwrap();
+    let channel = node.connect(identity).await.unwrap();
     let mut agent = ShackleDaemonClient::new(channel.clone());
     let mut sessions = SessionsClient::new(channel.clone());
     let mut budgets = BudgetsClient::new(channel.clone());
@@ -485,10 +485,10 @@ async fn send_lookup(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_tenants_resources_appear_not_to_exist() {
-    let site = Site::start("[limits]\nregisters_per_second_per_address = 0\n")
+    let node = TestNode::start("[limits]\nregisters_per_second_per_address = 0\n")
         .await
         .unwrap();
-    let existing = populate_acme(&site).await.unwrap();
+    let existing = populate_acme(&node).await.unwrap();
     // Reversing an ID gives an unused one with the same length and characters.
     let reversed = |id: &str| id.chars().rev().collect::<String>();
     let missing = Ids {
@@ -499,9 +499,9 @@ async fn other_tenants_resources_appear_not_to_exist() {
         entry: 1_000_000,
     };
     for lookup in LOOKUPS {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for ids in [&existing, &missing] {
-            let status = send_lookup(&site, lookup, ids).await.expect_err(lookup);
+            let status = send_lookup(&node, lookup, ids).await.expect_err(lookup);
             assert!(
                 matches!(status.code(), Grpc::NotFound | Grpc::PermissionDenied),
                 "{lookup}: {status:?}"
@@ -519,9 +519,9 @@ async fn other_tenants_resources_appear_not_to_exist() {
             ] {
                 text = text.replace(id, "…");
             }
-            answers.push(text.replace(&ids.scope.replace("/guard/", "/operator/"), "…"));
+            responses.push(text.replace(&ids.scope.replace("/guard/", "/operator/"), "…"));
         }
-        assert_eq!(answers[0], answers[1], "{lookup}");
+        assert_eq!(responses[0], responses[1], "{lookup}");
     }
-    site.stop().await;
+    node.stop().await;
 }

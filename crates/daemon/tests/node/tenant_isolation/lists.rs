@@ -14,7 +14,7 @@ use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::populate_acme;
-use crate::fixture::{Site, call};
+use crate::fixture::{TestNode, call};
 
 /// Fetches a list with one row per page, and formats every page together with its page token.
 macro_rules! pages {
@@ -32,10 +32,10 @@ macro_rules! pages {
 }
 
 /// Returns the name and formatted contents of every list that users of `globex` can read.
-async fn all_lists(site: &Site) -> Vec<(&'static str, String)> {
-    let admin = site.connect("org/globex/admin/ann").await.unwrap();
-    let approver = site.connect("org/globex/approver/ada").await.unwrap();
-    let auditor = site.connect("org/globex/auditor/aki").await.unwrap();
+async fn all_lists(node: &TestNode) -> Vec<(&'static str, String)> {
+    let admin = node.connect("org/globex/admin/ann").await.unwrap();
+    let approver = node.connect("org/globex/approver/ada").await.unwrap();
+    let auditor = node.connect("org/globex/auditor/aki").await.unwrap();
     let mut entries = AuditClient::new(auditor)
         .stream(audit::AuditStreamRequest::default())
         .await
@@ -118,10 +118,10 @@ fn without_log_indexes(text: &str) -> String {
 }
 
 /// Creates two resources of every kind in `globex`, so that each list has several pages.
-async fn populate_globex(site: &Site) {
-    let root = site.connect("cluster/admin/root").await.unwrap();
-    let ann = site.connect("org/globex/admin/ann").await.unwrap();
-    let mut agent = ShackleDaemonClient::new(site.connect("org/globex/agent/bot-1").await.unwrap());
+async fn populate_globex(node: &TestNode) {
+    let root = node.connect("cluster/admin/root").await.unwrap();
+    let ann = node.connect("org/globex/admin/ann").await.unwrap();
+    let mut agent = ShackleDaemonClient::new(node.connect("org/globex/agent/bot-1").await.unwrap());
     let require_approval = shackle::GuardConfig {
         hitl_mode: shackle::HitlMode::HitlAlways.into(),
         budget_usd: 1.0,
@@ -179,24 +179,24 @@ async fn populate_globex(site: &Site) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_are_unaffected_by_other_tenants() {
-    let site = Site::start("[limits]\nregisters_per_second_per_address = 0\n")
+    let node = TestNode::start("[limits]\nregisters_per_second_per_address = 0\n")
         .await
         .unwrap();
-    populate_globex(&site).await;
-    let approver = site.connect("org/globex/approver/ada").await.unwrap();
+    populate_globex(&node).await;
+    let approver = node.connect("org/globex/approver/ada").await.unwrap();
     let mut watched = ApprovalsClient::new(approver)
         .watch(admin::ApprovalsWatchRequest {})
         .await
         .unwrap()
         .into_inner();
-    let before = all_lists(&site).await;
-    populate_acme(&site).await.unwrap();
-    for ((list, before), (_, after)) in before.into_iter().zip(all_lists(&site).await) {
+    let before = all_lists(&node).await;
+    populate_acme(&node).await.unwrap();
+    for ((list, before), (_, after)) in before.into_iter().zip(all_lists(&node).await) {
         assert!(before.lines().count() >= 2, "{list}: {before}");
         assert_eq!(without_log_indexes(&before), without_log_indexes(&after), "{list}");
     }
     // The watch delivers the two existing approvals and then the new one, with none from `acme`.
-    let mut agent = ShackleDaemonClient::new(site.connect("org/globex/agent/bot-1").await.unwrap());
+    let mut agent = ShackleDaemonClient::new(node.connect("org/globex/agent/bot-1").await.unwrap());
     let register = shackle::RegisterRequest {
         agent_id: "bot-1".to_owned(),
         ..Default::default()
@@ -209,5 +209,5 @@ async fn lists_are_unaffected_by_other_tenants() {
         seen.extend(event.approval.map(|approval| approval.approval_id));
     }
     assert_eq!(seen.len(), 3, "{seen:?}");
-    site.stop().await;
+    node.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Tests of the HTTP API for agents (docs/reference/http.md), with API keys and client
 //! certificates.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use serde_json::{Value, json};
 use tonic::transport::Channel;
@@ -12,31 +12,31 @@ use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 
-use crate::fixture::{Pair, Site};
+use crate::fixture::{CertifiedKey, TestNode};
 
 pub const CALLS: &str = "/v1/calls";
 
 /// The credentials and idempotency key of a request. Empty values are not sent.
 #[derive(Clone, Copy, Default)]
-pub struct By<'a> {
+pub struct Caller<'a> {
     pub key: &'a str,
-    pub certificate: Option<&'a Pair>,
+    pub certificate: Option<&'a CertifiedKey>,
     /// The value of the `Idempotency-Key` header.
     pub id: &'a str,
 }
 
 /// Sends one request and returns the status code and JSON body of the response.
-pub async fn ask(site: &Site, by: By<'_>, method: &str, path: &str, body: &str) -> (u16, Value) {
+pub async fn send_json(node: &TestNode, caller: Caller<'_>, method: &str, path: &str, body: &str) -> (u16, Value) {
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
-    for (name, value) in [("Authorization: Bearer", by.key), ("Idempotency-Key:", by.id)] {
+    for (name, value) in [("Authorization: Bearer", caller.key), ("Idempotency-Key:", caller.id)] {
         if !value.is_empty() {
             head.push_str(&format!("{name} {value}\r\n"));
         }
     }
     let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    let answer = site.send(by.certificate, request.as_bytes()).await.unwrap();
-    let status = answer.get(9..12).unwrap_or_default().parse().unwrap_or(0);
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    let response = node.send(caller.certificate, request.as_bytes()).await.unwrap();
+    let status = response.get(9..12).unwrap_or_default().parse().unwrap_or(0);
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     (status, serde_json::from_str(body).unwrap_or_default())
 }
 
@@ -53,13 +53,13 @@ pub async fn issue(root: &Channel, identity: &str) -> admin::CredentialsIssueRes
 
 /// Starts a node on which `acme` has a budget of 5 USD. Returns the node, a connection as the root
 /// admin and an API key for `bot-1`.
-pub async fn site() -> (Site, Channel, admin::CredentialsIssueResponse) {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    site.session(&mut agent).await.unwrap();
-    let root = site.connect("cluster/admin/root").await.unwrap();
+pub async fn start_with_api_key() -> (TestNode, Channel, admin::CredentialsIssueResponse) {
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    node.session(&mut agent).await.unwrap();
+    let root = node.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
-    (site, root, key)
+    (node, root, key)
 }
 
 pub async fn approve(approver: &mut ApprovalsClient<Channel>, approval: &str) {
@@ -97,101 +97,101 @@ fn pay(amount: u32) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_completes_a_session_with_an_api_key() {
-    let (site, _root, key) = site().await;
-    let by = |id| By {
+    let (node, _root, key) = start_with_api_key().await;
+    let caller = |id| Caller {
         key: &key.key,
         id,
-        ..By::default()
+        ..Caller::default()
     };
-    let (status, first) = ask(&site, by("call-1"), "POST", CALLS, &pay(1)).await;
+    let (status, first) = send_json(&node, caller("call-1"), "POST", CALLS, &pay(1)).await;
     assert_eq!((status, &first["verdict"]), (200, &json!("ALLOW")), "{first}");
     assert_eq!(
         (&first["request_id"], &first["call"]),
         (&json!("call-1"), &json!("1"))
     );
-    let (_, again) = ask(&site, by("\"call-1\""), "POST", CALLS, &pay(1)).await;
+    let (_, again) = send_json(&node, caller("\"call-1\""), "POST", CALLS, &pay(1)).await;
     assert_eq!(
         (&again["verdict"], &again["replayed"]),
         (&json!("ALLOW"), &json!(true))
     );
     assert_eq!(again["audit_sequence"], first["audit_sequence"]);
-    let (status, conflict) = ask(&site, by("call-1"), "POST", CALLS, &pay(2)).await;
+    let (status, conflict) = send_json(&node, caller("call-1"), "POST", CALLS, &pay(2)).await;
     assert_eq!((status, &conflict["code"]), (409, &json!("REQUEST_CONFLICT")));
-    let (status, no_session_key) = ask(
-        &site,
-        by("call-1"),
+    let (status, no_session_key) = send_json(
+        &node,
+        caller("call-1"),
         "POST",
         CALLS,
         r#"{"tool":"pay","params":{}}"#,
     )
     .await;
     assert_eq!((status, &no_session_key["field"]), (400, &json!("session_key")));
-    let (status, no_request_id) = ask(&site, by(""), "POST", CALLS, &pay(1)).await;
+    let (status, no_request_id) = send_json(&node, caller(""), "POST", CALLS, &pay(1)).await;
     assert_eq!((status, &no_request_id["field"]), (400, &json!("Idempotency-Key")));
 
-    let (_, second) = ask(&site, by("call-2"), "POST", CALLS, &pay(2)).await;
+    let (_, second) = send_json(&node, caller("call-2"), "POST", CALLS, &pay(2)).await;
     assert_eq!(
         (&second["verdict"], &second["call"]),
         (&json!("ALLOW"), &json!("2"))
     );
-    let (status, third) = ask(&site, by("call-3"), "POST", CALLS, &pay(3)).await;
+    let (status, third) = send_json(&node, caller("call-3"), "POST", CALLS, &pay(3)).await;
     assert_eq!((status, &third["verdict"]), (200, &json!("DENY")), "{third}");
 
     let session = first["session"].as_str().unwrap();
     let outcome = json!({ "ok": true, "cost": "0.50" }).to_string();
     let path = format!("/v1/sessions/{session}/calls/call-1/outcome");
-    let (status, reported) = ask(&site, by(""), "POST", &path, &outcome).await;
+    let (status, reported) = send_json(&node, caller(""), "POST", &path, &outcome).await;
     assert_eq!((status, &reported["call"]), (200, &json!("call-1")), "{reported}");
     let outcome = json!({ "ok": false, "session_key": "run-42", "call": "call-2", "cost": "0" }).to_string();
-    let (status, reported) = ask(&site, by(""), "POST", "/v1/calls/outcome", &outcome).await;
+    let (status, reported) = send_json(&node, caller(""), "POST", "/v1/calls/outcome", &outcome).await;
     assert_eq!(status, 200, "{reported}");
-    let (_, fourth) = ask(&site, by("call-4"), "POST", CALLS, &pay(4)).await;
+    let (_, fourth) = send_json(&node, caller("call-4"), "POST", CALLS, &pay(4)).await;
     assert_eq!(fourth["verdict"], "ALLOW", "{fourth}");
 
     let path = format!("/v1/sessions/{session}");
-    let (status, state) = ask(&site, by(""), "GET", &path, "").await;
+    let (status, state) = send_json(&node, caller(""), "GET", &path, "").await;
     assert_eq!(
         (status, &state["status"], &state["total_calls"]),
         (200, &json!("ACTIVE"), &json!("3"))
     );
-    let (status, heartbeat) = ask(&site, by(""), "POST", &format!("{path}/heartbeat"), "").await;
+    let (status, heartbeat) = send_json(&node, caller(""), "POST", &format!("{path}/heartbeat"), "").await;
     assert_eq!((status, &heartbeat["halted"]), (200, &json!(false)));
-    let (status, _) = ask(&site, by("end"), "POST", &format!("{path}/end"), "").await;
+    let (status, _) = send_json(&node, caller("end"), "POST", &format!("{path}/end"), "").await;
     assert_eq!(status, 200);
     // The agent ended the session itself, so the same session key now starts a new one.
-    let (_, next) = ask(&site, by("call-5"), "POST", CALLS, &pay(5)).await;
+    let (_, next) = send_json(&node, caller("call-5"), "POST", CALLS, &pay(5)).await;
     assert_ne!(next["session"], first["session"], "{next}");
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn terminated_session_keeps_its_session_key() {
-    let (site, root, key) = site().await;
-    let by = |id| By {
+    let (node, root, key) = start_with_api_key().await;
+    let caller = |id| Caller {
         key: &key.key,
         id,
-        ..By::default()
+        ..Caller::default()
     };
-    let (_, first) = ask(&site, by("call-1"), "POST", CALLS, &pay(1)).await;
+    let (_, first) = send_json(&node, caller("call-1"), "POST", CALLS, &pay(1)).await;
     let terminate = admin::SessionsTerminateRequest {
         request_id: "stop".to_owned(),
         session_id: first["session"].as_str().unwrap().to_owned(),
         justification: "runaway".to_owned(),
     };
     SessionsClient::new(root).terminate(terminate).await.unwrap();
-    let (status, refused) = ask(&site, by("call-2"), "POST", CALLS, &pay(2)).await;
+    let (status, rejected) = send_json(&node, caller("call-2"), "POST", CALLS, &pay(2)).await;
     assert_eq!(
-        (status, &refused["reason"]),
+        (status, &rejected["reason"]),
         (200, &json!("session_terminated")),
-        "{refused}"
+        "{rejected}"
     );
-    assert_eq!(refused["session"], first["session"]);
-    site.stop().await;
+    assert_eq!(rejected["session"], first["session"]);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_can_wait_for_approval() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     let ask_always = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
@@ -200,35 +200,35 @@ async fn request_can_wait_for_approval() {
         signature: Vec::new(),
     };
     GuardsClient::new(root.clone()).put(ask_always).await.unwrap();
-    let by = By {
+    let caller = Caller {
         key: &key.key,
         id: "call-1",
-        ..By::default()
+        ..Caller::default()
     };
-    let (_, pending) = ask(&site, by, "POST", CALLS, &pay(1)).await;
+    let (_, pending) = send_json(&node, caller, "POST", CALLS, &pay(1)).await;
     assert_eq!(pending["verdict"], "HITL", "{pending}");
     let approval = pending["approval"]["id"].as_str().unwrap().to_owned();
     assert!(pending["approval"]["expires_at"].as_str().unwrap().ends_with('Z'));
-    let mut approver = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
+    let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
     let body = pay(1);
-    let waiting = ask(&site, by, "POST", "/v1/calls?wait=60s", &body);
+    let waiting = send_json(&node, caller, "POST", "/v1/calls?wait=60s", &body);
     let approving = async {
         // Approve only after the waiting request has made its own PreExec call.
         let metric = "haltgate_rpc_total{rpc=\"shackle.v1.ShackleDaemon/PreExec\",status=\"OK\"} 2";
-        while !site.http("/metrics").unwrap().contains(metric) {
+        while !node.http("/metrics").unwrap().contains(metric) {
             tokio::task::yield_now().await;
         }
         approve(&mut approver, &approval).await;
     };
     let ((status, allowed), ()) = tokio::join!(waiting, approving);
     assert_eq!((status, &allowed["verdict"]), (200, &json!("ALLOW")), "{allowed}");
-    let (_, polled) = ask(&site, by, "GET", &format!("/v1/approvals/{approval}"), "").await;
+    let (_, polled) = send_json(&node, caller, "GET", &format!("/v1/approvals/{approval}"), "").await;
     assert_eq!(polled["status"], "consumed", "{polled}");
 
     // A pause blocks even an approved call. The waiting request must retry once and not in a busy
     // loop, which would fill the log.
-    let by = By { id: "call-2", ..by };
-    let (_, pending) = ask(&site, by, "POST", CALLS, &pay(2)).await;
+    let caller = Caller { id: "call-2", ..caller };
+    let (_, pending) = send_json(&node, caller, "POST", CALLS, &pay(2)).await;
     approve(&mut approver, pending["approval"]["id"].as_str().unwrap()).await;
     let pause = admin::HaltsEngageRequest {
         request_id: "pause".to_owned(),
@@ -238,29 +238,29 @@ async fn request_can_wait_for_approval() {
         ..admin::HaltsEngageRequest::default()
     };
     HaltsClient::new(root).engage(pause).await.unwrap();
-    let before = site.last_entry().await.unwrap();
-    let (_, pending) = ask(&site, by, "POST", "/v1/calls?wait=1s", &pay(2)).await;
+    let before = node.last_entry().await.unwrap();
+    let (_, pending) = send_json(&node, caller, "POST", "/v1/calls?wait=1s", &pay(2)).await;
     assert_eq!(pending["verdict"], "HITL", "{pending}");
-    assert!(site.last_entry().await.unwrap() - before < 8);
-    site.stop().await;
+    assert!(node.last_entry().await.unwrap() - before < 8);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn api_key_authenticates_only_its_agent_until_revoked() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     let other = issue(&root, "org/acme/agent/bot-2").await;
     let (bot_1, bot_2) = (
-        site.authority.issue("org/acme/agent/bot-1").unwrap(),
-        site.authority.issue("org/acme/agent/bot-2").unwrap(),
+        node.authority.issue("org/acme/agent/bot-1").unwrap(),
+        node.authority.issue("org/acme/agent/bot-2").unwrap(),
     );
     let changed = match key.key.strip_suffix('a') {
         Some(start) => format!("{start}b"),
         None => format!("{}a", &key.key[..key.key.len() - 1]),
     };
-    let before = site.last_entry().await.unwrap();
+    let before = node.last_entry().await.unwrap();
     let for_bot_1 =
         json!({ "agent": "bot-1", "session_key": "theirs", "tool": "pay", "params": {} }).to_string();
-    let rows: [(&str, &str, Option<&Pair>, u16); 6] = [
+    let rows: [(&str, &str, Option<&CertifiedKey>, u16); 6] = [
         ("no credentials", "", None, 401),
         ("a key with one character changed", &changed, None, 401),
         ("no key", "a malformed key", None, 401),
@@ -269,29 +269,29 @@ async fn api_key_authenticates_only_its_agent_until_revoked() {
         ("another agent's certificate", "", Some(&bot_2), 403),
     ];
     for (case, key, certificate, expected) in rows {
-        let by = By {
+        let caller = Caller {
             key,
             certificate,
             id: "call",
         };
-        let (status, refused) = ask(&site, by, "POST", CALLS, &for_bot_1).await;
+        let (status, rejected) = send_json(&node, caller, "POST", CALLS, &for_bot_1).await;
         assert_eq!(
-            (status, &refused["code"]),
+            (status, &rejected["code"]),
             (expected, &json!("AUTHENTICATION_FAILED")),
-            "{case}: {refused}"
+            "{case}: {rejected}"
         );
     }
     assert!(
-        site.last_entry().await.unwrap() - before < 8,
+        node.last_entry().await.unwrap() - before < 8,
         "authentication failures must write only a few log entries"
     );
     for (key, certificate) in [(&*key.key, None), (&*key.key, Some(&bot_1)), ("", Some(&bot_1))] {
-        let by = By {
+        let caller = Caller {
             key,
             certificate,
             id: "call",
         };
-        assert_eq!(ask(&site, by, "POST", CALLS, &for_bot_1).await.0, 200);
+        assert_eq!(send_json(&node, caller, "POST", CALLS, &for_bot_1).await.0, 200);
     }
 
     let revoke = admin::CredentialsRevokeRequest {
@@ -300,21 +300,21 @@ async fn api_key_authenticates_only_its_agent_until_revoked() {
         reason: "leaked".to_owned(),
     };
     CredentialsClient::new(root).revoke(revoke).await.unwrap();
-    let by = By {
+    let caller = Caller {
         key: &key.key,
         id: "call",
-        ..By::default()
+        ..Caller::default()
     };
     // A revoked key cannot even replay an earlier request.
-    assert_eq!(ask(&site, by, "POST", CALLS, &for_bot_1).await.0, 401);
-    site.stop().await;
+    assert_eq!(send_json(&node, caller, "POST", CALLS, &for_bot_1).await.0, 401);
+    node.stop().await;
 }
 
 /// A malformed request must neither produce a verdict nor crash the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_requests_do_not_change_state() {
-    let (site, _root, key) = site().await;
-    let hash = site.state_hash().await.unwrap();
+    let (node, _root, key) = start_with_api_key().await;
+    let hash = node.state_hash().await.unwrap();
     let deep = format!(
         "{{\"tool\":\"pay\",\"params\":{{}},\"tags\":{}1{}}}",
         "[".repeat(5_000),
@@ -342,17 +342,17 @@ async fn malformed_requests_do_not_change_state() {
         r#"{"tool":"pay","params":{}} x"#,
         &deep,
     ];
-    let by = By {
+    let caller = Caller {
         key: &key.key,
         id: "call",
-        ..By::default()
+        ..Caller::default()
     };
     for body in rows {
         let with_key = body.replacen("{\"tool\"", "{\"session_key\":\"x\",\"tool\"", 1);
         let path = "/v1/sessions/ses_none/calls";
-        let (status, refused) = ask(&site, by, "POST", path, body).await;
-        assert!((400..500).contains(&status), "{status} {refused}: {body:.60}");
-        assert!(refused["code"].is_string(), "{refused}: {with_key:.60}");
+        let (status, rejected) = send_json(&node, caller, "POST", path, body).await;
+        assert!((400..500).contains(&status), "{status} {rejected}: {body:.60}");
+        assert!(rejected["code"].is_string(), "{rejected}: {with_key:.60}");
     }
     let head = format!(
         "POST {CALLS} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {}\r\n",
@@ -370,9 +370,9 @@ async fn malformed_requests_do_not_change_state() {
         "\u{0}\u{1}".repeat(500),
     ];
     for request in raw {
-        let answer = site.send(None, request.as_bytes()).await.unwrap();
-        assert!(!answer.contains("200 OK"), "{answer:.200}");
+        let response = node.send(None, request.as_bytes()).await.unwrap();
+        assert!(!response.contains("200 OK"), "{response:.200}");
     }
-    assert_eq!(site.state_hash().await.unwrap(), hash);
-    site.stop().await;
+    assert_eq!(node.state_hash().await.unwrap(), hash);
+    node.stop().await;
 }

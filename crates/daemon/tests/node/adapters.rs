@@ -1,7 +1,7 @@
 //! Tests of the adapters for third-party protocols (docs/integrations): Claude Code, LiteLLM and
 //! AuthZEN.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 use wire::proto::shackle::v1 as shackle;
 
-use crate::json::{By, approve, ask, decide, site};
+use crate::http_api::{Caller, approve, send_json, decide, start_with_api_key};
 
 const HOOK: &str = "/v1/hooks/claude-code";
 const LITELLM: &str = "/beta/litellm_basic_guardrail_api";
@@ -54,9 +54,9 @@ fn event(name: &str, tool: &str, id: &str) -> String {
 /// adapter must therefore report every failure as a denial with status 200.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn claude_code_hook_fails_closed() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     put_guard(&root).await;
-    let decision = |answer: &Value| answer["hookSpecificOutput"]["permissionDecision"].clone();
+    let decision = |response: &Value| response["hookSpecificOutput"]["permissionDecision"].clone();
     let good = event("PreToolUse", "Bash", "toolu_1");
     let long = "x".repeat(3 << 20);
     let rows: [(&str, &str, &str, &str, Value); 12] = [
@@ -110,17 +110,17 @@ async fn claude_code_hook_fails_closed() {
         ("too long", &key.key, "", &long, json!("deny")),
     ];
     for (case, key, query, body, expected) in rows {
-        let by = By { key, ..By::default() };
-        let (status, answer) = ask(&site, by, "POST", &format!("{HOOK}{query}"), body).await;
-        assert_eq!((status, decision(&answer)), (200, expected), "{case}: {answer}");
+        let caller = Caller { key, ..Caller::default() };
+        let (status, response) = send_json(&node, caller, "POST", &format!("{HOOK}{query}"), body).await;
+        assert_eq!((status, decision(&response)), (200, expected), "{case}: {response}");
         assert_eq!(
-            answer["hookSpecificOutput"]["hookEventName"], "PreToolUse",
+            response["hookSpecificOutput"]["hookEventName"], "PreToolUse",
             "{case}"
         );
     }
-    let by = By {
+    let caller = Caller {
         key: &key.key,
-        ..By::default()
+        ..Caller::default()
     };
     for (name, id) in [
         ("PostToolUse", "toolu_1"),
@@ -128,23 +128,23 @@ async fn claude_code_hook_fails_closed() {
         ("PostToolUse", "before"),
         ("Stop", ""),
     ] {
-        let (status, answer) = ask(&site, by, "POST", HOOK, &event(name, "Bash", id)).await;
-        assert_eq!((status, &answer), (200, &json!({})), "{name} {id}");
+        let (status, response) = send_json(&node, caller, "POST", HOOK, &event(name, "Bash", id)).await;
+        assert_eq!((status, &response), (200, &json!({})), "{name} {id}");
     }
-    site.stop().await;
+    node.stop().await;
 }
 
-/// A model that is told to wait repeats the call with a new ID. One approval covers one such retry.
+/// A model retries a pending call with a new ID. One approval allows exactly one such retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn claude_code_retry_runs_once_after_approval() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     put_guard(&root).await;
-    let by = By {
+    let caller = Caller {
         key: &key.key,
-        ..By::default()
+        ..Caller::default()
     };
-    ask(&site, by, "POST", HOOK, &event("PreToolUse", "mail", "toolu_1")).await;
-    let mut approver = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
+    send_json(&node, caller, "POST", HOOK, &event("PreToolUse", "mail", "toolu_1")).await;
+    let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
     let open = approver
         .list(admin::ApprovalsListRequest::default())
         .await
@@ -153,36 +153,36 @@ async fn claude_code_retry_runs_once_after_approval() {
     let approval = open.approvals[0].approval_id.clone();
     let again = event("PreToolUse", "mail", "toolu_2");
     let path = format!("{HOOK}?wait=30s");
-    let waiting = ask(&site, by, "POST", &path, &again);
-    let ((status, answer), ()) = tokio::join!(waiting, approve(&mut approver, &approval));
+    let waiting = send_json(&node, caller, "POST", &path, &again);
+    let ((status, response), ()) = tokio::join!(waiting, approve(&mut approver, &approval));
     let passed = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
-    assert_eq!((status, &answer), (200, &passed));
+    assert_eq!((status, &response), (200, &passed));
     let third = event("PreToolUse", "mail", "toolu_3");
-    let (_, answer) = ask(&site, by, "POST", HOOK, &third).await;
+    let (_, response) = send_json(&node, caller, "POST", HOOK, &third).await;
     assert_eq!(
-        answer["hookSpecificOutput"]["permissionDecision"], "deny",
-        "{answer}"
+        response["hookSpecificOutput"]["permissionDecision"], "deny",
+        "{response}"
     );
-    site.stop().await;
+    node.stop().await;
 }
 
 /// The model needs the approver's note and the edited parameters to make the replacement call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn claude_code_receives_the_approvers_note_and_edits() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     put_guard(&root).await;
-    let by = By {
+    let caller = Caller {
         key: &key.key,
-        ..By::default()
+        ..Caller::default()
     };
-    let mut approver = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
+    let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
     let mut reasons = Vec::new();
     for (call, decision, params) in [
         ("toolu_1", admin::ApprovalDecision::Modify, br#"{"n":7}"#.to_vec()),
         ("toolu_2", admin::ApprovalDecision::Reject, Vec::new()),
     ] {
         let mail = event("PreToolUse", "mail", call).replace("\"n\":1", &format!("\"n\":{}", reasons.len() + 1));
-        ask(&site, by, "POST", HOOK, &mail).await;
+        send_json(&node, caller, "POST", HOOK, &mail).await;
         let open = approver.list(admin::ApprovalsListRequest::default()).await;
         let open = open.unwrap().into_inner().approvals;
         let pending = |approval: &&admin::Approval| approval.status() == shackle::ApprovalStatus::Pending;
@@ -197,8 +197,8 @@ async fn claude_code_receives_the_approvers_note_and_edits() {
             ..Default::default()
         };
         decide(&mut approver, &approval, request).await;
-        let (_, answer) = ask(&site, by, "POST", HOOK, &mail).await;
-        let reason = &answer["hookSpecificOutput"]["permissionDecisionReason"];
+        let (_, response) = send_json(&node, caller, "POST", HOOK, &mail).await;
+        let reason = &response["hookSpecificOutput"]["permissionDecisionReason"];
         reasons.push(reason.as_str().unwrap().to_owned());
     }
     assert!(
@@ -212,21 +212,21 @@ async fn claude_code_receives_the_approvers_note_and_edits() {
     );
     assert!(reasons[1].contains("An approver rejected the call."), "{reasons:?}");
     let seven = event("PreToolUse", "mail", "toolu_3").replace("\"n\":1", "\"n\":7");
-    let (_, answer) = ask(&site, by, "POST", HOOK, &seven).await;
+    let (_, response) = send_json(&node, caller, "POST", HOOK, &seven).await;
     let passed = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
-    assert_eq!(answer, passed);
-    site.stop().await;
+    assert_eq!(response, passed);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn litellm_blocks_a_response_unless_all_calls_are_allowed() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     put_guard(&root).await;
-    let by = By {
+    let caller = Caller {
         key: &key.key,
-        ..By::default()
+        ..Caller::default()
     };
-    let answer = |id: &str, tools: &[&str]| {
+    let request_body = |id: &str, tools: &[&str]| {
         let call = |(index, tool): (usize, &&str)| json!({ "id": index.to_string(), "function": { "name": tool, "arguments": "{}" } });
         let calls: Vec<Value> = tools.iter().enumerate().map(call).collect();
         json!({ "input_type": "response", "litellm_call_id": id, "request_headers": { "x-litellm-trace-id": "t" }, "tool_calls": calls, "texts": [] }).to_string()
@@ -237,7 +237,7 @@ async fn litellm_blocks_a_response_unless_all_calls_are_allowed() {
         ("one denied", &["read", "rm"], "BLOCKED"),
         ("one requires approval", &["mail"], "BLOCKED"),
     ] {
-        let (status, response) = ask(&site, by, "POST", LITELLM, &answer(case, tools)).await;
+        let (status, response) = send_json(&node, caller, "POST", LITELLM, &request_body(case, tools)).await;
         assert_eq!(
             (status, &response["action"]),
             (200, &json!(action)),
@@ -249,16 +249,16 @@ async fn litellm_blocks_a_response_unless_all_calls_are_allowed() {
             "{case}: {response}"
         );
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
-    let (site, root, key) = site().await;
+    let (node, root, key) = start_with_api_key().await;
     put_guard(&root).await;
-    let by = By {
+    let caller = Caller {
         key: &key.key,
-        ..By::default()
+        ..Caller::default()
     };
     let evaluation = |agent: &str, tool: &str| json!({ "subject": { "type": "agent", "id": agent }, "action": { "name": "use" }, "resource": { "type": "tool", "id": tool } });
     let path = "/access/v1/evaluation";
@@ -268,16 +268,16 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
         ("bot-1", "mail", 200, json!(false)),
         ("bot-2", "read", 403, Value::Null),
     ] {
-        let (actual_status, answer) = ask(&site, by, "POST", path, &evaluation(agent, tool).to_string()).await;
+        let (actual_status, response) = send_json(&node, caller, "POST", path, &evaluation(agent, tool).to_string()).await;
         assert_eq!(
-            (actual_status, &answer["decision"]),
+            (actual_status, &response["decision"]),
             (status, &decision),
-            "{agent} {tool}: {answer}"
+            "{agent} {tool}: {response}"
         );
     }
-    let (status, _) = ask(
-        &site,
-        by,
+    let (status, _) = send_json(
+        &node,
+        caller,
         "POST",
         path,
         r#"{"subject":{"type":"agent","id":"bot-1"}}"#,
@@ -288,15 +288,15 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
     // Gateways repeat identical requests, which must not trigger loop detection. The pending
     // approval above must not block them either.
     for _ in 0..6 {
-        let (status, answer) = ask(&site, by, "POST", path, &evaluation("bot-1", "read").to_string()).await;
-        assert_eq!((status, &answer["decision"]), (200, &json!(true)), "{answer}");
+        let (status, response) = send_json(&node, caller, "POST", path, &evaluation("bot-1", "read").to_string()).await;
+        assert_eq!((status, &response["decision"]), (200, &json!(true)), "{response}");
     }
     let duplicate_key = r#"{"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"},"resource":{"type":"tool","id":"read"},
         "context":{"n":1,"n":2}}"#;
-    let (_, answer) = ask(&site, by, "POST", path, duplicate_key).await;
+    let (_, response) = send_json(&node, caller, "POST", path, duplicate_key).await;
     assert_eq!(
-        answer["context"]["reason"], "policy_violation:malformed_input",
-        "{answer}"
+        response["context"]["reason"], "policy_violation:malformed_input",
+        "{response}"
     );
 
     let tools: Vec<Value> = ["rm", "read", "rm"]
@@ -310,22 +310,22 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
         let mut list = evaluation("bot-1", "read");
         list["evaluations"] = tools.clone().into();
         list["options"] = json!({ "evaluations_semantic": semantic });
-        let (status, answer) = ask(&site, by, "POST", "/access/v1/evaluations", &list.to_string()).await;
-        let actual: Vec<bool> = answer["evaluations"]
+        let (status, response) = send_json(&node, caller, "POST", "/access/v1/evaluations", &list.to_string()).await;
+        let actual: Vec<bool> = response["evaluations"]
             .as_array()
             .unwrap()
             .iter()
             .map(|each| each["decision"] == true)
             .collect();
-        assert_eq!((status, &*actual), (200, decisions), "{semantic}: {answer}");
+        assert_eq!((status, &*actual), (200, decisions), "{semantic}: {response}");
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// The adapter rechecks a batch's earlier permits for halts before it sends the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
-    let (site, root, _) = site().await;
+    let (node, root, _) = start_with_api_key().await;
     let issue = admin::CredentialsIssueRequest {
         request_id: "sidecar".to_owned(),
         identity: "org/acme/sidecar/edge".to_owned(),
@@ -334,9 +334,9 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     };
     let issued = CredentialsClient::new(root.clone()).issue(issue).await.unwrap();
     let key = issued.into_inner().key;
-    let by = By {
+    let caller = Caller {
         key: &key,
-        ..By::default()
+        ..Caller::default()
     };
     let subject = |id: &str| json!({ "subject": { "type": "agent", "id": id } });
     let mut each = vec![subject("bot-7")];
@@ -344,7 +344,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     let list = json!({ "action": { "name": "use" }, "resource": { "type": "tool", "id": "read" }, "evaluations": each });
     let list = list.to_string();
     let listing = async {
-        let (_, response) = ask(&site, by, "POST", "/access/v1/evaluations", &list).await;
+        let (_, response) = send_json(&node, caller, "POST", "/access/v1/evaluations", &list).await;
         (response, Instant::now())
     };
     let halting = async {
@@ -386,5 +386,5 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         (&json!(false), &json!(true)),
         "{response}"
     );
-    site.stop().await;
+    node.stop().await;
 }

@@ -4,7 +4,7 @@
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "what goes wrong in a helper fails the test"
+    reason = "a panic in a helper fails the test"
 )]
 
 use std::fs;
@@ -26,7 +26,7 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-use crate::fixture::{Anything, Authority, Pair, Site, call, write_pair};
+use crate::fixture::{BoxError, Authority, CertifiedKey, TestNode, call, install_certificate};
 
 const AGENT: &str = "org/acme/agent/bot-1";
 const AUDITOR: &str = "org/acme/auditor/ayo";
@@ -35,7 +35,7 @@ const APPROVER: &str = "org/acme/approver/ada";
 type ResponseStream = Pin<Box<dyn Stream<Item = Result<(), Status>> + Send>>;
 
 /// Requires approval for the tool `pay`, calls it, and returns the ID of the pending approval.
-async fn create_pending_call(site: &Site, session: &str) -> Result<String, Anything> {
+async fn create_pending_call(node: &TestNode, session: &str) -> Result<String, BoxError> {
     let require_approval = shackle::GuardConfig {
         pause_scope: shackle::PauseScope::Call.into(),
         tool_overrides: vec![shackle::ToolOverride {
@@ -51,27 +51,27 @@ async fn create_pending_call(site: &Site, session: &str) -> Result<String, Anyth
         config: Some(require_approval),
         ..Default::default()
     };
-    GuardsClient::new(site.connect("cluster/admin/root").await?)
+    GuardsClient::new(node.connect("cluster/admin/root").await?)
         .put(put)
         .await?;
     let pay = shackle::PreExecRequest {
         tool_name: "pay".to_owned(),
         ..call(session, 900)
     };
-    Ok(site.agent().await?.pre_exec(pay).await?.into_inner().approval_id)
+    Ok(node.agent().await?.pre_exec(pay).await?.into_inner().approval_id)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_warns_before_its_certificate_expires() {
-    let site = Site::start("").await.unwrap();
-    let mut cluster = ClusterClient::new(site.connect("cluster/auditor/ayo").await.unwrap());
+    let node = TestNode::start("").await.unwrap();
+    let mut cluster = ClusterClient::new(node.connect("cluster/auditor/ayo").await.unwrap());
     let mut warnings = async || {
         let request = admin::ClusterStatusRequest::default();
         cluster.status(request).await.unwrap().into_inner().warnings
     };
     assert_eq!(warnings().await, [""; 0]);
     let soon = Duration::from_secs(3 * 86_400 + 3_600);
-    write_pair(&site.dir, &site.authority.issue_for("node/1", soon).unwrap()).unwrap();
+    install_certificate(&node.dir, &node.authority.issue_for("node/1", soon).unwrap()).unwrap();
     let start = Instant::now();
     let warning = loop {
         assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for the expiry warning");
@@ -81,26 +81,26 @@ async fn node_warns_before_its_certificate_expires() {
         }
     };
     assert!(warning.starts_with("its certificate expires in 3 days"), "{warning}");
-    site.stop().await;
+    node.stop().await;
 }
 
 /// Opens every streaming RPC with certificates from `pair`. `PreExecStream` is opened twice: one
 /// stream sends requests continuously, and the other is idle.
 async fn streams(
-    site: &Site,
+    node: &TestNode,
     session: &str,
-    pair: impl Fn(&str) -> Pair,
-) -> Result<Vec<(&'static str, ResponseStream)>, Anything> {
+    pair: impl Fn(&str) -> CertifiedKey,
+) -> Result<Vec<(&'static str, ResponseStream)>, BoxError> {
     let wait = shackle::WaitApprovalRequest {
         session_id: session.to_owned(),
-        approval_id: create_pending_call(site, session).await?,
+        approval_id: create_pending_call(node, session).await?,
     };
     fn erase_type<T: Send + 'static>(stream: tonic::Streaming<T>) -> ResponseStream {
         Box::pin(stream.map(|message| message.map(drop)))
     }
-    let mut agent = ShackleDaemonClient::new(site.connect_with(Some(&pair(AGENT))).await?);
-    let auditor = site.connect_with(Some(&pair(AUDITOR))).await?;
-    let approver = site.connect_with(Some(&pair(APPROVER))).await?;
+    let mut agent = ShackleDaemonClient::new(node.connect_with(Some(&pair(AGENT))).await?);
+    let auditor = node.connect_with(Some(&pair(AUDITOR))).await?;
+    let approver = node.connect_with(Some(&pair(APPROVER))).await?;
     let (sender, requests) = mpsc::channel(1);
     let session_id = session.to_owned();
     tokio::spawn(async move {
@@ -174,44 +174,44 @@ async fn wait_until_rejected(streams: Vec<(&'static str, ResponseStream)>) -> In
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_end_when_the_certificate_expires() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
-    create_pending_call(&site, &session).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
+    create_pending_call(&node, &session).await.unwrap();
     let valid = Duration::from_secs(4);
-    let pair = |path: &str| site.authority.issue_for(path, valid).unwrap();
-    let begun = Instant::now();
-    let mut open = ShackleDaemonClient::new(site.connect_with(Some(&pair(AGENT))).await.unwrap());
+    let pair = |path: &str| node.authority.issue_for(path, valid).unwrap();
+    let start = Instant::now();
+    let mut open = ShackleDaemonClient::new(node.connect_with(Some(&pair(AGENT))).await.unwrap());
     assert!(open.pre_exec(call(&session, 1)).await.is_ok());
-    let streams = streams(&site, &session, pair).await.unwrap();
+    let streams = streams(&node, &session, pair).await.unwrap();
     let last = wait_until_rejected(streams).await;
     // Allow some slack, because a certificate's expiry time has a resolution of one second.
     assert!(
-        last - begun < valid + Duration::from_secs(3),
+        last - start < valid + Duration::from_secs(3),
         "{:?}",
-        last - begun
+        last - start
     );
     let late = open.pre_exec(call(&session, 2)).await.unwrap_err();
     assert_eq!(late.code(), Grpc::Unauthenticated);
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_a_ca_disconnects_its_clients() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
-    let streams = streams(&site, &session, |path| site.authority.issue(path).unwrap())
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
+    let streams = streams(&node, &session, |path| node.authority.issue(path).unwrap())
         .await
         .unwrap();
     let next = Authority::new().unwrap();
     let next_cert = next.issue(AGENT).unwrap();
-    let trust = |authorities: String| fs::write(site.dir.join("ca.pem"), authorities).unwrap();
-    let begun = Instant::now();
+    let trust = |authorities: String| fs::write(node.dir.join("ca.pem"), authorities).unwrap();
+    let start = Instant::now();
     // While both CAs are trusted, clients of either one are served.
-    trust(format!("{}{}", site.authority.pem, next.pem));
+    trust(format!("{}{}", node.authority.pem, next.pem));
     loop {
-        if let Ok(channel) = site.connect_with(Some(&next_cert)).await
+        if let Ok(channel) = node.connect_with(Some(&next_cert)).await
             && ShackleDaemonClient::new(channel)
                 .pre_exec(call(&session, 1))
                 .await
@@ -220,7 +220,7 @@ async fn removing_a_ca_disconnects_its_clients() {
             break;
         }
         assert!(
-            begun.elapsed() < Duration::from_secs(20),
+            start.elapsed() < Duration::from_secs(20),
             "timed out waiting for the node to load the new CA"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -231,19 +231,19 @@ async fn removing_a_ca_disconnects_its_clients() {
     let late = agent.pre_exec(call(&session, 3)).await.unwrap_err();
     assert_eq!(late.code(), Grpc::Unauthenticated);
     // The node also closes the connections that are no longer trusted.
-    while !site
+    while !node
         .http("/metrics")
         .unwrap()
         .contains("haltgate_connections{port=\"clients\"} 0")
     {
-        assert!(begun.elapsed() < Duration::from_secs(60), "the untrusted connections are still open");
+        assert!(start.elapsed() < Duration::from_secs(60), "the untrusted connections are still open");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 /// Returns the keys that revoke a single certificate and not its identity: `serial/…` and `spki/…`.
-fn revocation_keys(pair: &Pair) -> [String; 2] {
+fn revocation_keys(pair: &CertifiedKey) -> [String; 2] {
     let (_, pem) = x509_parser::pem::parse_x509_pem(pair.cert.as_bytes()).unwrap();
     let certificate = pem.parse_x509().unwrap();
     let key = decision::Digest::sha256(certificate.public_key().raw);
@@ -253,32 +253,32 @@ fn revocation_keys(pair: &Pair) -> [String; 2] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoking_a_certificate_leaves_its_identity_valid() {
-    let site = Site::start("").await.unwrap();
-    let mut root = IdentitiesClient::new(site.connect("cluster/admin/root").await.unwrap());
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut root = IdentitiesClient::new(node.connect("cluster/admin/root").await.unwrap());
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     for (index, numbers) in [(0, [1, 2]), (1, [3, 4])] {
-        let stolen = site.authority.issue(AGENT).unwrap();
-        let mut thief = ShackleDaemonClient::new(site.connect_with(Some(&stolen)).await.unwrap());
+        let stolen = node.authority.issue(AGENT).unwrap();
+        let mut thief = ShackleDaemonClient::new(node.connect_with(Some(&stolen)).await.unwrap());
         assert!(thief.pre_exec(call(&session, numbers[0])).await.is_ok());
         let key = &revocation_keys(&stolen)[index];
         revoke(&mut root, key).await.unwrap();
-        let refused = thief.pre_exec(call(&session, numbers[1])).await.unwrap_err();
-        assert_eq!(refused.code(), Grpc::Unauthenticated, "{key}");
+        let rejected = thief.pre_exec(call(&session, numbers[1])).await.unwrap_err();
+        assert_eq!(rejected.code(), Grpc::Unauthenticated, "{key}");
         assert!(agent.pre_exec(call(&session, numbers[1])).await.is_ok(), "{key}");
     }
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revocation_applies_immediately_and_can_be_reversed() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
-    let streams = streams(&site, &session, |path| site.authority.issue(path).unwrap())
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
+    let streams = streams(&node, &session, |path| node.authority.issue(path).unwrap())
         .await
         .unwrap();
-    let mut admin = IdentitiesClient::new(site.connect("org/acme/admin/ann").await.unwrap());
+    let mut admin = IdentitiesClient::new(node.connect("org/acme/admin/ann").await.unwrap());
     for identity in [AGENT, AUDITOR, APPROVER] {
         revoke(&mut admin, identity).await.unwrap();
     }
@@ -311,28 +311,28 @@ async fn revocation_applies_immediately_and_can_be_reversed() {
     };
     admin.reinstate(reinstate).await.unwrap();
     assert!(agent.pre_exec(call(&session, 9)).await.is_ok());
-    site.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crl_update_ends_existing_streams() {
-    let site = Site::start("").await.unwrap();
-    let mut agent = site.agent().await.unwrap();
-    let session = site.session(&mut agent).await.unwrap();
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.session(&mut agent).await.unwrap();
     let stolen = std::cell::RefCell::new(Vec::new());
-    let streams = streams(&site, &session, |path| {
-        let pair = site.authority.issue(path).unwrap();
+    let streams = streams(&node, &session, |path| {
+        let pair = node.authority.issue(path).unwrap();
         stolen.borrow_mut().push(pair.serial);
         pair
     })
     .await
     .unwrap();
-    let list = site.authority.revoked(&stolen.take()).unwrap();
-    std::fs::write(site.dir.join("revoked.pem"), list).unwrap();
+    let list = node.authority.revoked(&stolen.take()).unwrap();
+    std::fs::write(node.dir.join("revoked.pem"), list).unwrap();
     wait_until_rejected(streams).await;
     // Other certificates for the same identities remain valid.
     assert!(agent.pre_exec(call(&session, 9)).await.is_ok());
-    site.stop().await;
+    node.stop().await;
 }
 
 async fn revoke(admin: &mut IdentitiesClient<Channel>, identity: &str) -> Result<(), Status> {
