@@ -15,7 +15,9 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use decision::{Digest, hex};
-use wire::rpc::Rpc;
+use gateway::{RequestMeta, RpcClient};
+use tonic::Streaming;
+use wire::rpc::{Rpc, ServerStreaming, Unary};
 use wire::{Code, RpcError};
 
 /// The session cookie. The `__Host-` prefix makes browsers accept it only from this exact host,
@@ -77,9 +79,16 @@ fn find_cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-/// The current user and their CSRF token. Handlers use it to render pages and forms.
-#[derive(Debug, Clone)]
+/// The user and the CSRF token, which [`csrf_layer`] stores in the request's extensions.
+#[derive(Clone)]
+struct CsrfSession(Arc<AuthenticatedUser>, Arc<str>);
+
+/// The context of a console request. Handlers use it to call RPCs as the current user and to render
+/// pages and forms.
+#[derive(Debug)]
 pub struct PageContext {
+    client: RpcClient,
+    meta: RequestMeta,
     user: Arc<AuthenticatedUser>,
     /// The CSRF token that every form must submit. It is derived from an `HttpOnly` cookie, so
     /// pages on other origins cannot compute it.
@@ -87,6 +96,16 @@ pub struct PageContext {
 }
 
 impl PageContext {
+    /// Calls a unary RPC as the current user.
+    pub async fn call<M: Unary>(&self, request: M) -> Result<M::Reply, RpcError> {
+        self.client.call(&self.meta, request).await
+    }
+
+    /// Calls a server-streaming RPC as the current user.
+    pub async fn subscribe<M: ServerStreaming>(&self, request: M) -> Result<Streaming<M::Reply>, RpcError> {
+        self.client.subscribe(&self.meta, request).await
+    }
+
     pub fn can_call(&self, rpc: Rpc) -> bool {
         self.user.allowed_rpcs.contains(&rpc)
     }
@@ -115,30 +134,34 @@ impl PageContext {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for PageContext {
+impl FromRequestParts<RpcClient> for PageContext {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(parts.extensions.get::<Self>().cloned().unwrap_or_else(anonymous))
+    async fn from_request_parts(parts: &mut Parts, client: &RpcClient) -> Result<Self, Infallible> {
+        let CsrfSession(user, csrf_token) = parts.extensions.get().cloned().unwrap_or_else(anonymous);
+        Ok(Self {
+            client: client.clone(),
+            meta: RequestMeta::from_request_parts(parts, client).await?,
+            user,
+            csrf_token,
+        })
     }
 }
 
-/// Returns the context for a request without an authenticated user. It has no permissions, and its
+/// Returns the session for a request without an authenticated user. It has no permissions, and its
 /// random CSRF token matches no form.
-fn anonymous() -> PageContext {
-    PageContext {
-        user: Arc::new(AuthenticatedUser {
-            name: String::new(),
-            organization: None,
-            allowed_rpcs: BTreeSet::new(),
-            login: Login::Certificate,
-            signed_in_ago: Duration::MAX,
-        }),
-        csrf_token: random().into(),
-    }
+fn anonymous() -> CsrfSession {
+    let user = AuthenticatedUser {
+        name: String::new(),
+        organization: None,
+        allowed_rpcs: BTreeSet::new(),
+        login: Login::Certificate,
+        signed_in_ago: Duration::MAX,
+    };
+    CsrfSession(Arc::new(user), random().into())
 }
 
-/// Middleware that derives the CSRF token and stores the [`PageContext`] in the request. It sets
+/// Middleware that derives the CSRF token and stores it in the request. It sets
 /// the CSRF cookie if a user with a client certificate does not have one yet.
 pub async fn csrf_layer(mut request: Request, next: Next) -> Response {
     let Some(user) = request.extensions().get::<Arc<AuthenticatedUser>>().cloned() else {
@@ -153,7 +176,7 @@ pub async fn csrf_layer(mut request: Request, next: Next) -> Response {
     let text = existing.or(generated.as_deref()).unwrap_or_default();
     let csrf_token = Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes());
     let csrf_token = csrf_token.to_string().into();
-    request.extensions_mut().insert(PageContext { user, csrf_token });
+    request.extensions_mut().insert(CsrfSession(user, csrf_token));
     let mut response = next.run(request).await;
     if let Some(generated) = generated.filter(|_| name == CSRF_COOKIE) {
         set_strict_cookie(&mut response, CSRF_COOKIE, &generated);

@@ -4,13 +4,14 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::response::sse::{Event, Sse};
 use futures::stream::unfold;
 use futures::{Stream, StreamExt as _};
-use gateway::{Problem, RequestMeta, RpcClient};
+use gateway::Problem;
 use tokio::time::timeout;
 use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::auth::PageContext;
 
 /// The interval between heartbeat events. A page that misses two of them shows that it is
 /// disconnected.
@@ -20,10 +21,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// changes, and `beat` when idle. The stream ends with the underlying RPC, and the browser then
 /// reconnects.
 pub async fn stream(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
+    ctx: PageContext,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
-    let changes = cluster.subscribe(&meta, admin::ApprovalsWatchRequest {}).await?;
+    let changes = ctx.subscribe(admin::ApprovalsWatchRequest {}).await?;
     let events = unfold((changes, false), async |(mut changes, mut is_ready)| {
         loop {
             let name = match timeout(HEARTBEAT_INTERVAL, changes.next()).await {

@@ -8,6 +8,7 @@ use axum::extract::{FromRequest, FromRequestParts as _, Query, Request};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use decision::NanoUsd;
+use gateway::RpcClient;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
@@ -55,10 +56,10 @@ impl CsrfForm {
     }
 }
 
-impl<S: Send + Sync> FromRequest<S> for CsrfForm {
+impl FromRequest<RpcClient> for CsrfForm {
     type Rejection = Response;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
+    async fn from_request(request: Request, state: &RpcClient) -> Result<Self, Response> {
         let (mut parts, body) = request.into_parts();
         let Ok(ctx) = PageContext::from_request_parts(&mut parts, state).await;
         let reject = |failure: &RpcError| {

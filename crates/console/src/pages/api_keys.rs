@@ -1,8 +1,6 @@
 //! Lists, issues and revokes API keys, which authenticate agents that have no client certificate.
 
-use axum::extract::State;
 use axum::response::Response;
-use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
@@ -16,29 +14,25 @@ const PAGE_SIZE: u32 = 50;
 const SECONDS_PER_DAY: u32 = 86_400;
 
 pub async fn list(
-    State(cluster): State<RpcClient>,
     query: QueryParams,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
-    page(&cluster, &ctx, &meta, query_param(&query, "after"), None).await
+    page(&ctx, query_param(&query, "after"), None).await
 }
 
 pub async fn submit(
-    State(cluster): State<RpcClient>,
     ctx: PageContext,
-    meta: RequestMeta,
     fields: CsrfForm,
 ) -> Response {
     let notice = match fields.has("key") {
-        true => revoke(&cluster, &meta, &fields).await,
-        false => issue(&cluster, &meta, &fields).await,
+        true => revoke(&ctx, &fields).await,
+        false => issue(&ctx, &fields).await,
     };
-    page(&cluster, &ctx, &meta, String::new(), Some(notice)).await
+    page(&ctx, String::new(), Some(notice)).await
 }
 
-async fn issue(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Notice {
-    match issue_key(cluster, meta, fields).await {
+async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Notice {
+    match issue_key(ctx, fields).await {
         Ok(issued) => Notice::success(all![
             "Copy this key now. It will not be shown again: ",
             tag("code").children(&issued.key),
@@ -48,8 +42,7 @@ async fn issue(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> No
 }
 
 async fn issue_key(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    ctx: &PageContext,
     fields: &CsrfForm,
 ) -> Result<admin::CredentialsIssueResponse, RpcError> {
     let days: u32 = fields
@@ -64,25 +57,23 @@ async fn issue_key(
         agents: agents.map(str::to_owned).collect(),
         ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
     };
-    cluster.call(meta, request).await
+    ctx.call(request).await
 }
 
-async fn revoke(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Notice {
+async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Notice {
     let request = admin::CredentialsRevokeRequest {
         request_id: fields.request_id(),
         key_id: fields.text("key"),
         reason: fields.text("reason"),
     };
-    match cluster.call(meta, request).await {
+    match ctx.call(request).await {
         Ok(_) => Notice::success("The key was revoked and can no longer be used."),
         Err(failure) => Notice::change_failed("Could not revoke the key.", &failure),
     }
 }
 
 async fn page(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     page_token: String,
     notice: Option<Notice>,
 ) -> Response {
@@ -90,7 +81,7 @@ async fn page(
         page_size: PAGE_SIZE,
         page_token,
     };
-    let body = cluster.call(meta, request).await.map(|response| {
+    let body = ctx.call(request).await.map(|response| {
         all![
             tag("h1").children("API keys"),
             rows(

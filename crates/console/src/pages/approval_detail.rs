@@ -1,9 +1,8 @@
 //! Shows one approval request with its arguments, and submits the approver's decision.
 
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::response::Response;
 use decision::{hex, unhex};
-use gateway::{RequestMeta, RpcClient};
 use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
@@ -22,31 +21,25 @@ use crate::params_view;
 const WITHOUT_PARAMS_PHRASE: &str = "approve without reviewing";
 
 pub async fn show(
-    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
-    page(&cluster, &ctx, &meta, &id, None, "").await
+    page(&ctx, &id, None, "").await
 }
 
 pub async fn decide(
-    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
     ctx: PageContext,
-    meta: RequestMeta,
     fields: CsrfForm,
 ) -> Response {
     let decided = match parse_decision(&fields, &id) {
-        Ok(request) => submit_decision(&cluster, &ctx, &meta, request).await,
+        Ok(request) => submit_decision(&ctx, request).await,
         Err(failure) => Err(failure),
     };
     let notice = decided.unwrap_or_else(|failure| Notice::change_failed("Your decision was not recorded.", &failure));
     // Keep the edited arguments in the form, so that the approver can correct them after an error.
     page(
-        &cluster,
         &ctx,
-        &meta,
         &id,
         Some(notice),
         &fields.text("params"),
@@ -55,18 +48,15 @@ pub async fn decide(
 }
 
 async fn submit_decision(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     request: admin::ApprovalsDecideRequest,
 ) -> Result<Notice, RpcError> {
     ctx.require_recent_login()?;
     let decision = request.decision();
-    let approval_id = cluster.call(meta, request).await?.approval_id;
+    let approval_id = ctx.call(request).await?.approval_id;
     // The RPC also succeeds if another approver already made the same decision. In that case, this
     // user's decision and note were not recorded.
-    let current = cluster
-        .call(meta, admin::ApprovalsGetRequest { approval_id })
+    let current = ctx.call(admin::ApprovalsGetRequest { approval_id })
         .await;
     if let Some(current) = current.ok().and_then(|response| response.approval)
         && current.decided_by != ctx.name()
@@ -119,9 +109,7 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
 }
 
 async fn page(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     id: &str,
     notice: Option<Notice>,
     edited: &str,
@@ -129,9 +117,9 @@ async fn page(
     let request = admin::ApprovalsGetRequest {
         approval_id: id.to_owned(),
     };
-    let body = match cluster.call(meta, request).await {
+    let body = match ctx.call(request).await {
         Ok(response) => match response.approval {
-            Some(approval) => body(cluster, ctx, meta, &approval, edited).await,
+            Some(approval) => body(ctx, &approval, edited).await,
             None => Err(incomplete_response()),
         },
         Err(failure) => Err(failure),
@@ -140,9 +128,7 @@ async fn page(
 }
 
 async fn body(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     approval: &admin::Approval,
     edited: &str,
 ) -> Result<Html, RpcError> {
@@ -180,10 +166,10 @@ async fn body(
                 "Signals and labels",
                 describe_findings(&approval.signals, &approval.labels).into()
             ),
-            ("Remaining budget", budget(cluster, meta, approval, open).await),
+            ("Remaining budget", budget(ctx, approval, open).await),
             ("Requested by", (&approval.requested_by).into()),
             ("Session", session.children(&approval.session_id)),
-            ("Calls in this session", session_calls(cluster, meta, approval).await),
+            ("Calls in this session", session_calls(ctx, approval).await),
             ("Requested at", time(approval.opened_at_ns)),
         ]),
         open.then(|| arguments_section(approval)),
@@ -211,13 +197,12 @@ fn decision_summary(approval: &admin::Approval) -> Option<Html> {
 }
 
 /// Renders the organization's remaining budget before and after this call.
-async fn budget(cluster: &RpcClient, meta: &RequestMeta, approval: &admin::Approval, open: bool) -> Html {
+async fn budget(ctx: &PageContext, approval: &admin::Approval, open: bool) -> Html {
     let request = admin::BudgetsGetRequest {
         scope: format!("org/{}", approval.organization_id),
     };
     // The value is omitted if the organization has no account or no limit.
-    let account = cluster
-        .call(meta, request)
+    let account = ctx.call(request)
         .await
         .ok()
         .and_then(|response| response.account);
@@ -235,11 +220,11 @@ async fn budget(cluster: &RpcClient, meta: &RequestMeta, approval: &admin::Appro
     ]
 }
 
-async fn session_calls(cluster: &RpcClient, meta: &RequestMeta, approval: &admin::Approval) -> Html {
+async fn session_calls(ctx: &PageContext, approval: &admin::Approval) -> Html {
     let request = admin::SessionsGetRequest {
         session_id: approval.session_id.clone(),
     };
-    let found = cluster.call(meta, request).await.ok();
+    let found = ctx.call(request).await.ok();
     let session = found.and_then(|response| response.session);
     let summary = session.map(|session| match session.last_tool_name.as_str() {
         "" => session.total_calls.to_string(),

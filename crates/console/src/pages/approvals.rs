@@ -1,9 +1,7 @@
 //! Lists approval requests, oldest first.
 
-use axum::extract::State;
 use axum::response::Response;
 use decision::Reason;
-use gateway::{RequestMeta, RpcClient};
 use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -17,19 +15,16 @@ use crate::layout::{Refresh, dollars, property_list, rows};
 const PAGE_SIZE: u32 = 1_000;
 
 pub async fn list(
-    State(cluster): State<RpcClient>,
     query: QueryParams,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     let (filter, include_closed) = (query_param(&query, "filter"), query_param(&query, "all") == "yes");
-    let body = body(&cluster, &meta, &filter, include_closed).await;
+    let body = body(&ctx, &filter, include_closed).await;
     ctx.page("Approvals", Refresh::OnApprovalChange, None, body)
 }
 
 async fn body(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    ctx: &PageContext,
     filter: &str,
     include_closed: bool,
 ) -> Result<Html, RpcError> {
@@ -38,7 +33,7 @@ async fn body(
         page_size: PAGE_SIZE,
         ..Default::default()
     };
-    let response = cluster.call(meta, request).await?;
+    let response = ctx.call(request).await?;
     let needle = filter.to_lowercase();
     let matches_filter = |approval: &admin::Approval| {
         let texts = [

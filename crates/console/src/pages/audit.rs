@@ -3,11 +3,10 @@
 use std::collections::VecDeque;
 
 use ::audit::{KeyRing, Start, Unsealed, Verifier};
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::response::Response;
 use decision::hex;
 use futures::StreamExt as _;
-use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1::AuditEntry;
@@ -28,44 +27,38 @@ const SESSION_ENTRIES_MAX: usize = 200;
 const VERIFY_ENTRIES: u64 = 1_000;
 
 pub async fn list(
-    State(cluster): State<RpcClient>,
     query: QueryParams,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     let session = query_param(&query, "of");
     let body = match session.is_empty() {
-        true => recent_entries(&cluster, &ctx, &meta, query_param(&query, "before").parse().ok()).await,
-        false => session_entries(&cluster, &meta, &session).await,
+        true => recent_entries(&ctx, query_param(&query, "before").parse().ok()).await,
+        false => session_entries(&ctx, &session).await,
     };
     ctx.page("Audit", Refresh::Never, None, body)
 }
 
 pub async fn verify(
-    State(cluster): State<RpcClient>,
     ctx: PageContext,
-    meta: RequestMeta,
     _: CsrfForm,
 ) -> Response {
-    let notice = match verify_recent(&cluster, &meta).await {
+    let notice = match verify_recent(&ctx).await {
         Ok(message) => Notice::success(message),
         Err(failure) => Notice::failed("Verification failed.", &failure),
     };
-    let body = recent_entries(&cluster, &ctx, &meta, None).await;
+    let body = recent_entries(&ctx, None).await;
     ctx.page("Audit", Refresh::Never, Some(notice), body)
 }
 
-async fn size(cluster: &RpcClient, meta: &RequestMeta) -> Result<u64, RpcError> {
-    let response = cluster
-        .call(meta, audit::AuditGetCheckpointRequest::default())
+async fn size(ctx: &PageContext,) -> Result<u64, RpcError> {
+    let response = ctx.call(audit::AuditGetCheckpointRequest::default())
         .await?;
     Ok(response.checkpoint.ok_or_else(incomplete_response)?.size)
 }
 
 /// Calls `visit` for each entry and seal in an inclusive range of the log, oldest first.
 async fn read_range(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    ctx: &PageContext,
     from_sequence: u64,
     to_sequence: u64,
     mut visit: impl FnMut(Item) -> Result<(), RpcError>,
@@ -75,7 +68,7 @@ async fn read_range(
         follow: false,
         to_sequence,
     };
-    let mut stream = cluster.subscribe(meta, request).await?;
+    let mut stream = ctx.subscribe(request).await?;
     while let Some(item) = stream.next().await {
         let item = item.map_err(|status| RpcError::from_status(&status))?;
         item.item.map_or(Ok(()), &mut visit)?;
@@ -84,12 +77,10 @@ async fn read_range(
 }
 
 async fn recent_entries(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     before: Option<u64>,
 ) -> Result<Html, RpcError> {
-    let size = size(cluster, meta).await?;
+    let size = size(ctx).await?;
     let to = before
         .map_or(size, |before| before.saturating_sub(1))
         .min(size)
@@ -102,7 +93,7 @@ async fn recent_entries(
         }
         Ok(())
     };
-    read_range(cluster, meta, from, to, visit).await?;
+    read_range(ctx, from, to, visit).await?;
     entries.reverse();
     let older = tag("a")
         .class("next")
@@ -129,8 +120,8 @@ async fn recent_entries(
 }
 
 /// Renders a session's entries, newest first.
-async fn session_entries(cluster: &RpcClient, meta: &RequestMeta, session: &str) -> Result<Html, RpcError> {
-    let size = size(cluster, meta).await?;
+async fn session_entries(ctx: &PageContext, session: &str) -> Result<Html, RpcError> {
+    let size = size(ctx).await?;
     let from = size.saturating_sub(SESSION_SEARCH_ENTRIES - 1).max(1);
     let mut entries = VecDeque::new();
     let visit = |item| {
@@ -142,7 +133,7 @@ async fn session_entries(cluster: &RpcClient, meta: &RequestMeta, session: &str)
         }
         Ok(())
     };
-    read_range(cluster, meta, from, size, visit).await?;
+    read_range(ctx, from, size, visit).await?;
     let link = tag("a").to(&url("/console/sessions").segment(session));
     Ok(all![
         tag("p").class("path").children(link.children("Back to the session")),
@@ -156,17 +147,17 @@ async fn session_entries(cluster: &RpcClient, meta: &RequestMeta, session: &str)
 
 /// Verifies the most recent entries in the same way as `haltgate audit verify`. It trusts the
 /// public keys that the cluster reports.
-async fn verify_recent(cluster: &RpcClient, meta: &RequestMeta) -> Result<String, RpcError> {
+async fn verify_recent(ctx: &PageContext,) -> Result<String, RpcError> {
     let invalid = |error: &dyn std::fmt::Display| RpcError::new(Code::FailedPrecondition, error.to_string());
     let mut ring = KeyRing::default();
-    for key in &cluster.call(meta, audit::AuditListKeysRequest {}).await?.keys {
+    for key in &ctx.call(audit::AuditListKeysRequest {}).await?.keys {
         let key = wire::audit::key(key)?;
         ring.trust(key.public, key.node).map_err(|error| invalid(&error))?;
         if let Some(sequence) = key.retired_at {
             ring.retire(&key.key_id, sequence).map_err(|error| invalid(&error))?;
         }
     }
-    let size = size(cluster, meta).await?;
+    let size = size(ctx).await?;
     let sequence = size.saturating_sub(VERIFY_ENTRIES - 1).max(1);
     let start = match sequence {
         1 => Start::Genesis,
@@ -180,7 +171,7 @@ async fn verify_recent(cluster: &RpcClient, meta: &RequestMeta) -> Result<String
         }
         .map_err(|error| invalid(&error))
     };
-    read_range(cluster, meta, sequence, size, visit).await?;
+    read_range(ctx, sequence, size, visit).await?;
     let report = verifier.finish(Unsealed::Allow).map_err(|error| invalid(&error))?;
     let unsigned = match report.unsealed {
         0 => String::new(),
@@ -215,18 +206,15 @@ fn kind(entry: &AuditEntry) -> String {
 }
 
 pub async fn show(
-    State(cluster): State<RpcClient>,
     Path(sequence): Path<String>,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     let sequence = sequence
         .parse()
         .map_err(|_| RpcError::from(ValidationError::new("sequence", "must be a number")));
     let body = match sequence {
         Ok(sequence) => {
-            cluster
-                .call(&meta, audit::AuditGetEntryRequest { sequence })
+            ctx.call(audit::AuditGetEntryRequest { sequence })
                 .await
         }
         Err(failure) => Err(failure),

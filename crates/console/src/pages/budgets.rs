@@ -1,8 +1,6 @@
 //! Lists budget accounts, and lets operators change their limits and adjust their spending.
 
-use axum::extract::State;
 use axum::response::Response;
-use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
@@ -17,15 +15,11 @@ use crate::layout::{Notice, Refresh, action_button, dollars, property_list, fiel
 const PAGE_SIZE: u32 = 50;
 
 pub async fn list(
-    State(cluster): State<RpcClient>,
     query: QueryParams,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     page(
-        &cluster,
         &ctx,
-        &meta,
         &query_param(&query, "scope"),
         query_param(&query, "after"),
         None,
@@ -34,22 +28,19 @@ pub async fn list(
 }
 
 pub async fn change(
-    State(cluster): State<RpcClient>,
     ctx: PageContext,
-    meta: RequestMeta,
     fields: CsrfForm,
 ) -> Response {
     let scope = fields.text("scope");
-    let notice = match apply_change(&cluster, &meta, &fields).await {
+    let notice = match apply_change(&ctx, &fields).await {
         Ok(message) => Notice::success(format!("{scope}: {message}.")),
         Err(failure) => Notice::change_failed("Could not change the budget.", &failure),
     };
-    page(&cluster, &ctx, &meta, &scope, String::new(), Some(notice)).await
+    page(&ctx, &scope, String::new(), Some(notice)).await
 }
 
 async fn apply_change(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    ctx: &PageContext,
     fields: &CsrfForm,
 ) -> Result<&'static str, RpcError> {
     let (request_id, scope) = (fields.request_id(), fields.text("scope"));
@@ -63,7 +54,7 @@ async fn apply_change(
                 amount_nanos,
                 justification,
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("the limit was increased")
         }
         "adjust" => {
@@ -74,7 +65,7 @@ async fn apply_change(
                 amount_nanos,
                 justification,
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("the spent amount was adjusted")
         }
         "set" => {
@@ -89,7 +80,7 @@ async fn apply_change(
                 justification,
                 limit: Some(limit),
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("the limit was set")
         }
         _ => Err(ValidationError::new("act", "is required").into()),
@@ -97,9 +88,7 @@ async fn apply_change(
 }
 
 async fn page(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     scope: &str,
     page_token: String,
     notice: Option<Notice>,
@@ -109,7 +98,7 @@ async fn page(
         page_size: PAGE_SIZE,
         page_token,
     };
-    let body = cluster.call(meta, request).await.map(|response| {
+    let body = ctx.call(request).await.map(|response| {
         let search = tag("form")
             .attr("role", "search")
             .class("search")

@@ -1,8 +1,6 @@
 //! Shows the cluster's members and the health of the node that serves the page.
 
-use axum::extract::State;
 use axum::response::Response;
-use gateway::{RequestMeta, RpcClient};
 use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -10,14 +8,14 @@ use crate::auth::PageContext;
 use crate::html::{Html, all, tag};
 use crate::layout::{Refresh, property_list, rows};
 
-pub async fn show(State(cluster): State<RpcClient>, ctx: PageContext, meta: RequestMeta) -> Response {
-    let body = body(&cluster, &meta).await;
+pub async fn show(ctx: PageContext,) -> Response {
+    let body = body(&ctx).await;
     ctx.page("Cluster", Refresh::Every(5), None, body)
 }
 
-async fn body(cluster: &RpcClient, meta: &RequestMeta) -> Result<Html, RpcError> {
-    let status = cluster.call(meta, admin::ClusterStatusRequest::default()).await?;
-    let members = cluster.call(meta, admin::ClusterMembersRequest {}).await?;
+async fn body(ctx: &PageContext,) -> Result<Html, RpcError> {
+    let status = ctx.call(admin::ClusterStatusRequest::default()).await?;
+    let members = ctx.call(admin::ClusterMembersRequest {}).await?;
     let reachable = members.members.iter().filter(|node| node.reachable).count();
     let leader_warning = match members.leader_id {
         0 => "There is no leader, so calls cannot be decided.",

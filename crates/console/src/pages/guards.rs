@@ -3,9 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use axum::extract::State;
 use axum::response::Response;
-use gateway::{RequestMeta, RpcClient};
 use serde_json::Value;
 use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -25,19 +23,15 @@ use crate::pages::approvals::reason_text;
 const PAGE_SIZE: u32 = 20;
 
 pub async fn list(
-    State(cluster): State<RpcClient>,
     query: QueryParams,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     let after = query_param(&query, "after");
-    page(&cluster, &ctx, &meta, after, None, Html::default()).await
+    page(&ctx, after, None, Html::default()).await
 }
 
 pub async fn submit(
-    State(cluster): State<RpcClient>,
     ctx: PageContext,
-    meta: RequestMeta,
     fields: CsrfForm,
 ) -> Response {
     // After an error or a preview, show the form again with the submitted text.
@@ -49,26 +43,26 @@ pub async fn submit(
         section.children(form(&ctx, &scope, &fields.text("config")))
     };
     let (notice, result_section) = match fields.text("act").as_str() {
-        "check" => match dry_run(&cluster, &meta, &fields).await {
+        "check" => match dry_run(&ctx, &fields).await {
             Ok(verdict) => (None, verdict),
             Err(failure) => (
                 Some(Notice::failed("Could not check the call.", &failure)),
                 Html::default(),
             ),
         },
-        "compare" => match preview_changes(&cluster, &meta, &fields).await {
+        "compare" => match preview_changes(&ctx, &fields).await {
             Ok(changes) => (None, all![changes, draft_form()]),
             Err(failure) => (Some(Notice::failed("Could not preview the changes.", &failure)), draft_form()),
         },
-        _ => match save_guard(&cluster, &meta, &fields).await {
+        _ => match save_guard(&ctx, &fields).await {
             Ok(message) => (Some(Notice::success(message)), Html::default()),
             Err(failure) => (Some(Notice::change_failed("Could not save the guard.", &failure)), draft_form()),
         },
     };
-    page(&cluster, &ctx, &meta, String::new(), notice, result_section).await
+    page(&ctx, String::new(), notice, result_section).await
 }
 
-async fn save_guard(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Result<String, RpcError> {
+async fn save_guard(ctx: &PageContext, fields: &CsrfForm) -> Result<String, RpcError> {
     let scope = fields.text("scope");
     let request = admin::GuardsPutRequest {
         request_id: fields.request_id(),
@@ -78,7 +72,7 @@ async fn save_guard(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) 
         signature: Vec::new(),
     };
     let mut message = format!("The guard for {scope} was saved. It applies to all new calls.");
-    let response = cluster.call(meta, request).await?;
+    let response = ctx.call(request).await?;
     message.extend(
         response
             .lint_warnings
@@ -102,14 +96,14 @@ fn config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
 
 /// Lists the settings that differ between the submitted guard and the current one. An omitted
 /// setting reverts to its default, so it can also be a change.
-async fn preview_changes(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Result<Html, RpcError> {
+async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
     let scope = fields.text("scope");
     let submitted = wire::guard_config::guard(&config(fields)?)?;
     let request = admin::GuardsGetRequest {
         scope: scope.clone(),
         effective: true,
     };
-    let current = cluster.call(meta, request).await?.guard.ok_or_else(incomplete_response)?;
+    let current = ctx.call(request).await?.guard.ok_or_else(incomplete_response)?;
     let settings = |config: &GuardConfig| match serde_json::to_value(config) {
         Ok(Value::Object(settings)) => Ok(settings),
         Ok(_) => Err(incomplete_response()),
@@ -136,7 +130,7 @@ async fn preview_changes(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfF
 
 /// Renders the verdict and the effective limits for a hypothetical call. The dry run changes no
 /// state.
-async fn dry_run(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Result<Html, RpcError> {
+async fn dry_run(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
     let (subject_id, cost) = (fields.text("whose"), fields.text("cost"));
     let subject = match subject_id.starts_with("org/") {
         true => Subject::Agent(subject_id),
@@ -150,7 +144,7 @@ async fn dry_run(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> 
         estimated_cost_nanos: (!cost.is_empty()).then(|| fields.nanos("cost")).transpose()?,
         ..Default::default()
     };
-    let response = cluster.call(meta, request).await?;
+    let response = ctx.call(request).await?;
     let verdict = match response.verdict() {
         Verdict::Allow => "Would be allowed",
         Verdict::Deny => "Would be denied",
@@ -176,9 +170,7 @@ async fn dry_run(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> 
 }
 
 async fn page(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     page_token: String,
     notice: Option<Notice>,
     result_section: Html,
@@ -187,7 +179,7 @@ async fn page(
         page_size: PAGE_SIZE,
         page_token,
     };
-    let body = cluster.call(meta, request).await.and_then(|response| {
+    let body = ctx.call(request).await.and_then(|response| {
         let guards: Result<Vec<Html>, RpcError> =
             response.guards.iter().map(|guard| row(ctx, guard)).collect();
         Ok(all![

@@ -1,8 +1,6 @@
 //! Engages and releases the kill switch, and shows which nodes have confirmed each active halt.
 
-use axum::extract::State;
 use axum::response::Response;
-use gateway::{RequestMeta, RpcClient};
 use wire::admin::halt_text::{engaged_messages, has_confirmed, unreachable_message, not_confirmed, released_messages, confirmation_status, describe_mode};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
@@ -32,30 +30,26 @@ struct Draft {
 }
 
 pub async fn show(
-    State(cluster): State<RpcClient>,
     query: QueryParams,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     let draft = Draft {
         scope: query_param(&query, "scope"),
         ..Draft::default()
     };
-    page(&cluster, &ctx, &meta, draft, None).await
+    page(&ctx, draft, None).await
 }
 
 pub async fn submit(
-    State(cluster): State<RpcClient>,
     ctx: PageContext,
-    meta: RequestMeta,
     fields: CsrfForm,
 ) -> Response {
     if fields.has("justification") {
         let notice = match ctx.require_recent_login() {
-            Ok(()) => release(&cluster, &meta, &fields).await,
+            Ok(()) => release(&ctx, &fields).await,
             Err(failure) => Notice::failed("Could not release the halt.", &failure),
         };
-        return page(&cluster, &ctx, &meta, Draft::default(), Some(notice)).await;
+        return page(&ctx, Draft::default(), Some(notice)).await;
     }
     let draft = Draft {
         scope: fields.text("scope"),
@@ -65,14 +59,14 @@ pub async fn submit(
         two_person: fields.has("two_person"),
     };
     let notice = match check_confirmation(&fields, &draft.scope) {
-        Ok(()) => engage(&cluster, &meta, &fields, &draft).await,
+        Ok(()) => engage(&ctx, &fields, &draft).await,
         Err(failure) => Err(failure),
     };
     let (draft, notice) = match notice {
         Ok(notice) => (Draft::default(), notice),
         Err(failure) => (draft, Notice::change_failed("The agents were NOT stopped.", &failure)),
     };
-    page(&cluster, &ctx, &meta, draft, Some(notice)).await
+    page(&ctx, draft, Some(notice)).await
 }
 
 /// Guards against stopping the wrong scope. The submitted scope must match the one on the button,
@@ -93,8 +87,7 @@ fn check_confirmation(fields: &CsrfForm, scope: &str) -> Result<(), RpcError> {
 }
 
 async fn engage(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    ctx: &PageContext,
     fields: &CsrfForm,
     draft: &Draft,
 ) -> Result<Notice, RpcError> {
@@ -112,7 +105,7 @@ async fn engage(
         ttl_seconds: 0,
         two_person: draft.two_person,
     };
-    let response = cluster.call(meta, request).await?;
+    let response = ctx.call(request).await?;
     let effective_mode = response.halt.as_ref().map_or(mode, admin::Halt::mode);
     let [result_text, _] = engaged_messages(effective_mode, mode, "");
     let missing = not_confirmed(&response.nodes, response.halt_epoch);
@@ -130,7 +123,7 @@ async fn engage(
     })
 }
 
-async fn release(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> Notice {
+async fn release(ctx: &PageContext, fields: &CsrfForm) -> Notice {
     let scope = fields.text("scope");
     let request = admin::HaltsReleaseRequest {
         request_id: fields.request_id(),
@@ -138,7 +131,7 @@ async fn release(cluster: &RpcClient, meta: &RequestMeta, fields: &CsrfForm) -> 
         justification: fields.text("justification"),
         incident_id: String::new(),
     };
-    match cluster.call(meta, request).await {
+    match ctx.call(request).await {
         Ok(response) => {
             let [result_text, _] = released_messages(response.needs_second_approver);
             let missing = not_confirmed(&response.nodes, response.halt_epoch);
@@ -164,32 +157,28 @@ fn unconfirmed_message(scope: &str, action: &str, missing: &[u64]) -> String {
 }
 
 async fn page(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     draft: Draft,
     notice: Option<Notice>,
 ) -> Response {
-    let body = body(cluster, ctx, meta, draft).await;
+    let body = body(ctx, draft).await;
     ctx.page(STOP_TITLE, Refresh::Every(REFRESH_INTERVAL_SECS), notice, body)
 }
 
 async fn body(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     mut draft: Draft,
 ) -> Result<Html, RpcError> {
     if let Some(organization) = ctx.organization().filter(|_| draft.scope.is_empty()) {
         draft.scope = format!("org/{organization}");
     }
-    let response = cluster.call(meta, admin::HaltsListRequest::default()).await?;
+    let response = ctx.call(admin::HaltsListRequest::default()).await?;
     let halts = response
         .halts
         .iter()
         .map(|halt| active_halt(ctx, halt, &response.nodes));
     let covers = match ctx.can_call(Rpc::HaltsEngage) {
-        true => covers(cluster, meta, &draft.scope).await,
+        true => covers(ctx, &draft.scope).await,
         false => None,
     };
     let more = (!response.next_page_token.is_empty()).then(|| {
@@ -279,7 +268,7 @@ fn form(ctx: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
 
 /// Describes how many sessions a halt of this scope would affect. Returns `None` if they cannot be
 /// counted.
-async fn covers(cluster: &RpcClient, meta: &RequestMeta, scope: &str) -> Option<String> {
+async fn covers(ctx: &PageContext, scope: &str) -> Option<String> {
     let listed = match scope.split('/').collect::<Vec<_>>().as_slice() {
         [GLOBAL] => String::new(),
         ["org", _] | ["org", _, "agent", _] => scope.to_owned(),
@@ -291,7 +280,7 @@ async fn covers(cluster: &RpcClient, meta: &RequestMeta, scope: &str) -> Option<
         page_size: COUNTED_SESSIONS_MAX,
         ..Default::default()
     };
-    let response = cluster.call(meta, request).await.ok()?;
+    let response = ctx.call(request).await.ok()?;
     let sessions = response.sessions.len();
     let mut agents: Vec<_> = response
         .sessions

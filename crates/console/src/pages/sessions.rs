@@ -1,8 +1,7 @@
 //! Lists sessions, shows one session, and lets operators pause, resume, reset or terminate it.
 
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::response::Response;
-use gateway::{RequestMeta, RpcClient};
 use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::{SessionState, SessionStatus};
@@ -17,10 +16,8 @@ use crate::layout::{Notice, Refresh, action_button, dollars, property_list, fiel
 const PAGE_SIZE: u32 = 50;
 
 pub async fn list(
-    State(cluster): State<RpcClient>,
     query: QueryParams,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     let (scope, status) = (query_param(&query, "scope"), query_param(&query, "status"));
     let request = admin::SessionsListRequest {
@@ -33,7 +30,7 @@ pub async fn list(
         page_size: PAGE_SIZE,
         page_token: query_param(&query, "after"),
     };
-    let body = cluster.call(&meta, request).await.map(|response| {
+    let body = ctx.call(request).await.map(|response| {
         let target = url("/console/sessions")
             .query("scope", &scope)
             .query("status", &status);
@@ -119,31 +116,26 @@ fn status(session: &SessionState) -> Html {
 }
 
 pub async fn show(
-    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
-    page(&cluster, &ctx, &meta, &id, None).await
+    page(&ctx, &id, None).await
 }
 
 pub async fn submit(
-    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
     ctx: PageContext,
-    meta: RequestMeta,
     fields: CsrfForm,
 ) -> Response {
-    let notice = match apply_action(&cluster, &meta, &id, &fields).await {
+    let notice = match apply_action(&ctx, &id, &fields).await {
         Ok(message) => Notice::success(message),
         Err(failure) => Notice::change_failed("Could not change the session.", &failure),
     };
-    page(&cluster, &ctx, &meta, &id, Some(notice)).await
+    page(&ctx, &id, Some(notice)).await
 }
 
 async fn apply_action(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    ctx: &PageContext,
     id: &str,
     fields: &CsrfForm,
 ) -> Result<&'static str, RpcError> {
@@ -156,7 +148,7 @@ async fn apply_action(
                 session_id,
                 justification,
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("The session is paused. It cannot make calls until it is resumed.")
         }
         "resume" => {
@@ -165,7 +157,7 @@ async fn apply_action(
                 session_id,
                 justification,
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("The session was resumed. Any call that was waiting for approval has been canceled.")
         }
         "terminate" => {
@@ -174,7 +166,7 @@ async fn apply_action(
                 session_id,
                 justification,
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("The session was terminated permanently.")
         }
         "clear" => {
@@ -184,7 +176,7 @@ async fn apply_action(
                 justification,
                 labels: Vec::new(),
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("The session's labels were cleared, including those stored on its agent.")
         }
         "reset" => {
@@ -194,7 +186,7 @@ async fn apply_action(
                 justification,
                 scope: String::new(),
             };
-            cluster.call(meta, request).await?;
+            ctx.call(request).await?;
             Ok("The circuit breaker was reset, and the session can continue.")
         }
         _ => Err(ValidationError::new("act", "is required").into()),
@@ -202,16 +194,14 @@ async fn apply_action(
 }
 
 async fn page(
-    cluster: &RpcClient,
     ctx: &PageContext,
-    meta: &RequestMeta,
     id: &str,
     notice: Option<Notice>,
 ) -> Response {
     let request = admin::SessionsGetRequest {
         session_id: id.to_owned(),
     };
-    let found = cluster.call(meta, request).await;
+    let found = ctx.call(request).await;
     let found = found.and_then(|response| response.session.ok_or_else(incomplete_response));
     ctx.page(
         "Session",

@@ -3,11 +3,10 @@
 //! Both `haltgate console` and an OIDC login produce a single-use sign-in link. Opening the link
 //! exchanges its secret for a session cookie.
 
-use axum::extract::{RawQuery, State};
+use axum::extract::RawQuery;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
-use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::{Code, RpcError};
 
@@ -32,12 +31,10 @@ pub fn link_secret(uri: &Uri) -> Option<&str> {
 /// Exchanges a sign-in link for a session cookie. The server has already authenticated the link's
 /// owner.
 pub async fn open_link(
-    State(cluster): State<RpcClient>,
     method: Method,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
     ctx: PageContext,
-    meta: RequestMeta,
 ) -> Response {
     let secret = query
         .as_deref()
@@ -62,8 +59,7 @@ pub async fn open_link(
         ];
         return standalone_page(StatusCode::OK, "Sign in", content);
     }
-    match cluster
-        .call(&meta, admin::CredentialsOpenConsoleRequest::default())
+    match ctx.call(admin::CredentialsOpenConsoleRequest::default())
         .await
     {
         Ok(opened) => {
@@ -77,13 +73,10 @@ pub async fn open_link(
 
 /// Ends the browser's console session.
 pub async fn sign_out_user(
-    State(cluster): State<RpcClient>,
     ctx: PageContext,
-    meta: RequestMeta,
     _: CsrfForm,
 ) -> Response {
-    match cluster
-        .call(&meta, admin::CredentialsLeaveConsoleRequest {})
+    match ctx.call(admin::CredentialsLeaveConsoleRequest {})
         .await
     {
         Ok(_) => {
