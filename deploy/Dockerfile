@@ -1,5 +1,5 @@
-# The image of a node: podman build -f deploy/Dockerfile -t haltgate .
-# BASE needs a C library, libgcc and libstdc++, and no shell.
+# Builds the container image: podman build -f deploy/Dockerfile -t haltgate .
+# BASE must provide a C library, libgcc and libstdc++. It does not need a shell.
 ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 
 FROM docker.io/library/rust:1-bookworm AS build
@@ -11,7 +11,7 @@ RUN install -D target/release/haltgate /image/usr/bin/haltgate && install -d /da
 
 FROM ${BASE}
 COPY --from=build /image /
-# The one place that it writes to: the root may be read-only.
+# The node writes only to this directory, so the root file system can be read-only.
 COPY --from=build --chown=65532:65532 /data /var/lib/haltgate
 USER 65532:65532
 VOLUME /var/lib/haltgate

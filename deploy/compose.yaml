@@ -1,15 +1,19 @@
-# Three nodes on one machine, watched by Prometheus, Alertmanager and Grafana. To try it: what three disks are for, one disk is not.
-# The image and the command come from `make dist`. Beside this file, the first time:
+# A three-node cluster on one machine, with Prometheus, Alertmanager and Grafana. Use it only for
+# evaluation, because replication does not protect data when all nodes share one disk.
+#
+# `make dist` builds the image and the `haltgate` binary. Before the first start, run these commands
+# in the directory that contains this file:
 #   haltgate pki init pki
 #   for n in 1 2 3; do haltgate pki issue --dir pki --name node-$n --host localhost --host node-$n node/$n; done
 #   haltgate pki issue --dir pki --name admin cluster/admin/root
 #   chmod 711 pki && chmod 644 pki/*.crt && sudo chown 65532 pki/node-*.key
 #   docker compose up --detach --wait
-# And as its admin:
+# Then connect as an admin:
 #   export HALTGATE_ENDPOINTS=localhost:9001,localhost:9002,localhost:9003
 #   export HALTGATE_CA=pki/ca.crt HALTGATE_CERT=pki/admin.crt HALTGATE_KEY=pki/admin.key
 #   haltgate status
-# Grafana: http://localhost:3000 (admin, admin). Prometheus: http://localhost:9090. Whom Alertmanager tells: prometheus/alertmanager.yml.
+# Grafana is at http://localhost:3000 (user admin, password admin), and Prometheus is at
+# http://localhost:9090. Configure alert receivers in prometheus/alertmanager.yml.
 name: haltgate
 
 x-node: &node
@@ -17,18 +21,18 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   restart: unless-stopped
-  # As long as it may take to hand leadership on, and to end what is under way.
+  # Allows time to transfer leadership and to finish in-flight requests.
   stop_grace_period: 40s
 
 x-settings: &settings
-  # All is said in variables.
+  # All settings come from environment variables, so the configuration file is empty.
   HALTGATE_CONFIG: /dev/null
   HALTGATE_NODE_DATA_DIR: /var/lib/haltgate
   HALTGATE_TLS_CA: /pki/ca.crt
   HALTGATE_LISTEN_HTTP: 0.0.0.0:9091
   HALTGATE_LISTEN_HTTPS: 0.0.0.0:8443
   HALTGATE_CLUSTER_BOOTSTRAP: "true"
-  # `grpc` is where the clients of this machine find a node.
+  # `grpc` is the address at which clients on the host reach the node.
   HALTGATE_CLUSTER_MEMBERS: |
     [
       { id = 1, grpc = "localhost:9001", peer = "node-1:9001", http = "node-1:9091" },

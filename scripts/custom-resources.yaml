@@ -1,4 +1,5 @@
-# What the chart may write in the `spec` of resources that are not Kubernetes' own, as JSON Schemas: scripts/chart refuses anything else.
+# JSON Schemas for the `spec` of each custom resource that the Helm chart creates. scripts/chart
+# rejects any resource or field that is not listed here.
 cert-manager.io/v1/Issuer:
   additionalProperties: false
   minProperties: 1
@@ -58,7 +59,7 @@ monitoring.coreos.com/v1/ServiceMonitor:
     jobLabel: *text
     selector:
       additionalProperties: false
-      properties: { matchLabels: &words { type: object, additionalProperties: { type: string } } }
+      properties: { matchLabels: &stringMap { type: object, additionalProperties: { type: string } } }
     endpoints:
       type: array
       minItems: 1
@@ -83,4 +84,4 @@ monitoring.coreos.com/v1/PrometheusRule:
             items:
               additionalProperties: false
               required: [expr]
-              properties: { record: *text, alert: *text, expr: *text, for: *text, labels: *words, annotations: *words }
+              properties: { record: *text, alert: *text, expr: *text, for: *text, labels: *stringMap, annotations: *stringMap }

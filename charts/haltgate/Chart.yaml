@@ -1,6 +1,6 @@
 apiVersion: v2
 name: haltgate
-description: A cluster that decides, before it runs, whether an AI agent's tool call may run
+description: A cluster that allows, denies or requires approval for AI agent tool calls
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -1,41 +1,48 @@
-# Nodes: 1, 3, 5 or 7. Three go on when one is lost, five when two are.
+# The number of nodes: 1, 3, 5 or 7. Three nodes tolerate one failure, and five tolerate two.
 replicas: 3
 
-# RollingUpdate: what you change reaches one node after the other. OnDelete: each when you delete its pod, at an hour that you choose.
+# RollingUpdate applies changes to one node at a time. OnDelete applies them to a node only when you
+# delete its pod.
 updateStrategy: RollingUpdate
 
 image:
   repository: haltgate
-  # The chart's appVersion where this is empty.
+  # Defaults to the chart's appVersion.
   tag: ""
-  # Names of secrets for a private registry.
+  # The names of Secrets with credentials for a private registry.
   pullSecrets: []
 
 tls:
-  # Who signs certificates, by cert-manager: the name of an Issuer. Empty: an authority that the chart makes.
-  # Whoever it signs for may be anybody here, so it should sign for Haltgate alone.
+  # The name of a cert-manager Issuer. If it is empty, the chart creates a CA. Use an Issuer that is
+  # dedicated to Haltgate, because anyone who can request certificates from it can assume any
+  # Haltgate identity.
   issuer: ""
-  # A secret with your own certificates, in the place of cert-manager's: README.md says what is in it.
+  # The name of a Secret with your own certificates, to use instead of cert-manager. See "Use your
+  # own certificates" in README.md.
   secret: ""
-  # Further names under which agents reach the nodes, such as haltgate.example.com.
+  # Additional DNS names for the node certificates, such as haltgate.example.com.
   hosts: []
 
-# Further settings of each node, in TOML, as docs/reference/configuration.md has them.
+# Additional configuration for every node, in TOML. See docs/reference/configuration.md.
 config: |
   [log]
   format = "json"
 
-# Names of secrets with the files that `config` names, of channels or a provider: each key is a file beside the settings.
+# The names of Secrets with files that `config` refers to, such as the secrets of notification
+# channels or an OIDC provider. Each key is mounted as a file next to the configuration file.
 configSecrets: []
 
 storage:
   size: 20Gi
-  # The cluster's default class where this is empty. Each verdict waits for this disk: take a fast one.
+  # The StorageClass. If it is empty, the cluster's default is used. Choose fast storage, because
+  # every verdict waits for a disk write.
   class: ""
 
-# A CronJob that runs `haltgate backup`, each time into a new folder. It removes none: that is yours to do.
+# A CronJob that runs `haltgate backup`. Each run writes a new directory. You must delete old
+# backups yourself.
 backup:
-  # The name of a PersistentVolumeClaim of yours, on other disks than the nodes'. Empty: no backups.
+  # The name of an existing PersistentVolumeClaim, which should not share disks with the nodes. If
+  # it is empty, backups are disabled.
   claim: ""
   schedule: "17 2 * * *"
 
@@ -46,35 +53,41 @@ resources:
   limits:
     memory: 4Gi
 
-# Hosts that may run a node. No two nodes share one while there is another.
+# Selects the hosts that may run a node. Nodes share a host only if no other host is eligible.
 nodeSelector: {}
 tolerations: []
 
-# How agents reach the HTTPS port (8443): LoadBalancer opens it to those outside.
+# The Service for the HTTPS port (8443). Use LoadBalancer to expose it outside the cluster.
 https:
   type: ClusterIP
   annotations: {}
 
-# Ways in from outside, on port 443 of a proxy that leaves TLS to the nodes: they check certificates themselves.
+# External access through port 443 of a TLS passthrough proxy. The proxy must not terminate TLS,
+# because the nodes verify client certificates themselves.
 passthrough:
-  # A host for each port, such as grpc.haltgate.example.com, because the proxy sees nothing else. Empty: no way in to that port.
+  # The host name for the gRPC port, such as grpc.haltgate.example.com. If it is empty, the port is
+  # not exposed. Each port needs its own host name, because the proxy routes by SNI.
   grpc: ""
-  # The console's links begin with this one.
+  # The host name for the HTTPS port. Links to the console also use it.
   https: ""
-  # The class of an ingress-nginx that runs with --enable-ssl-passthrough. Empty: no Ingress.
+  # The class of an ingress-nginx controller that runs with --enable-ssl-passthrough. If it is
+  # empty, no Ingress is created.
   ingressClassName: ""
-  # Gateways with a TLS listener in mode Passthrough, such as { name: public, namespace: gateways }, for a TLSRoute (Gateway API 1.5).
+  # The Gateways to which TLSRoutes are attached (Gateway API 1.5), such as
+  # { name: public, namespace: gateways }. Each needs a TLS listener in Passthrough mode.
   parentRefs: []
 
 networkPolicy:
   enabled: true
-  # Who may ask, as peers of a NetworkPolicy. Empty: everybody who has a certificate or a key.
+  # The NetworkPolicy peers that may connect to the gRPC and HTTPS ports. If it is empty, any source
+  # may connect. Clients always need a certificate or an API key.
   from: []
 
-# What the Prometheus operator reads: a ServiceMonitor, and the alerts as a PrometheusRule.
 monitoring:
+  # Creates a ServiceMonitor and a PrometheusRule with the alerts, for the Prometheus Operator.
   enabled: false
-  # What your Prometheus selects by, such as release: prometheus.
+  # The labels by which your Prometheus selects these resources, such as release: prometheus.
   labels: {}
-  # A ConfigMap for the sidecar of Grafana, labelled grafana_dashboard: "1". The sidecar has to search this namespace.
+  # Creates a ConfigMap with the dashboards, labeled grafana_dashboard: "1". Grafana's sidecar must
+  # be configured to search this namespace.
   dashboards: false

@@ -1,4 +1,5 @@
-# Whom alerts reach. Put your own receiver in the place of this one, which is an example and has nobody behind it.
+# An example Alertmanager configuration. The webhook is a placeholder: replace it with your own
+# receiver.
 route:
   receiver: on-call
   group_by: [cluster, alertname]

@@ -1,4 +1,5 @@
-# For deploy/compose.yaml; of a Prometheus of your own, the parts that the alerts count on.
+# The Prometheus configuration for deploy/compose.yaml. If you run your own Prometheus server, copy
+# the job name and the intervals, because the alerts depend on them.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

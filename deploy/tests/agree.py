@@ -1,5 +1,9 @@
 #!/usr/bin/env python3
-"""Alerts, their tests, runbooks and dashboards agree with docs/reference/metrics.md and with each other. Prints all that does not."""
+"""Checks that the alerts, their tests, the runbooks and the dashboards are consistent.
+
+Every metric, label and label value that they use must be in docs/reference/metrics.md, and every
+alert must have a test and a runbook. The script prints all problems that it finds.
+"""
 import re
 import sys
 from pathlib import Path
@@ -14,18 +18,19 @@ import dashboards  # noqa: E402
 
 METRICS = (ROOT / "docs/reference/metrics.md").read_text()
 RUNBOOKS = ROOT / "docs/runbooks"
-# What Prometheus adds to each series of a target.
-TARGET = {"job", "instance", "cluster"}
+RUNBOOK_SECTIONS = ["Symptoms", "Impact", "Diagnosis", "Remedy", "Verification"]
+# The labels that Prometheus adds to every series of a target.
+TARGET_LABELS = {"job", "instance", "cluster"}
 
-wrong: list[str] = []
+problems: list[str] = []
 
 
 def quoted(cell: str) -> set[str]:
     return set(re.findall(r"`([^`]+)`", cell))
 
 
-def documented() -> tuple[dict[str, set[str]], dict[str, set[str]]]:
-    """Gives the labels of each series, and the values of each label whose values are all written out."""
+def documented() -> tuple[dict[str, set[str]], dict[tuple[str, str], set[str]]]:
+    """Returns the labels of each series, and the values of each (series, label) that lists them."""
     series, values = {"up": set()}, {}
     for row in re.findall(r"^\| (`.+) \|$", METRICS, re.M):
         cells = row.split(" | ")
@@ -34,17 +39,18 @@ def documented() -> tuple[dict[str, set[str]], dict[str, set[str]]]:
             series[name] = labels
             if cells[1] == "histogram":
                 series |= {f"{name}_bucket": labels | {"le"}, f"{name}_count": labels, f"{name}_sum": labels}
-        elif len(cells) == 2 and quoted(cells[0]) <= {"port", "reason", "limit", "outcome", "kind", "decision", "mode", "adapter", "verdict", "database"}:
-            values |= {label: quoted(cells[1]) for label in quoted(cells[0])}
+        elif len(cells) == 3 and cells[2].startswith("`"):
+            [label] = quoted(cells[1])
+            values |= {(name, label): quoted(cells[2]) for name in quoted(cells[0])}
     return series, values
 
 
 SERIES, VALUES = documented()
 
 
-def check(where: str, expression: str, text: str = "") -> None:
-    """Every metric, label and value of an expression is documented; so is every label that a text shows."""
-    known = set(TARGET)
+def check(context: str, expression: str, text: str = "") -> None:
+    """Checks the metrics, labels and values in an expression, and the labels that `text` uses."""
+    known = set(TARGET_LABELS)
     grouped = re.findall(r"\$labels\.(\w+)", text)
 
     def visit(node: promql.Expr) -> None:
@@ -56,18 +62,19 @@ def check(where: str, expression: str, text: str = "") -> None:
         if not isinstance(node, promql.VectorSelector):
             return
         if node.name not in SERIES:
-            wrong.append(f"{where}: docs/reference/metrics.md has no {node.name}")
+            problems.append(f"{context}: {node.name} is not in docs/reference/metrics.md")
             return
         known.update(SERIES[node.name])
         for matcher in node.matchers.matchers:
-            if matcher.name not in SERIES[node.name] | TARGET:
-                wrong.append(f"{where}: {node.name} has no label {matcher.name}")
-            for value in matcher.value.split("|") if matcher.name in VALUES else ():
-                if value not in VALUES[matcher.name]:
-                    wrong.append(f"{where}: {matcher.name} is never {value}")
+            if matcher.name not in SERIES[node.name] | TARGET_LABELS:
+                problems.append(f"{context}: {node.name} has no label {matcher.name}")
+            values = VALUES.get((node.name, matcher.name))
+            for value in matcher.value.split("|") if values else ():
+                if value not in values:
+                    problems.append(f"{context}: {value} is not a documented value of the label {matcher.name}")
 
     promql.walk(promql.parse(expression), visit)
-    wrong.extend(f"{where}: no metric in it has a label {label}" for label in set(grouped) - known)
+    problems.extend(f"{context}: no metric in the expression has the label {label}" for label in set(grouped) - known)
 
 
 rules = [rule for group in yaml.safe_load((ROOT / "deploy/prometheus/alerts.yaml").read_text())["groups"] for rule in group["rules"]]
@@ -86,34 +93,34 @@ for test in tests:
 
 for name, alert in alerts.items():
     if alert["labels"].get("severity") not in ("page", "ticket"):
-        wrong.append(f"{name}: severity is page or ticket")
+        problems.append(f"{name}: the severity must be page or ticket")
     page = ROOT / alert["annotations"]["runbook_url"]
     if page.parent != RUNBOOKS or not page.is_file() or f"`{name}`" not in page.read_text():
-        wrong.append(f"{name}: no runbook, or one that does not name it: {alert['annotations']['runbook_url']}")
-    asked = [(test, ask) for test in tests for ask in test["promql_expr_test"] if f'"{name}"' in ask["expr"]]
-    if not any(ask["exp_samples"] for _, ask in asked):
-        wrong.append(f"{name}: no test in which it fires")
-    if not any(not ask["exp_samples"] or 'cluster="good"' in str(test) for test, ask in asked):
-        wrong.append(f"{name}: no test in which it stays quiet")
+        problems.append(f"{name}: {alert['annotations']['runbook_url']} is missing or does not mention the alert")
+    cases = [(test, case) for test in tests for case in test["promql_expr_test"] if f'"{name}"' in case["expr"]]
+    if not any(case["exp_samples"] for _, case in cases):
+        problems.append(f"{name}: add a test in which the alert fires")
+    if not any(not case["exp_samples"] or 'cluster="good"' in str(test) for test, case in cases):
+        problems.append(f"{name}: add a test in which the alert does not fire")
 
-scenes = (ROOT / "deploy/tests/live.py").read_text()
-followed = "".join(test.read_text() for test in (ROOT / "chaos/tests/proc").glob("*.rs"))
+scenarios = (ROOT / "deploy/tests/live.py").read_text()
+process_tests = "".join(test.read_text() for test in (ROOT / "chaos/tests/proc").glob("*.rs"))
 for page in RUNBOOKS.glob("*.md"):
     text = page.read_text()
-    if f'\n    "{page.stem}": (' not in scenes and f'"docs/runbooks/{page.name}"' not in followed:
-        wrong.append(f"{page.name}: no test runs its commands: give it a state in deploy/tests/live.py")
-    wrong.extend(f"{page.name}: no alert {name}" for name in set(re.findall(r"`(Haltgate\w+)`", text)) - set(alerts))
-    parts = re.findall(r"^\*\*(\w+)", text, re.M)
-    if parts != ["Symptom", "Impact", "Check", "Act", "Verify"]:
-        wrong.append(f"{page.name}: symptom, impact, check, act, verify, in this order; not {parts}")
+    if f'\n    "{page.stem}": (' not in scenarios and f'"docs/runbooks/{page.name}"' not in process_tests:
+        problems.append(f"{page.name}: no test runs its commands; add a scenario to deploy/tests/live.py")
+    problems.extend(f"{page.name}: the alert {name} does not exist" for name in set(re.findall(r"`(Haltgate\w+)`", text)) - set(alerts))
+    sections = re.findall(r"^## (.+)", text, re.M)
+    if sections != RUNBOOK_SECTIONS:
+        problems.append(f"{page.name}: expected the sections {RUNBOOK_SECTIONS}, but found {sections}")
 
-for path, written in dashboards.files().items():
-    if not path.exists() or path.read_text() != written:
-        wrong.append(f"{path.name}: run deploy/grafana/dashboards.py")
+for path, generated in dashboards.files().items():
+    if not path.exists() or path.read_text() != generated:
+        problems.append(f"{path.name} is out of date; run deploy/grafana/dashboards.py")
 for name, panels in dashboards.DASHBOARDS.items():
-    for title, _, lines in panels:
-        for expression in lines.values():
-            check(f"dashboard {name}, {title}", dashboards.of_cluster(expression))
+    for title, _, queries in panels:
+        for expression in queries.values():
+            check(f"dashboard {name}, {title}", dashboards.filter_by_cluster(expression))
 
-print("\n".join(wrong) or f"{len(alerts)} alerts, {len(tests)} tests, {len(list(RUNBOOKS.glob('*.md')))} runbooks agree")
-sys.exit(bool(wrong))
+print("\n".join(problems) or f"{len(alerts)} alerts, {len(tests)} tests and {len(list(RUNBOOKS.glob('*.md')))} runbooks are consistent")
+sys.exit(bool(problems))

@@ -6,9 +6,9 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 class Hook(BuildHookInterface):
     def initialize(self, version, build_data):
-        # Where it runs: on the C library of the machine that built it, or a newer one.
+        # The binary requires the glibc version of the build machine or a newer one.
         libc = platform.libc_ver()[1].replace(".", "_")
         build_data.update({"pure_python": False, "tag": f"py3-none-manylinux_{libc}_{platform.machine()}"})
-        # File by file: of folders hatchling takes nothing where there is no Python package.
+        # List each file, because hatchling skips directories that contain no Python package.
         shared = Path(self.root, "share")
         build_data["shared_data"] = {str(file): str(file.relative_to(self.root)) for file in sorted(shared.rglob("*")) if file.is_file()}

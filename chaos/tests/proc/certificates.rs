@@ -62,7 +62,7 @@ async fn renewed_certificate_is_reloaded_and_invalid_one_is_ignored() {
 fn replace_ca_runbook_works() {
     let mut cluster = Cluster::form(3, "");
     follow(&mut cluster, "docs/runbooks/replace-ca.md", |cluster, line| {
-        if !line.contains("the old one is over") {
+        if !line.contains("remove the old CA") {
             return;
         }
         for node in 1..=3 {

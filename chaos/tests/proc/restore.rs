@@ -210,7 +210,7 @@ async fn cluster_is_restored_from_last_surviving_node() {
     assert_eq!(quorum_backup.status.code(), Some(4), "{quorum_backup:?}");
 
     follow(&mut cluster, "docs/runbooks/quorum-lost.md", |_, _| ());
-    run_expecting(&cluster, "mv /backups/alone /backups/last", 0);
+    run_expecting(&cluster, "mv /backups/survivor /backups/last", 0);
     follow(&mut cluster, "docs/runbooks/restore.md", |_, _| ());
     let chain = new_chain(&cluster);
     assert!(

@@ -43,12 +43,12 @@ pub fn run_expecting(cluster: &Cluster, line: &str, code: i32) -> String {
 }
 
 /// Runs the commands of a runbook in order, and calls `before` ahead of each. The commands in the
-/// "Verify" section are retried until they succeed.
+/// "Verification" section are retried until they succeed.
 pub fn follow(cluster: &mut Cluster, page: &str, mut before: impl FnMut(&Cluster, &str)) {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap();
     let (mut is_code, mut verifies) = (false, false);
     for line in text.lines() {
-        verifies |= line.starts_with("**Verify");
+        verifies |= line.starts_with("## Verification");
         is_code ^= line.starts_with("```");
         if !is_code || line.starts_with("```") {
             continue;

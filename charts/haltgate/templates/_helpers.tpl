@@ -19,22 +19,22 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 
-{{- /* (list $ id): where the others and clients find a node, wherever its pod runs. */ -}}
+{{- /* The stable DNS name of a node, for peers and clients. Arguments: (list $ id). */ -}}
 {{- define "haltgate.host" -}}
 {{- $ := index . 0 -}}
 {{- $name := include "haltgate.name" $ -}}
 {{ $name }}-{{ index . 1 }}.{{ $name }}-nodes.{{ $.Release.Namespace }}.svc
 {{- end -}}
 
-{{- /* The ids of the nodes, as words of a list: 1 2 3. */ -}}
+{{- /* The node IDs, separated by spaces, such as "1 2 3". */ -}}
 {{- define "haltgate.ids" -}}
 {{- untilStep 1 (add1 .Values.replicas | int) 1 | join " " -}}
 {{- end -}}
 
-{{- /* What every pod has, whoever runs in it. */ -}}
+{{- /* The pod settings that nodes and jobs share. */ -}}
 {{- define "haltgate.pod" -}}
 automountServiceAccountToken: false
-# Variables that Kubernetes makes of services would be read as settings.
+# Haltgate would interpret the HALTGATE_* service link variables as configuration.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -69,7 +69,7 @@ securityContext:
     drop: [ALL]
 {{- end -}}
 
-{{- /* What the file of `config` cannot say, because it is one file for all nodes. HALTGATE_NODE_ID stands before it. */ -}}
+{{- /* Settings that are not in node.toml, which all nodes share. HALTGATE_NODE_ID must be defined first. */ -}}
 {{- define "haltgate.settings" -}}
 - name: HALTGATE_CONFIG
   value: /etc/haltgate/node.toml
@@ -83,7 +83,7 @@ securityContext:
   value: node-$(HALTGATE_NODE_ID).key
 {{- end -}}
 
-{{- /* (list $ node word…): a container that gives one command as an admin, in the name of that node. */ -}}
+{{- /* A container that runs one CLI command as the admin, with the given node's configuration. Arguments: (list $ id args...). */ -}}
 {{- define "haltgate.command" -}}
 {{- $ := first . -}}
 - name: node-{{ index . 1 }}
@@ -93,9 +93,9 @@ securityContext:
     - name: HALTGATE_NODE_ID
       value: {{ index . 1 | quote }}
     {{- include "haltgate.settings" $ | nindent 4 }}
-    # Seven, so that the leader is among them while the number changes.
+    # Lists all seven possible nodes, so that the leader is included while the cluster is resized.
     - name: HALTGATE_ENDPOINTS
-      value: {{ range $at := until 7 }}{{ gt $at 0 | ternary "," "" }}{{ include "haltgate.host" (list $ (add1 $at)) }}:9000{{ end }}
+      value: {{ range $index := until 7 }}{{ gt $index 0 | ternary "," "" }}{{ include "haltgate.host" (list $ (add1 $index)) }}:9000{{ end }}
     - name: HALTGATE_CA
       value: /etc/haltgate/ca.crt
     - name: HALTGATE_CERT
@@ -113,7 +113,7 @@ securityContext:
       mountPath: /etc/haltgate
 {{- end -}}
 
-{{- /* (list $ commands): the specification of a Job that gives them, each until it ends well. */ -}}
+{{- /* The spec of a Job that retries each command until it succeeds. Arguments: (list $ commands). */ -}}
 {{- define "haltgate.job" -}}
 {{- $ := first . -}}
 template:
@@ -131,24 +131,24 @@ template:
       {{- include "haltgate.volume" (list $ "admin") | nindent 6 }}
 {{- end -}}
 
-{{- /* (list $ names…): the configuration, and the certificates of those names. */ -}}
+{{- /* A volume with node.toml and the named certificates. Arguments: (list $ names...). */ -}}
 {{- define "haltgate.volume" -}}
 {{- $ := first . -}}
-{{- $own := $.Values.tls.secret -}}
+{{- $userSecret := $.Values.tls.secret -}}
 - name: settings
   projected:
     defaultMode: 0440
     sources:
       - configMap:
           name: {{ include "haltgate.name" $ }}
-      {{- range $at, $name := rest . }}
+      {{- range $index, $name := rest . }}
       - secret:
-          name: {{ $own | default (printf "%s-%s" (include "haltgate.name" $) $name) }}
+          name: {{ $userSecret | default (printf "%s-%s" (include "haltgate.name" $) $name) }}
           items:
-            {{- if eq $at 0 }}
+            {{- if eq $index 0 }}
             - { key: ca.crt, path: ca.crt }
             {{- end }}
-            - { key: {{ empty $own | ternary "tls" $name }}.crt, path: {{ $name }}.crt }
-            - { key: {{ empty $own | ternary "tls" $name }}.key, path: {{ $name }}.key }
+            - { key: {{ empty $userSecret | ternary "tls" $name }}.crt, path: {{ $name }}.crt }
+            - { key: {{ empty $userSecret | ternary "tls" $name }}.key, path: {{ $name }}.key }
       {{- end }}
 {{- end -}}

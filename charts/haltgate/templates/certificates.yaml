@@ -3,7 +3,7 @@
 {{- $labels := include "haltgate.labels" . | nindent 4 }}
 {{- $issuer := .Values.tls.issuer | default (print $name "-ca") }}
 {{- if not .Values.tls.issuer }}
-# The authority: whoever it signs for may be anybody in this cluster.
+# The cluster's CA. Anyone who can request certificates from it can assume any Haltgate identity.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -60,7 +60,7 @@ spec:
   issuerRef: { kind: Issuer, name: {{ $issuer }} }
 {{- end }}
 ---
-# Who the chart is when it takes nodes in and removes them, and you until you have a certificate of your own.
+# The admin certificate. The chart's jobs use it, and you can use it until you have your own.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

@@ -8,7 +8,7 @@ metadata:
     grafana_dashboard: "1"
 data:
   {{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}
-  # The sidecar puts the files of all charts into one folder.
+  # The prefix avoids name conflicts, because the sidecar stores all dashboards in one directory.
   haltgate-{{ base $path }}: |
     {{- $.Files.Get $path | trim | nindent 4 }}
   {{- end }}

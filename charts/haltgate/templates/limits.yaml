@@ -1,6 +1,6 @@
 {{- $name := include "haltgate.name" . -}}
 {{- if gt (int .Values.replicas) 1 }}
-# A host is emptied only while all others decide.
+# A pod may be evicted only while all other nodes are ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -32,7 +32,7 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "haltgate.selector" . | nindent 14 }}
-    # Probes and metrics: they ask for no identity, and tell no content.
+    # The probe and metrics port is unauthenticated and exposes no tenant data.
     - ports: [{ port: http }]
     - ports: [{ port: grpc }, { port: https }]
       {{- with .Values.networkPolicy.from }}

@@ -1,4 +1,4 @@
-{{- /* A node that is new joins once it runs; one that goes is removed before its pod does. Both are an admin's commands. */ -}}
+{{- /* Jobs that change the membership. New nodes join after they start, and surplus nodes are removed before their pods stop. */ -}}
 {{- $name := include "haltgate.name" . }}
 {{- $joins := list }}
 {{- range $id := include "haltgate.ids" . | splitList " " }}
@@ -8,7 +8,8 @@
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # A Job cannot be changed: another one has another name. Whoever is a member already is told so.
+  # Jobs are immutable, so the name includes a hash of the spec. Joining again has no effect on an
+  # existing member.
   name: {{ $name }}-join-{{ sha256sum $job | trunc 8 }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
@@ -17,7 +18,7 @@ spec:
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
 {{- if gt $running (int .Values.replicas) }}
 {{- if eq (int .Values.replicas) 1 }}
-{{- fail "replicas: a cluster does not shrink to one node: what that one loses would be lost. Three are the fewest" }}
+{{- fail "replicas: cannot scale down to 1 node, because its data would no longer be replicated; use at least 3" }}
 {{- end }}
 {{- $removals := list }}
 {{- range $id := untilStep $running (int .Values.replicas) -1 }}

@@ -7,7 +7,7 @@ metadata:
   name: {{ $name }}
   labels: {{- $labels }}
 spec:
-  # The alerts ask for the job `haltgate`, whatever the release is called.
+  # The alerts require the job name `haltgate`, regardless of the release name.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:

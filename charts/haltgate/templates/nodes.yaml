@@ -8,10 +8,10 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
-  # The pod haltgate-1 is node 1: the number is the node's id.
+  # A pod's ordinal is its node ID, so haltgate-1 is node 1.
   ordinals:
     start: 1
-  # All at once: a cluster forms, and comes back, only together.
+  # Pods must start in parallel, because a node cannot become ready without its peers.
   podManagementPolicy: Parallel
   updateStrategy:
     type: {{ .Values.updateStrategy }}
@@ -52,7 +52,7 @@ spec:
             - name: HALTGATE_LISTEN_HTTPS
               value: 0.0.0.0:8443
             {{- with .Values.passthrough.https }}
-            # No browser outside finds a node by the node's own name.
+            # Browsers outside the Kubernetes cluster cannot resolve the node's own DNS name.
             - name: HALTGATE_CONSOLE_URL
               value: https://{{ . }}
             {{- end }}
@@ -63,24 +63,25 @@ spec:
             - { name: peer, containerPort: 9001 }
             - { name: http, containerPort: 9091 }
             - { name: https, containerPort: 8443 }
-          # It has read its log, and listens: up to ten minutes.
+          # Allows up to ten minutes for the node to read its Raft log and start listening.
           startupProbe:
             httpGet: { path: /livez, port: http }
             periodSeconds: 2
             failureThreshold: 300
-          # It takes part. Only one whose Raft has ended is started again: without a quorum a restart mends nothing.
+          # Fails only if Raft has stopped. It passes without a quorum, which a restart cannot fix.
           livenessProbe:
             httpGet: { path: /livez, port: http }
             periodSeconds: 10
             timeoutSeconds: 5
-          # It can decide: agents are sent to it.
+          # The Services route calls to a node only while it is ready to decide them.
           readinessProbe:
             httpGet: { path: /readyz, port: http }
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
           {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
-          # Time for the services to send nobody here any more. SIGTERM then hands leadership on and ends what is under way.
+          # Gives the Services time to stop routing to this pod. On SIGTERM, the node then transfers
+          # leadership and finishes in-flight requests.
           lifecycle:
             preStop:
               sleep: { seconds: 5 }

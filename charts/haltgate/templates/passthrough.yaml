@@ -1,19 +1,19 @@
 {{- $name := include "haltgate.name" . -}}
-{{- $ways := list }}
+{{- $routes := list }}
 {{- with .Values.passthrough }}
-{{- if .grpc }}{{ $ways = append $ways (dict "port" "grpc" "host" .grpc "service" $name "number" 9000) }}{{ end }}
-{{- if .https }}{{ $ways = append $ways (dict "port" "https" "host" .https "service" (print $name "-https") "number" 8443) }}{{ end }}
+{{- if .grpc }}{{ $routes = append $routes (dict "port" "grpc" "host" .grpc "service" $name "number" 9000) }}{{ end }}
+{{- if .https }}{{ $routes = append $routes (dict "port" "https" "host" .https "service" (print $name "-https") "number" 8443) }}{{ end }}
 {{- $proxy := or .ingressClassName .parentRefs }}
-{{- if and $ways (not $proxy) }}
-{{- fail "passthrough: a host alone is no way in: say by which proxy, in ingressClassName or parentRefs" }}
-{{- else if and $proxy (not $ways) }}
-{{- fail "passthrough: a proxy finds nodes by a host: say which, in grpc, https or both" }}
+{{- if and $routes (not $proxy) }}
+{{- fail "passthrough: a host name is set, but no proxy is; set passthrough.ingressClassName or passthrough.parentRefs" }}
+{{- else if and $proxy (not $routes) }}
+{{- fail "passthrough: a proxy is set, but no host name is; set passthrough.grpc, passthrough.https or both" }}
 {{- else if and .grpc (eq .grpc .https) }}
-{{- fail "passthrough: grpc and https need two hosts: a proxy that does not end TLS cannot tell them apart by anything else" }}
+{{- fail "passthrough: grpc and https must have different host names, because a TLS passthrough proxy can route only by host name (SNI)" }}
 {{- end }}
-{{- /* What controllers call their class that do not know the annotation below: they would end TLS. */ -}}
+{{- /* The controllers of these classes ignore the ssl-passthrough annotation and would terminate TLS. */ -}}
 {{- if has .ingressClassName (list "alb" "azure-application-gateway" "cilium" "contour" "gce" "gce-internal" "haproxy" "istio" "kong" "openshift-default" "traefik") }}
-{{- fail (printf "passthrough.ingressClassName: %s would end TLS, and nodes would see no certificate. Take the class of an ingress-nginx, or a Gateway in parentRefs" .ingressClassName) }}
+{{- fail (printf "passthrough.ingressClassName: %s would terminate TLS, so the nodes would not receive client certificates; use an ingress-nginx class, or a Gateway in passthrough.parentRefs" .ingressClassName) }}
 {{- end }}
 {{- if .ingressClassName }}
 apiVersion: networking.k8s.io/v1
@@ -23,12 +23,13 @@ metadata:
   labels:
     {{- include "haltgate.labels" $ | nindent 4 }}
   annotations:
-    # No backend-protocol beside it: a controller that may not pass TLS through then reaches no node, instead of reading what agents send.
+    # backend-protocol is deliberately not set. If passthrough is disabled in the controller,
+    # connections then fail, and the controller cannot relay decrypted agent traffic.
     nginx.ingress.kubernetes.io/ssl-passthrough: "true"
 spec:
   ingressClassName: {{ .ingressClassName }}
   rules:
-    {{- range $ways }}
+    {{- range $routes }}
     - host: {{ .host }}
       http:
         paths:
@@ -41,7 +42,7 @@ spec:
     {{- end }}
 {{- end }}
 {{- if .parentRefs }}
-{{- range $ways }}
+{{- range $routes }}
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: TLSRoute

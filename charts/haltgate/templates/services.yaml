@@ -1,5 +1,5 @@
 {{- $name := include "haltgate.name" . -}}
-# How nodes find each other, ready or not.
+# The headless Service for peer discovery. It includes nodes that are not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -17,7 +17,7 @@ spec:
     - { name: peer, port: 9001 }
     - { name: http, port: 9091 }
 ---
-# Agents and people with a certificate.
+# The gRPC API, for agents and users with a client certificate.
 apiVersion: v1
 kind: Service
 metadata:
@@ -30,7 +30,7 @@ spec:
   ports:
     - { name: grpc, port: 9000 }
 ---
-# Agents that speak HTTP and JSON, with a key or a certificate.
+# The HTTP API, for agents with an API key or a client certificate.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,5 @@
-# For each alert a cluster `bad`, where it fires, and a cluster `good`, which comes near and stays quiet.
+# Unit tests for the alerts. Each alert must fire for the cluster `bad` and must not fire for the
+# cluster `good`, which is close to the threshold.
 rule_files: [../alerts.yaml]
 evaluation_interval: 1m
 tests:
@@ -9,7 +10,7 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 20m, exp_samples: []}
       - {expr: 'count(ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
-  # One node of the good cluster decides.
+  # One node of `good` is ready.
   - name: HaltgateNoVerdicts
     interval: 1m
     input_series:
@@ -21,7 +22,7 @@ tests:
       - {series: 'up{job="haltgate",instance="2",cluster="good"}', values: 1x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNoVerdicts",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # 1 % and 0.5 % of the calls.
+  # In `bad`, 1% of the calls fail. In `good`, 0.5% do.
   - name: HaltgateCallsUnanswered
     interval: 1m
     input_series:
@@ -52,7 +53,7 @@ tests:
       - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+50x15}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsTooLate",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # The good cluster is slow, too, but with fifty calls a minute.
+  # `good` is also slow, but it has only 50 calls per minute.
   - name: HaltgateVerdictsSlow
     interval: 1m
     input_series:
@@ -70,7 +71,7 @@ tests:
       - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsSlow",alertstate="firing"})', eval_time: 45m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # Nine times, and seven.
+  # The leader changes nine times in `bad` and seven times in `good`.
   - name: HaltgateFrequentLeaderChanges
     interval: 1m
     input_series:
@@ -85,7 +86,7 @@ tests:
       - {series: 'up{job="haltgate",cluster="good"}', values: 1 0 1x7}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeDown",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # The good one was stopped by hand.
+  # The node in `good` is not ready because its emergency stop is engaged.
   - name: HaltgateNodeNotReady
     interval: 1m
     input_series:
@@ -95,7 +96,7 @@ tests:
       - {series: 'haltgate_emergency_stop{instance="1",cluster="good"}', values: 1x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeNotReady",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # The good one's third node came back in time.
+  # The third node of `good` recovers before the alert fires.
   - name: HaltgateQuorumAtRisk
     interval: 1m
     input_series:
@@ -120,7 +121,7 @@ tests:
       - {series: 'haltgate_out_of_service{reason="removed",cluster="good"}', values: 1x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeDiverged",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # A node that does not answer is known all the same.
+  # The third node of `good` is down, but it is still a scrape target.
   - name: HaltgateNodeMetricsAbsent
     interval: 1m
     input_series:
@@ -134,7 +135,8 @@ tests:
       - {series: 'up{job="haltgate",instance="3",cluster="good"}', values: 0x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeMetricsAbsent",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # The bad one's second node hung before the halt. The good one's third is new, its fourth has another cluster's data.
+  # Node 2 of `bad` hangs before the halt. In `good`, node 3 is new and node 4 has another cluster's
+  # data.
   - name: HaltgateHaltNotConfirmed
     interval: 1m
     input_series:
@@ -214,7 +216,7 @@ tests:
       - {series: 'haltgate_storage_stalled{database="state",cluster="good"}', values: 0x10 1x1 0x11}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateWritesStall",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # An old failure is not told again.
+  # An old failure does not fire the alert again.
   - name: HaltgateSnapshotsFail
     interval: 1m
     input_series:
@@ -222,7 +224,7 @@ tests:
       - {series: 'haltgate_snapshot_failures{cluster="good"}', values: 1x60}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateSnapshotsFail",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # The good one signs a minute later.
+  # `good` signs each entry about a minute after it is written.
   - name: HaltgateAuditLogUnsigned
     interval: 1m
     input_series:

@@ -1,10 +1,10 @@
-# As alerts.yaml, for alerts that take hours.
+# Unit tests for the alerts that take hours to fire. They are structured like those in alerts.yaml.
 rule_files: [../alerts.yaml]
 evaluation_interval: 10m
-# Between two evaluations the levels are forgotten, so they come first.
-group_eval_order: [haltgate-levels, haltgate-verdicts]
+# The recorded series become stale between two evaluations, so their group must run first.
+group_eval_order: [haltgate-slo, haltgate-verdicts]
 tests:
-  # A steady trickle, and one bad minute.
+  # `bad` has a low but steady failure rate. `good` has a single short outage.
   - name: HaltgateCallsOftenUnanswered
     interval: 10m
     input_series:
@@ -41,7 +41,7 @@ tests:
       - {series: 'haltgate_audit_missing_entries{cluster="good"}', values: 5000x3 0x6}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditLogIncomplete",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # Tests begin at second 0; a week has 604,800.
+  # Test time starts at 0, and a week is 604,800 seconds.
   - name: HaltgateCertificateExpiring
     interval: 10m
     input_series:
@@ -60,7 +60,7 @@ tests:
       - {series: 'haltgate_certificate_expiry_seconds{cluster="starting"}', values: 0x6}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateExpiresToday",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
-  # An old one is not told again.
+  # An old failure does not fire the alert again.
   - name: HaltgateCertificateReloadFailed
     interval: 10m
     input_series:

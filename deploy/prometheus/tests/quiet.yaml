@@ -1,5 +1,6 @@
-# An hour of a healthy cluster fires nothing: little traffic, a rolling restart (node 1 from minute 10 on, 2 from 12, 3 from 14), and
-# at minute 30 the leader is lost for a moment, with three calls that get no answer.
+# No alert may fire during one hour of a healthy cluster with light traffic. The hour includes a
+# rolling restart (nodes 1, 2 and 3 at minutes 10, 12 and 14) and a brief loss of the leader at
+# minute 30, during which three calls fail.
 rule_files: [../alerts.yaml]
 evaluation_interval: 15s
 tests:
