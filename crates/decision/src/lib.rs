@@ -76,7 +76,7 @@
 //! let inspection = Inspect {
 //!     path: vec!["command".to_owned()],
 //!     kind: Kind::Shell,
-//!     known: vec![Pattern::parse("git status")?],
+//!     allowlist: vec![Pattern::parse("git status")?],
 //!     dialect: Dialect::Generic,
 //!     optional: false,
 //! };

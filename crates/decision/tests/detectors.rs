@@ -71,7 +71,7 @@ fn flags(breakers: &Breakers, text: &str) -> String {
 }
 
 /// The storm and cycle detectors, without result-aware loop detection.
-fn shipped() -> Breakers {
+fn lenient() -> Breakers {
     Breakers {
         storm: Some(Storm::default()),
         cycle: Some(Cycle::default()),
@@ -89,7 +89,7 @@ fn strict() -> Breakers {
             successes: 2,
             ..Storm::default()
         }),
-        ..shipped()
+        ..lenient()
     }
 }
 
@@ -192,10 +192,10 @@ strict                  | a/+1 b/+1 a/+2 b/+1 a/                        | loop  
 strict result-aware     | a/+1 b/+1 a/+2 b/+1 a/                        |        | changing results, result-aware
 strict result-aware     | a/+1 b/+1 a/+1 b/+1 a/                        | loop   | constant results, result-aware
 strict polling=b        | a/ b/ a/ b/ a/                                |        | a cycle that includes a polling tool
-shipped                  | s/a s/b s/c s/d s/e                           |        | distinct calls without outcomes
-shipped                  | s/a+ s/b+ s/c~ s/d s/e                        | storm  | one of them failed
-shipped                  | s/a s/b s/a s/b s/a                           | storm loop | few distinct calls without outcomes
-shipped                  | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   |        | a poller
+lenient                  | s/a s/b s/c s/d s/e                           |        | distinct calls without outcomes
+lenient                  | s/a+ s/b+ s/c~ s/d s/e                        | storm  | one of them failed
+lenient                  | s/a s/b s/a s/b s/a                           | storm loop | few distinct calls without outcomes
+lenient                  | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   |        | a poller
 "#;
 
 /// Parses settings from space-separated keywords. Detectors that are not mentioned are disabled.
@@ -205,7 +205,7 @@ fn settings(words: &str) -> Breakers {
         let storm_with = |change: fn(&mut Storm, u32)| storm(|storm| change(storm, value.parse().unwrap()));
         match name {
             "off" => breakers,
-            "shipped" => shipped(),
+            "lenient" => lenient(),
             "strict" => strict(),
             "streak" => streak(value.parse().unwrap()),
             "storm" => storm(|_| {}),
@@ -242,7 +242,7 @@ fn detectors_match_at_their_boundaries() {
 
 #[test]
 fn repeat_count_restarts_when_the_result_changes() {
-    let aware = || result_aware(shipped());
+    let aware = || result_aware(lenient());
     // Columns: description, settings, calls, number of preceding identical calls, expected repeats.
     let rows = [
         ("results are ignored", strict(), "s/a+1 s/a+2 s/a", 2, 2),
@@ -262,7 +262,7 @@ fn repeat_count_restarts_when_the_result_changes() {
         ),
         (
             "a polling tool never repeats",
-            polling(shipped(), "s"),
+            polling(lenient(), "s"),
             "s/a+1 s/a+1 s/a",
             2,
             0,
@@ -315,18 +315,18 @@ fn productive_sessions_continue_and_loops_are_stopped() {
     let poll = |index: u32| format!("status/job+{index}");
     let rows: [Scenario; 16] = [
         ("a poller, not declared", strict(), poll, Some(4)),
-        ("a poller", shipped(), poll, None),
-        ("a poller, declared", polling(shipped(), "stat*"), poll, None),
-        ("a poller, result-aware", result_aware(shipped()), poll, None),
+        ("a poller", lenient(), poll, None),
+        ("a poller, declared", polling(lenient(), "stat*"), poll, None),
+        ("a poller, result-aware", result_aware(lenient()), poll, None),
         (
             "a poller whose job makes no progress",
-            result_aware(shipped()),
+            result_aware(lenient()),
             |_| "status/job+7".to_owned(),
             Some(4),
         ),
         (
             "a poller that waits in between",
-            result_aware(shipped()),
+            result_aware(lenient()),
             |index| {
                 if index % 2 == 0 {
                     format!("status/job+{index}")
@@ -338,7 +338,7 @@ fn productive_sessions_continue_and_loops_are_stopped() {
         ),
         (
             "a poller that waits, with both tools declared",
-            polling(shipped(), "*"),
+            polling(lenient(), "*"),
             |index| {
                 if index % 2 == 0 {
                     format!("status/job+{index}")
@@ -348,47 +348,47 @@ fn productive_sessions_continue_and_loops_are_stopped() {
             },
             None,
         ),
-        ("a paginator", shipped(), |index| format!("list/#{index}+"), None),
+        ("a paginator", lenient(), |index| format!("list/#{index}+"), None),
         (
             "a paginator without reported outcomes",
-            shipped(),
+            lenient(),
             |index| format!("list/#{index}"),
             None,
         ),
         (
             "a paginator in reverse order",
-            shipped(),
+            lenient(),
             |index| format!("list/#{}+", 50 - i64::from(index)),
             None,
         ),
         (
             "a paginator with occasional failures",
-            shipped(),
+            lenient(),
             |index| format!("list/#{index}{}", if index % 4 == 3 { "~" } else { "+" }),
             None,
         ),
-        ("a crawler", shipped(), |index| format!("fetch/page{index}+"), None),
+        ("a crawler", lenient(), |index| format!("fetch/page{index}+"), None),
         (
             "a crawler whose calls fail",
-            shipped(),
+            lenient(),
             |index| format!("fetch/page{index}~"),
             Some(5),
         ),
         (
             "the same failing call repeated",
-            shipped(),
+            lenient(),
             |_| "search/latest~".to_owned(),
             Some(4),
         ),
         (
             "a retry storm",
-            shipped(),
+            lenient(),
             |index| format!("search/attempt{index}~"),
             Some(5),
         ),
         (
             "A, B, A, B",
-            shipped(),
+            lenient(),
             |index| {
                 if index % 2 == 0 {
                     "a/+".to_owned()
@@ -428,7 +428,7 @@ fn error_rate_trips_only_after_a_full_window() {
             expected,
             "{text} {outcomes} {percent} %"
         );
-        assert!(!shipped().error_rate_exceeded(&parse_outcomes(text)));
+        assert!(!lenient().error_rate_exceeded(&parse_outcomes(text)));
     }
     let long = "+".repeat(30) + &"~".repeat(64);
     assert!(error_rate(64, 100).error_rate_exceeded(&parse_outcomes(&long)));
@@ -464,7 +464,7 @@ fn consecutive_denials_trip_at_the_threshold() {
     };
     assert!(!breakers.denials_exceeded(2));
     assert!(breakers.denials_exceeded(3));
-    assert!(!shipped().denials_exceeded(u32::MAX));
+    assert!(!lenient().denials_exceeded(u32::MAX));
 }
 
 #[test]
@@ -504,13 +504,13 @@ fn validation_names_the_out_of_range_setting() {
     }
     assert_eq!(cycle(4, 16).check(), Ok(()));
     assert_eq!(Breakers::default().check(), Ok(()));
-    assert_eq!(shipped().check(), Ok(()));
+    assert_eq!(lenient().check(), Ok(()));
 }
 
 #[test]
 fn recent_needed_matches_the_detector_windows() {
     assert_eq!(Breakers::off().recent_needed(), 0);
-    assert_eq!(shipped().recent_needed(), 9);
+    assert_eq!(lenient().recent_needed(), 9);
     assert_eq!(streak(20).recent_needed(), 20);
     assert_eq!(cycle(8, 8).recent_needed(), 64);
     assert_eq!(result_aware(Breakers::off()).recent_needed(), 2);
@@ -570,10 +570,10 @@ fn cbor_encoding_is_stable() {
     let bytes = minicbor::to_vec(&one).unwrap();
     assert_eq!(minicbor::decode::<RecentCall>(&bytes).unwrap(), one);
     assert_eq!(hex(bytes), "856173f602f681820120");
-    let bytes = minicbor::to_vec(shipped()).unwrap();
+    let bytes = minicbor::to_vec(lenient()).unwrap();
     assert_eq!(
         minicbor::decode::<Breakers>(&bytes).unwrap(),
-        shipped()
+        lenient()
     );
     assert_eq!(hex(bytes), "87f687050af503f41a2faf080000820402f6f6f580");
     let bytes = minicbor::to_vec(Breakers::default()).unwrap();
