@@ -101,7 +101,7 @@ fn check_sequence(case: &Value<'_>) -> usize {
             consecutive = 0;
         }
         let repeats = breakers.repeats(consecutive, &recent, &candidate);
-        spent = spent.checked_add(number(step, "the total cost overflowed")).expect("a sum");
+        spent = spent.checked_add(number(step, "cost_usd")).expect("the total cost overflowed");
         let rows = [
             (
                 "escalation",
