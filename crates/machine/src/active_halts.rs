@@ -1,4 +1,8 @@
-//! What stops a session's calls: the halts engaged above it.
+//! Finds the halts that apply to a session.
+//!
+//! A halt applies if it is engaged at the global scope, at the session's organization or agent, at
+//! a named guard on its guard path, or at the session itself. A halt of a named guard also follows
+//! the agent into other guard trees, so that the agent cannot escape it by opening a new session.
 
 use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId};
 
@@ -6,22 +10,25 @@ use crate::guard::path::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
 use crate::scope::{AccountId, Scope};
 
-/// The outermost engaged halt of each mode above a session.
+/// The outermost engaged halt of each mode that applies to a session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ActiveHalts {
+    /// The outermost halt that denies all calls.
     pub halt: Option<HaltScope>,
+    /// The outermost halt that requires approval for all calls.
     pub pause: Option<HaltScope>,
+    /// The outermost halt that refuses new sessions.
     pub drain: Option<HaltScope>,
-    /// The newest halt epoch of all scopes above it, released ones too.
+    /// The highest halt epoch of all scopes that apply, including those of released halts.
     pub epoch: u64,
 }
 
 impl ActiveHalts {
-    /// What stops a session's calls, by its own scopes and those above: global, organization, agent, guards from
-    /// the root of their tree, session.
+    /// Loads the halts that apply to a session. Scopes are checked in this order: global,
+    /// organization, agent, named guards from the root down, and session.
     ///
     /// # Errors
-    /// The rows cannot be read.
+    /// Fails if the rows cannot be read.
     pub fn above(
         rows: &(impl Rows + ?Sized),
         session: &Session,
@@ -30,7 +37,8 @@ impl ActiveHalts {
         Self::on(rows, session, id, &GuardPath::of(rows, session)?)
     }
 
-    /// The same on a path that was read already; without an id, of a session that is not there yet.
+    /// Loads the halts for a guard path that is already loaded. `id` is `None` for a session that
+    /// is about to be opened.
     pub(crate) fn on(
         rows: &(impl Rows + ?Sized),
         session: &Session,
@@ -71,13 +79,15 @@ impl ActiveHalts {
         }
     }
 
-    /// Where nothing may run without a person: the outermost halt, else the outermost pause.
+    /// Returns the scope that keeps calls from running without approval: the outermost halt, or
+    /// else the outermost pause.
     pub fn any_call(&self) -> Option<&HaltScope> {
         self.halt.as_ref().or(self.pause.as_ref())
     }
 }
 
-/// The halts that an agent takes with it: of trees that its other sessions are in, or were in when these were stopped.
+/// Returns the halts that follow the agent from other guard trees. These are the trees in which it
+/// has open sessions, or had sessions when the halt was engaged.
 fn of_other_trees(
     rows: &(impl Rows + ?Sized),
     session: &Session,
@@ -98,7 +108,8 @@ fn of_other_trees(
     Ok(halts)
 }
 
-/// The halt or pause engaged at a guard, where it holds of an agent who stayed there.
+/// Returns the halt or pause of a named guard, if the agent has been under that guard since it was
+/// engaged.
 pub(crate) fn of_guard(
     rows: &(impl Rows + ?Sized),
     organization: &OrganizationId,
@@ -111,7 +122,7 @@ pub(crate) fn of_guard(
     Ok(halt.filter(holds).map(|halt| (kind, halt)))
 }
 
-/// The scopes above a session, outermost first.
+/// Returns the scopes that contain a session, outermost first.
 fn kinds(id: Option<&SessionId>, path: &GuardPath) -> Vec<HaltScope> {
     let guards = path
         .named()
@@ -123,7 +134,7 @@ fn kinds(id: Option<&SessionId>, path: &GuardPath) -> Vec<HaltScope> {
         .collect()
 }
 
-/// The scope of an operator's words that a reason's scope is, for one session.
+/// Expands the short scope in a denial reason to the full scope for this session.
 pub fn scope_of(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -> Option<Scope> {
     let organization = session.organization.clone();
     match kind {

@@ -1,4 +1,4 @@
-//! One pure function: commands in; replies, audit entries and events out; changes in the rows it works on.
+//! The entry point of the state machine, which applies one batch of commands.
 
 use audit::Entry;
 
@@ -6,28 +6,33 @@ use crate::command::{Batch, Command};
 use crate::context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::event::Event;
 use crate::overlay::Overlay;
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, Refusal};
+use crate::row::reply::Reply;
 use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
 use crate::step::{credential, signature};
 use crate::{op, version};
 
-/// What a batch did, besides the rows it changed.
+/// The results of a batch, apart from the row changes, which are left in the overlay.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// One a command, in order.
+    /// One reply per command, in order.
     pub replies: Vec<Reply>,
-    /// The audit entries it made, linked to the chain.
+    /// The new audit entries, already linked into the audit chain.
     pub entries: Vec<Entry>,
+    /// The events to publish after the changes are written.
     pub events: Vec<Event>,
 }
 
-/// Applies the commands of one log entry, one after the other, each seeing what the last one did.
+/// Applies the commands of one log entry in order. Each command sees the changes of the previous
+/// ones.
 ///
-/// Pure: the same rows, context and batch give the same answer, entries and rows on every replica.
+/// This function is deterministic: the same rows, input and batch produce the same replies, audit
+/// entries and rows on every replica.
 ///
 /// # Errors
-/// A `Fault` is never about the commands: the rows are broken or unreadable, or this binary lacks the version of the
-/// rules that is active here. The node must stop.
+/// Returns a [`Fault`] if the rows are corrupt or unreadable, or if this binary does not support
+/// the active state machine version. The node must then stop. An invalid command never causes a
+/// fault; its reply is a [`Refusal`].
 pub fn apply<'c, R: Rows>(
     rows: &mut Overlay<'_, R>,
     context: impl Into<ApplyInput<'c>>,
@@ -36,7 +41,7 @@ pub fn apply<'c, R: Rows>(
     let mut replies = Vec::with_capacity(batch.commands.len());
     let mut turn = ApplyContext::open(rows, context.into())?;
     for (ordinal, command) in (0..).zip(&batch.commands) {
-        // The founder's batch says with which version a cluster begins.
+        // The first batch determines the version that the cluster starts with.
         if !turn.begun {
             turn.cluster.version = batch.version;
         }
@@ -64,16 +69,17 @@ pub fn apply<'c, R: Rows>(
     })
 }
 
-/// Whoever was cut off orders nothing from that place of the log on, also through a node that has not heard of it.
+/// Refuses a command from a revoked caller. Checking this in log order makes a revocation effective
+/// immediately, even for commands accepted by a node that has not applied it yet.
 fn check_not_revoked(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
     let Some(by) = command.by() else {
         return Ok(());
     };
     if turn.cluster.revoked.is_some() && turn.rows.get::<Revoked>(&by.name)?.is_some() {
-        return Err(turn.permission_denied(by, "anything: its certificate was revoked".to_owned()));
+        return Err(turn.permission_denied(by, AccessError::CertificateRevoked));
     }
     match &by.credential {
-        // Whoever signs out twice, as where the first answer was lost, is out.
+        // Logging out twice succeeds, so that the request can be retried if its reply is lost.
         Some(id)
             if matches!(command, Command::EndConsole(end) if end.only.as_ref() == Some(id))
                 && turn.find::<Credential>(id)?.is_none() =>
@@ -81,17 +87,17 @@ fn check_not_revoked(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyRes
             Ok(())
         }
         Some(id) if !credential::holds(turn, id, by, command)? => {
-            Err(turn.permission_denied(by, "anything: its key was revoked, or has expired".to_owned()))
+            Err(turn.permission_denied(by, AccessError::CredentialInvalid))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// One match: every write there is, and who carries it out.
+/// Calls the handler for a command.
 fn dispatch(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
     match command {
         Command::Init(init) => op::init::apply(turn, init),
-        // Nothing is accepted before the cluster is initialised.
+        // All other commands require an initialized cluster.
         _ if !turn.begun => Err(Refusal::NotInitialized.into()),
         Command::Register(register) => op::register::apply(turn, register),
         Command::PreExec(call) => op::pre_exec::apply(turn, call),

@@ -1,5 +1,7 @@
-//! A session's breakers alone (R6, Q6), for whoever tries settings on what agents did before: the facts, the rules and the
-//! counters are those of every call.
+//! Runs only the circuit breakers (rules R6 and Q6) over a recorded session.
+//!
+//! `haltgate breakers simulate` uses this to try breaker settings on past traffic. The simulation
+//! shares its facts, rules and counters with the real PreExec handler.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +15,22 @@ use crate::row::{Guard, Session};
 use crate::step::counters::{count, is_warned, note_outcome, warn};
 use crate::step::facts::behaviour;
 
-/// One session under one guard.
+/// Simulates the circuit breakers of one session under one guard.
 #[derive(Debug)]
 pub struct Replay<'g> {
     guard: &'g Guard,
     session: Session,
     by: Principal,
     id: SessionId,
-    /// The circuit is open.
+    /// Whether the circuit breaker has tripped.
     pub tripped: bool,
 }
 
 impl<'g> Replay<'g> {
-    /// Opens a session.
+    /// Starts a simulated session.
     ///
     /// # Errors
-    /// Never: the names are written here.
+    /// Does not fail in practice, because the IDs that it parses are constants.
     pub fn new(guard: &'g Guard) -> Result<Self, IdError> {
         let (organization, agent) = (OrganizationId::parse("replay")?, AgentId::parse("replay")?);
         Ok(Self {
@@ -40,7 +42,8 @@ impl<'g> Replay<'g> {
         })
     }
 
-    /// Decides a call; gives the reasons of those rules that deny it, in their order: none where it runs.
+    /// Evaluates a call and returns the reasons for denying it, in rule order. The result is empty
+    /// if the call is allowed.
     pub fn ask(&mut self, number: u64, tool: ToolName, digest: Digest) -> Vec<Reason> {
         if self.tripped {
             return vec![Reason::CircuitOpen];
@@ -59,7 +62,7 @@ impl<'g> Replay<'g> {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: None,
+            follows: false,
             model: None,
             tokens: None,
         };
@@ -78,7 +81,7 @@ impl<'g> Replay<'g> {
             .collect()
     }
 
-    /// Reports how a call ended that ran.
+    /// Reports the outcome of an allowed call.
     pub fn report(&mut self, number: u64, failed: bool, result: Option<Digest>) {
         let report = PostExec {
             by: self.by.clone(),

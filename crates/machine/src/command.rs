@@ -1,6 +1,8 @@
-//! Every write there is. A command is plain data: whatever is not deterministic (time, ids, dice, the
-//! verified identity, facts derived from parameters) was put into it, or into its stamp, before it
-//! entered the log.
+//! The commands that change the replicated state.
+//!
+//! A command is plain data. Everything that is not deterministic, such as the time, random values,
+//! the authenticated identity and the results of inspecting parameters, is put into the command or
+//! its [`Batch`] before it enters the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,39 +26,44 @@ pub use crate::row::Successor;
 pub use decision::{HaltMode, Limit};
 
 decision::stored! {
-    /// What one log entry carries: commands that waited together, stamped once by the leader.
+    /// The payload of one Raft log entry: a list of commands, stamped by the leader.
     pub struct Batch {
-        /// The leader's clock when it proposed; log time never runs backwards (design: `apply`).
+        /// The leader's time when it proposed the batch. Log time advances to this value, but never
+        /// moves backwards.
         0 proposed: Timestamp,
-        /// Random bytes of the leader: ids and dice are derived from it and the command's place.
+        /// Random bytes from the leader. IDs and random values are derived from the seed and the
+        /// command's index in the batch.
         #[cbor(with = "minicbor::bytes")]
         1 seed: [u8; 16],
-        /// The version of the rules that was active when it was proposed; under another nothing of it is decided.
+        /// The state machine version that was active when the batch was proposed. If another
+        /// version is active when it is applied, none of its commands is executed.
         2 version: u32,
-        /// The commands, in the order in which they are decided.
+        /// The commands, in the order in which they are applied.
         3 commands: Vec<Command>,
-        /// The node that vouches for each command, in their order: the leader takes the name from the certificate of
-        /// the peer that sent it. Shorter where the rest have none.
+        /// For each command, the node that authenticated its caller. The leader takes the name from
+        /// the certificate of the peer that sent the command. Trailing `None`s may be omitted.
         4 authenticated_by_node: Vec<Option<String>>,
-        /// What the voters' clocks say, while log time is ahead of them: people sign by clocks.
+        /// The time according to the voters' clocks. It is set only while log time is ahead of
+        /// them, because users timestamp their signatures with real clocks.
         5 clock: Option<Timestamp>,
     }
 
-    /// One write. The numbers rest on disk: a number once given is never reused.
+    /// A change to the replicated state. The variant numbers are stored on disk and must never be
+    /// reused.
     pub enum Command {
-        /// Opens the cluster's state: chain id, default guard, defaults for accounts.
+        /// Initializes the cluster.
         0 Init(Init),
         /// Opens or resumes a session.
         1 Register(Register),
-        /// Asks whether a call may run.
+        /// Requests a verdict for a call.
         2 PreExec(PreExec),
-        /// Reports what a call cost and how it ended.
+        /// Reports the cost and outcome of a call.
         3 PostExec(PostExec),
-        /// Sessions heard from since the last such command of one node.
+        /// Records the heartbeats that one node has received.
         4 RecordHeartbeats(RecordHeartbeats),
-        /// Ends a session at its own agent's wish.
+        /// Ends a session at its agent's request.
         5 EndSession(EndSession),
-        /// Work that log time has made due; names nothing.
+        /// Fires the timers that are due at the current log time.
         6 Due,
         /// Sets an account's limit.
         7 SetBudget(SetBudget),
@@ -68,62 +75,64 @@ decision::stored! {
         10 Engage(Engage),
         /// Releases the kill switch.
         11 Release(Release),
-        /// An operator's act on one session.
+        /// Resets, pauses, resumes or terminates a session.
         12 Session(SessionAct),
-        /// Makes a node's public signing key known.
+        /// Registers a node's public key for signing the audit log.
         13 RegisterKey(RegisterKey),
-        /// Signatures over entries that were made unsigned.
+        /// Adds signatures over a range of audit entries.
         14 Seal(Seal),
-        /// Records a change of membership that Raft has made.
+        /// Records a Raft membership change in the audit log.
         15 Members(Members),
-        /// Records a call that the edge refused for its identity.
+        /// Records an authorization failure of the API layer in the audit log.
         16 Refused(RecordAuthFailure),
-        /// A person's decision about a held call.
+        /// Records an approver's decision on a pending call.
         19 Decide(Decide),
-        /// Corrects what an account was charged, by an entry of its own.
+        /// Adjusts an account's spend with a compensating entry.
         20 AdjustSpend(AdjustSpend),
-        /// Uses a ticket up, before its call runs.
+        /// Redeems a ticket before its call runs.
         21 Redeem(Redeem),
-        /// Goes on with a newer version of the rules, once every member has said that it can.
+        /// Activates the next state machine version, after every member has confirmed support for
+        /// it.
         22 ActivateVersion(ActivateVersion),
-        /// Lets an agent, or what runs below a guard, go on after a trip.
+        /// Resets the circuit breaker latch of an agent or a named guard.
         23 ResetLatch(ResetLatch),
-        /// Ends a signing key.
+        /// Retires an audit signing key.
         24 RetireKey(RetireKey),
-        /// Cuts a certificate off, or takes it back in.
+        /// Revokes or reinstates an identity.
         25 SetRevocation(SetRevocation),
-        /// Makes a key known that callers show who have no certificate.
+        /// Issues an API key.
         26 IssueCredential(IssueCredential),
-        /// Ends one before its time.
+        /// Revokes an API key.
         27 RevokeCredential(RevokeCredential),
-        /// Makes a link to the console, or opens it in a browser.
+        /// Creates a console link, or exchanges one for a console session.
         28 OpenConsole(OpenConsole),
-        /// A browser session is in use; as one node saw it.
+        /// Extends a console session that is in use.
         29 ConsoleUsed(ConsoleUsed),
-        /// Ends a person's browser sessions.
+        /// Ends a user's console sessions.
         30 EndConsole(EndConsole),
-        /// An approval channel has been told; as the leader saw it.
+        /// Records the delivery progress of a notification channel.
         31 AdvanceChannelCursor(AdvanceChannelCursor),
-        /// Takes labels off a session and its agent.
+        /// Removes labels from a session and its agent.
         32 ClearLabels(ClearLabels),
-        /// Replaces several guards, or none.
+        /// Replaces several guards atomically.
         33 PutBundle(PutBundle),
-        /// Sets a meter of an account, or removes it.
+        /// Sets or removes a meter of an account.
         36 SetMeter(SetMeter),
-        /// Carves a slice from an account for a guard below it.
+        /// Allocates part of an account's budget to a named guard below it.
         37 AllocateBudget(AllocateBudget),
-        /// Ends a slice.
+        /// Returns an allocation to its source account.
         38 ReturnAllocation(ReturnAllocation),
-        /// Replaces the authorities whose people sign orders.
+        /// Replaces the command-signing CAs.
         42 SetAuthorities(SetAuthorities),
     }
 }
 
-/// Says whose commands are: the first ones have a `by`, the rest are nobody's.
+/// Implements `Command::by`. The first list names the commands that have a caller, and the pattern
+/// matches the internal commands.
 macro_rules! whose {
     ($($ordered:ident)*; $nobodys:pat) => {
         impl Command {
-            /// Whoever orders it; nobody of what nodes see to, and of what records a refusal.
+            /// Returns the caller, or `None` for an internal command that a node proposes.
             pub fn by(&self) -> Option<&Principal> {
                 match self {
                     $(Self::$ordered(it) => Some(&it.by),)*
@@ -131,6 +140,7 @@ macro_rules! whose {
                 }
             }
 
+            /// Returns a mutable reference to the caller, or `None` for an internal command.
             pub fn by_mut(&mut self) -> Option<&mut Principal> {
                 match self {
                     $(Self::$ordered(it) => Some(&mut it.by),)*
@@ -150,69 +160,90 @@ whose! {
 }
 
 decision::stored! {
+    /// Initializes the cluster. This must be the first command.
     pub struct Init {
-        /// Names the chain and the cluster; in every audit entry.
+        /// The ID of the cluster and its audit chain. Every audit entry contains it.
         0 chain_id: String,
+        /// The authenticated caller.
         1 by: Principal,
+        /// The guard for agents that have no more specific one.
         2 default_guard: Guard,
         /// Whether an organization without an account may spend without limit.
         3 allow_unbudgeted_organizations: bool,
+        /// The initial command-signing CAs, if any.
         5 authorities: Option<TrustStore>,
     }
 
+    /// Opens or resumes a session.
     pub struct Register {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The agent's organization.
         1 organization: OrganizationId,
+        /// The agent that the session belongs to.
         2 agent: AgentId,
-        /// A session to resume instead of opening one.
+        /// An existing session to resume instead of opening a new one.
         3 resume: Option<SessionId>,
+        /// The idempotency key.
         4 request: Option<Request>,
-        /// What the agent says of itself; at most 32 pairs, checked at the edge.
+        /// Metadata that the agent supplies. The API layer limits it to 32 pairs.
         5 metadata: BTreeMap<String, String>,
         /// The named guard to run under.
         6 guard: Option<GuardId>,
-        /// The agent's own name of the run: whoever names it again finds its session.
+        /// The agent's own name for this run. Registering with the same key again returns the same
+        /// session.
         7 session_key: Option<SessionKey>,
-        /// It stands for many runs that nobody tells apart.
-        8 shared_session: Option<bool>,
+        /// Whether many runs share this session without being distinguished.
+        8 shared_session: bool,
+        /// The agent's version, framework and runtime, for the audit log.
         9 software: Option<Software>,
     }
 
-    /// The retry key of a write and what it must agree with when it comes again.
+    /// The idempotency key of a command, with a digest that a retry must match.
     pub struct Request {
+        /// The request ID that the client chose.
         0 id: RequestId,
-        /// SHA-256 over the request's payload as the edge read it.
+        /// The SHA-256 digest of the request's contents, as parsed by the API layer.
         1 payload: Digest,
     }
 
+    /// Requests a verdict for one tool call.
     pub struct PreExec {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The session that the command applies to.
         1 session: SessionId,
-        /// 0, with a request: the next free one.
+        /// The call's number within the session. If it is 0 and `request` is set, the next free
+        /// number is assigned.
         2 call_number: u64,
+        /// The name of the tool.
         3 tool: ToolName,
-        /// Digest of the canonical parameters; none when they are malformed.
+        /// The digest of the canonical parameters, or `None` if they are malformed.
         4 digest: Option<Digest>,
-        /// Whether the node saw the parameters themselves, or only their digest.
+        /// What the node found when it parsed the parameters.
         5 params: Params,
-        /// None when the caller named no cost: the guard's default prices it.
+        /// The caller's cost estimate. If it is `None`, the guard's prices apply.
         6 estimate: Option<NanoUsd>,
-        /// 0, with a request: drawn by the cluster.
+        /// The nonce of this dispatch. If it is 0 and `request` is set, it is derived from the
+        /// request ID.
         7 nonce: u64,
+        /// The idempotency key.
         8 request: Option<Request>,
-        /// A guard the caller claims to run under; refused unless it lies on the session's path.
+        /// A guard that the caller claims to run under. The call is denied unless that guard is on
+        /// the session's guard path.
         9 parent_guard: Option<String>,
-        /// The approval that this call follows.
+        /// The approval that the caller presents for this call.
         10 approval: Option<ApprovalId>,
-        /// The parameters' own numbers, for the breakers.
+        /// The numeric values in the parameters, for the circuit breakers.
         11 numbers: Vec<Number>,
-        /// What the rules of its guards say, where any has rules.
+        /// The results of evaluating policy rules against the parameters, if any guard has rules.
         12 rules: Option<RuleFacts>,
-        /// It cannot name an approval: one of this session for the same tool and arguments releases it.
-        15 follows: Option<bool>,
-        /// The model that the call is for, as its caller says.
+        /// Whether to use any approval in this session for the same tool and parameters. This is
+        /// for callers that cannot remember an approval ID.
+        15 follows: bool,
+        /// The model that the caller says this call uses.
         16 model: Option<String>,
-        /// How many tokens it is expected to use.
+        /// The number of tokens that the call is expected to use.
         17 tokens: Option<u64>,
     }
 }
@@ -225,242 +256,354 @@ impl PreExec {
 }
 
 decision::stored! {
-    /// What the proposing node found with the rules that it knew.
+    /// The results of the policy rule evaluation that the proposing node performed.
     pub struct RuleFacts {
-        /// Of the guards that they are of ([`GuardPath::digest`](crate::GuardPath::digest)). Under others they do not
-        /// hold.
+        /// The [digest](crate::GuardPath::digest) of the guards that were evaluated. The results
+        /// are invalid if the guards have changed since.
         0 policy_digest: Digest,
-        /// What each guard's rules say, outermost first.
+        /// The result for each guard, outermost first.
         1 matched: Vec<Matched>,
-        /// In the place of that, where a guard looks at content.
+        /// Set instead of `matched` if any guard inspects content.
         2 inspected: Option<Inspected>,
     }
 
-    /// What the arguments do, and the first halves of the rules.
+    /// The results of content inspection, which the state machine combines with the session's
+    /// state.
     pub struct Inspected {
-        /// Of the node's inspectors: others may have found other signals, so nobody looks for them again.
+        /// The version of the proposing node's inspectors. Other versions may find other signals,
+        /// so replicas never repeat the inspection.
         0 version: u32,
+        /// The signals that the inspectors found.
         1 signals: Signals,
-        /// Of each guard, outermost first.
+        /// For each guard, outermost first, the rules whose call conditions are met.
         2 hits: Vec<Hits>,
     }
 
-    /// What the proposing node found in the parameters. They never enter the log themselves.
+    /// What the proposing node found when it parsed a call's parameters. The parameters themselves
+    /// never enter the log.
     #[derive(Copy)]
     pub enum Params {
-        /// Only the digest came.
+        /// The caller sent only the digest.
         0 HashOnly,
-        /// They came, are canonical, and can be inspected.
+        /// The parameters are canonical and can be inspected.
         1 Clear,
-        /// They came and hold a context that cannot be evaluated (SP/1.0.1 rule 9).
+        /// The parameters contain a context that cannot be evaluated (SP/1.0.1 rule 9).
         2 Opaque,
-        /// They came and cannot be canonicalized, or are not what the digest says (rule 1).
+        /// The parameters cannot be canonicalized, or do not match the digest (rule 1).
         3 Malformed,
     }
 
+    /// Reports the cost and outcome of an allowed call.
     pub struct PostExec {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The session that the command applies to.
         1 session: SessionId,
+        /// The number of the call to settle.
         2 call_number: u64,
-        /// None when the caller does not know: the hold is charged.
+        /// The actual cost. If it is `None`, the tokens are priced, or else the hold is charged.
         3 actual: Option<NanoUsd>,
+        /// Whether the call succeeded.
         4 success: bool,
-        /// Whether the error text holds a known signal (SP/1.0 §3.6); the text itself stays outside.
+        /// Whether the error text contains a known error signal (SP/1.0 §3.6). The text itself does
+        /// not enter the log.
         5 error_signal: bool,
-        /// A part of the cost; the hold stays open. Needs a request.
+        /// Whether this reports only part of the cost and leaves the hold open. A partial report
+        /// requires `request`.
         6 partial: bool,
+        /// The idempotency key.
         7 request: Option<Request>,
+        /// The number of input tokens.
         8 tokens_in: u64,
+        /// The number of output tokens.
         9 tokens_out: u64,
-        /// Prices the tokens where no cost is named, empty where nobody said which it was; none where the cost is not
-        /// known at all.
+        /// The model whose prices apply to the tokens if `actual` is `None`. It is empty if the
+        /// model is unknown, and `None` if the tokens are not to be priced.
         10 model: Option<String>,
+        /// The digest of the tool's result, for loop detection.
         11 result: Option<Digest>,
-        /// Names the call, in the place of its number.
+        /// The request ID of the call's PreExec, which identifies the call instead of
+        /// `call_number`.
         12 call: Option<RequestId>,
-        /// What the caller saw in the result.
+        /// The labels that the caller found in the result.
         13 labels: Option<BTreeSet<Keyword>>,
+        /// Further usage details for meters and the audit log.
         14 usage: Option<Usage>,
     }
 
-    /// What a report says besides its cost.
+    /// Usage details of a call, apart from its cost.
     #[derive(Default)]
     pub struct Usage {
-        /// Also where it prices nothing.
+        /// The model that was used, even if it does not determine the cost.
         0 model: String,
+        /// The duration of the call in milliseconds.
         1 duration_ms: u64,
-        /// Those of `tokens_in` that came from a cache.
+        /// The part of `tokens_in` that was served from a cache.
         2 tokens_cached: u64,
     }
 
+    /// Records the heartbeats that one node has received since its previous command of this kind.
     pub struct RecordHeartbeats {
+        /// The sessions that sent a heartbeat.
         0 sessions: Vec<SessionId>,
     }
 
+    /// Ends a session at its agent's request.
     pub struct EndSession {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The session that the command applies to.
         1 session: SessionId,
     }
 
+    /// Sets an account's limit, and creates the account if necessary.
     pub struct SetBudget {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The account to change.
         1 account: AccountId,
+        /// The new limit.
         2 limit: Limit,
+        /// The idempotency key.
         3 request: Request,
+        /// The caller's justification, for the audit log.
         4 justification: String,
     }
 
+    /// Adds to an account's limit.
     pub struct GrantBudget {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The account to change.
         1 account: AccountId,
-        /// Above zero.
+        /// The amount to add. It must be positive.
         2 amount: NanoUsd,
+        /// The idempotency key.
         3 request: Request,
+        /// The caller's justification, for the audit log.
         4 justification: String,
     }
 
+    /// Adjusts an account's spend with a compensating entry.
     pub struct AdjustSpend {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The account to change.
         1 account: AccountId,
-        /// Added to what is spent; below zero gives back.
+        /// The amount to add to the spend. A negative amount is a refund.
         2 amount: NanoUsd,
+        /// The idempotency key.
         3 request: Request,
+        /// The caller's justification, for the audit log.
         4 justification: String,
     }
 
+    /// Sets or removes a meter of an account.
     pub struct SetMeter {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The account to change.
         1 account: AccountId,
+        /// The change to make.
         2 change: MeterChange,
+        /// The idempotency key.
         3 request: Request,
+        /// The caller's justification, for the audit log.
         4 justification: String,
     }
 
+    /// A change to an account's meters.
     pub enum MeterChange {
+        /// Adds a meter, or updates the one with the same name.
         0 Put(Meter),
+        /// Removes the meter with this name.
         1 Remove(MeterName),
     }
 
+    /// Allocates part of an account's budget to a named guard below it.
     pub struct AllocateBudget {
+        /// The authenticated caller.
         0 by: Principal,
-        /// The source.
+        /// The source account.
         1 account: AccountId,
+        /// The named guard that receives the allocation.
         2 guard: GuardId,
+        /// The amount to allocate. It must be positive.
         3 amount: NanoUsd,
+        /// The idempotency key.
         4 request: Request,
+        /// The caller's justification, for the audit log.
         5 justification: String,
     }
 
+    /// Returns an allocation to its source account.
     pub struct ReturnAllocation {
+        /// The authenticated caller.
         0 by: Principal,
-        /// The slice.
+        /// The guard account that has the allocation.
         1 account: AccountId,
+        /// The idempotency key.
         2 request: Request,
+        /// The caller's justification, for the audit log.
         3 justification: String,
     }
 
+    /// Redeems a ticket, which succeeds at most once.
     pub struct Redeem {
-        /// Any agent or sidecar of the session's organization: whoever runs the tool.
+        /// The caller that runs the tool. It can be any agent or sidecar of the session's
+        /// organization.
         0 by: Principal,
+        /// The session that the command applies to.
         1 session: SessionId,
+        /// The number of the call that the ticket authorizes.
         2 call_number: u64,
+        /// The ticket ID.
         3 ticket: String,
+        /// The idempotency key.
         4 request: Request,
     }
 
+    /// Creates or replaces a guard.
     pub struct PutGuard {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The scope of the guard.
         1 scope: GuardScope,
-        /// Its version is 0, or that of the guard it replaces.
+        /// The new guard. Its `version` must be 0, which replaces any version, or the version that
+        /// it replaces.
         2 guard: Guard,
+        /// The idempotency key.
         3 request: Request,
+        /// The caller's justification, for the audit log.
         4 justification: String,
     }
 
+    /// Creates or replaces several guards atomically.
     pub struct PutBundle {
+        /// The authenticated caller.
         0 by: Principal,
-        /// Parents before their children.
+        /// The guards, with parents before their children.
         1 guards: Vec<(GuardScope, Guard)>,
+        /// The idempotency key.
         2 request: Request,
+        /// The caller's justification, for the audit log.
         3 justification: String,
-        /// Empty where it has none.
+        /// The signature by a policy key. It is empty if the bundle is unsigned.
         #[cbor(with = "minicbor::bytes")]
         4 signature: Vec<u8>,
     }
 
+    /// Removes labels from a session and its agent.
     pub struct ClearLabels {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The session that the command applies to.
         1 session: SessionId,
-        /// Empty for all.
+        /// The labels to remove. An empty set removes all labels.
         2 labels: BTreeSet<Keyword>,
+        /// The caller's justification, for the audit log.
         3 justification: String,
+        /// The idempotency key.
         4 request: Request,
     }
 
+    /// Engages the kill switch at a scope.
     pub struct Engage {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The scope to halt.
         1 scope: Scope,
+        /// The caller's reason, for the audit log.
         2 reason: String,
+        /// The ID of the related incident, or an empty string.
         3 incident_id: String,
+        /// The idempotency key.
         4 request: Request,
+        /// Whether to deny calls, require approval for them, or refuse new sessions.
         5 mode: HaltMode,
-        /// How long a drain lasts; only a drain may end by itself.
+        /// The time after which a drain expires. Other modes cannot expire.
         6 ttl: Option<DurationNs>,
-        /// Its release shall need two people.
+        /// Whether releasing the halt requires two users.
         7 two_person: bool,
     }
 
+    /// Releases the kill switch at a scope.
     pub struct Release {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The scope of the halt.
         1 scope: Scope,
+        /// The caller's justification, for the audit log.
         2 justification: String,
+        /// The idempotency key.
         3 request: Request,
+        /// The ID of the related incident, or an empty string.
         4 incident_id: String,
     }
 
+    /// Applies an operator's action to one session.
     pub struct SessionAct {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The session that the command applies to.
         1 session: SessionId,
+        /// The action to apply.
         2 act: SessionAction,
+        /// The caller's justification, for the audit log.
         3 justification: String,
+        /// The idempotency key.
         4 request: Request,
     }
 
+    /// An operator's action on a session.
     #[derive(Copy)]
     pub enum SessionAction {
+        /// Closes a tripped circuit breaker.
         0 ResetCircuit,
+        /// Pauses the session until an operator resumes it.
         1 Pause,
-        /// Lifts a pause; a call that waited for a human is cancelled.
+        /// Lifts a pause, and cancels any pending calls.
         2 Resume,
+        /// Ends the session.
         3 Terminate,
     }
 
+    /// Records an approver's decision on a pending call.
     pub struct Decide {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The approval to decide.
         1 approval: ApprovalId,
+        /// The approver's decision.
         2 decision: ApprovalDecision,
-        /// Of what the approver was shown.
+        /// The digest of the details that the approver reviewed.
         3 info_digest: Digest,
+        /// The approver's comment.
         4 note: String,
+        /// The idempotency key.
         5 request: Request,
     }
 
-    /// What a person decides about a held call.
+    /// An approver's decision on a pending call.
     pub enum ApprovalDecision {
+        /// Allows the call to run once.
         0 Approve,
+        /// Rejects the call.
         1 Reject,
-        /// Another call may run in its place.
+        /// Allows a call with edited parameters to run instead.
         2 Modify(Successor),
+        /// Postpones the decision. The approval stays open.
         3 Defer,
+        /// Passes the decision to another approver. The approval stays open.
         4 Escalate,
     }
 }
 
-/// Guards of one bundle.
+/// The maximum number of guards in one bundle.
 pub const BUNDLE_GUARDS_MAX: usize = 16;
 
 impl PutBundle {
-    /// What the signature of these guards is over.
+    /// Returns the data that a policy key signs for these guards.
     pub fn signed(guards: &[(GuardScope, Guard)]) -> Bundle {
         Bundle::of(
             guards
@@ -470,22 +613,26 @@ impl PutBundle {
     }
 }
 
-/// The changes that people order, in the words that they sign.
+/// Constructors for the description of a membership change, which is part of the signed text.
 impl Members {
+    /// Describes the addition of a learner.
     pub fn adding(node: impl std::fmt::Display, raft_id: u64) -> String {
         format!("add learner {node} as {raft_id}")
     }
 
+    /// Describes the promotion of a learner to a voter.
     pub fn promoting(raft_id: u64) -> String {
         format!("promote {raft_id}")
     }
 
+    /// Describes the removal of a member.
     pub fn removing(raft_id: u64, forced: bool, why: &str) -> String {
         format!("remove {raft_id}{}: {why}", if forced { ", forced" } else { "" })
     }
 }
 
 impl ApprovalDecision {
+    /// Returns the name that is used in audit entries and signed commands.
     pub const fn word(&self) -> &'static str {
         match self {
             Self::Approve => "approve",
@@ -498,120 +645,169 @@ impl ApprovalDecision {
 }
 
 decision::stored! {
+    /// Registers a node's public key for signing the audit log.
     pub struct RegisterKey {
-        /// The name of the node that holds the private half.
+        /// The name of the node that has the private key.
         0 node: String,
+        /// The Ed25519 public key.
         #[cbor(with = "minicbor::bytes")]
         1 public: [u8; 32],
     }
 
+    /// Records a Raft membership change in the audit log.
     pub struct Members {
-        /// The operator's identity, or the node itself where it joined on its own.
+        /// The operator who requested the change, or the node itself if it joined automatically.
         0 by: Principal,
-        /// What was done, such as `add-learner 5` or `promote 5`.
+        /// A description of the change, such as `promote 5`.
         1 change: String,
     }
 
+    /// Activates the next state machine version.
     pub struct ActivateVersion {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The version to activate.
         1 version: u32,
-        /// The Raft ids that answered that they can, in ascending order.
+        /// The Raft IDs of the members that confirmed support for it, in ascending order.
         2 members: Vec<u64>,
     }
 
+    /// Resets the circuit breaker latch of an agent or a named guard.
     pub struct ResetLatch {
+        /// The authenticated caller.
         0 by: Principal,
-        /// An agent or a guard.
+        /// The agent or named guard.
         1 scope: AccountId,
+        /// The caller's justification, for the audit log.
         2 justification: String,
+        /// The idempotency key.
         3 request: Request,
     }
 
+    /// Retires an audit signing key.
     pub struct RetireKey {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The ID of the key.
         1 key_id: String,
+        /// The caller's justification, for the audit log.
         2 justification: String,
+        /// The idempotency key.
         3 request: Request,
     }
 
+    /// Revokes or reinstates an identity or certificate.
     pub struct SetRevocation {
+        /// The authenticated caller.
         0 by: Principal,
-        /// What names the certificate ([`Revoked`](crate::row::Revoked)).
+        /// The revocation key. See [`Revoked`](crate::row::Revoked) for its forms.
         1 mark: String,
-        /// Else it is restored.
+        /// `true` revokes and `false` reinstates.
         2 revoke: bool,
+        /// The caller's reason, for the audit log.
         3 reason: String,
+        /// The idempotency key.
         4 request: Request,
-        /// By what else the certificate of whoever asks can be revoked.
+        /// The revocation keys of the caller's own certificate, besides its identity.
         5 own: Vec<String>,
-        /// Taking it back shall need two people.
-        6 two_person: Option<bool>,
-        /// It names a node, and at this halt epoch enough others were left.
+        /// Whether reinstating requires two users.
+        6 two_person: bool,
+        /// For the revocation of a node, the halt epoch at which the proposer verified that a
+        /// quorum would remain.
         7 judged_at: Option<u64>,
     }
 
+    /// Replaces the command-signing CAs.
     pub struct SetAuthorities {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The new CAs and signing requirements.
         1 authorities: TrustStore,
+        /// The caller's justification, for the audit log.
         2 justification: String,
+        /// The idempotency key.
         3 request: Request,
     }
 
+    /// Issues an API key.
     pub struct IssueCredential {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The ID of the new key.
         1 id: CredentialId,
-        /// An agent, or a sidecar with its agents.
+        /// The identity that the key authenticates: an agent, or a sidecar with its agents.
         2 holder: Principal,
-        /// SHA-256 of what the holder shows beside the id. The secret itself is never here.
+        /// The SHA-256 digest of the key's secret. The secret itself never enters the log.
         3 secret: Digest,
+        /// The lifetime of the key.
         4 valid_for: DurationNs,
+        /// The idempotency key.
         5 request: Request,
     }
 
+    /// Revokes an API key.
     pub struct RevokeCredential {
+        /// The authenticated caller.
         0 by: Principal,
+        /// The ID of the key.
         1 id: CredentialId,
+        /// The caller's reason, for the audit log.
         2 reason: String,
+        /// The idempotency key.
         3 request: Request,
     }
 
+    /// Creates a console link, or exchanges one for a console session.
     pub struct OpenConsole {
-        /// By a certificate: it gets a link. By a link: it gets the session, and the link is used up.
+        /// The user. A caller who presents a certificate gets a link. A caller who presents a link
+        /// gets a session, which consumes the link.
         0 by: Principal,
+        /// The ID of the new link or session.
         1 id: CredentialId,
-        /// SHA-256 of what opens it.
+        /// The SHA-256 digest of its secret.
         2 secret: Digest,
-        /// By what else the certificate can be revoked.
+        /// The revocation keys of the user's certificate, besides its identity.
         3 marks: Vec<String>,
-        /// When the certificate ends.
+        /// The time at which the user's certificate expires.
         4 until: Option<Timestamp>,
-        /// The public key that follows from what opens it: it signs orders, where this one is signed.
+        /// The public key that is derived from the secret. If this command is signed, that key can
+        /// sign admin commands for the user.
         5 key: Option<ByteArray<32>>,
     }
 
+    /// Extends the idle timeout of a console session.
     pub struct ConsoleUsed {
+        /// The ID of the console session.
         0 id: CredentialId,
     }
 
+    /// Records the delivery progress of a notification channel.
     pub struct AdvanceChannelCursor {
+        /// The name of the channel in the node configuration.
         0 channel: String,
-        /// Of the entries up to this sequence.
+        /// The sequence number of the audit entry up to which notifications have been delivered.
         1 to: u64,
     }
 
+    /// Ends a user's console sessions.
     pub struct EndConsole {
+        /// The authenticated caller.
         0 by: Principal,
-        /// Whose.
+        /// The user whose sessions end.
         1 person: Principal,
-        /// One alone; else all.
+        /// The one session to end, or `None` to end all of them.
         2 only: Option<CredentialId>,
+        /// The caller's reason, for the audit log.
         3 reason: String,
     }
 
+    /// Records an authorization failure of the API layer in the audit log.
     pub struct RecordAuthFailure {
+        /// The authenticated caller.
         0 by: Principal,
-        /// The RPC that was refused.
+        /// The name of the RPC that was refused.
         1 rpc: String,
+        /// The reason for the failure.
         2 why: String,
     }
 }

@@ -1,4 +1,8 @@
-//! What a command may do: read and save rows, arm due work, record, remember its answer for a retry.
+//! The context in which commands are applied.
+//!
+//! Command handlers change the state only through an [`ApplyContext`]. It reads and writes rows,
+//! schedules timers, checks authorization, stores replies for retries, appends audit entries and
+//! generates deterministic random values.
 
 use std::fmt;
 
@@ -8,27 +12,31 @@ use decision::{CredentialId, DenyReason, Digest, OrganizationId, RequestId, Sess
 use crate::command::{Batch, Command, Principal, Request};
 use crate::event::Event;
 use crate::overlay::RowsMut;
-use crate::row::reply::{CommitPosition, Refusal, Reply};
+use crate::refusal::{AccessError, ConflictError, Refusal};
+use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
     Answer, Chain, Cluster, Fault, IdempotencyRecord, Key, LeaderTerm, REQUEST_KEPT, Read, Record, Requester,
     Row, Rows, Session, Table, Timer,
 };
+use crate::scope::Scope;
 use crate::signed_command;
 
-/// Where a batch stands in the log.
+/// The position of a batch in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
+    /// The Raft term.
     pub term: u64,
+    /// The log index.
     pub index: u64,
 }
 
-/// Audit entries that were made before.
+/// Read access to existing audit entries, which is needed to verify seals.
 pub trait Entries {
-    /// Those from one sequence up to another, both included, in order.
+    /// Returns the entries with sequence numbers in `from..=to`, in order.
     fn entries(&self, from: u64, to: u64) -> Result<Vec<Entry>, Fault>;
 }
 
-/// In the order of their sequences.
+/// The slice must be sorted by sequence number.
 impl Entries for [Entry] {
     fn entries(&self, from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
         let start = self.partition_point(|entry| entry.sequence < from);
@@ -37,18 +45,19 @@ impl Entries for [Entry] {
     }
 }
 
-/// What a batch is applied with, besides the rows.
+/// The inputs of `apply` other than the rows and the batch.
 #[derive(Clone, Copy)]
 pub struct ApplyInput<'c> {
+    /// The position of the batch in the log.
     pub at: Position,
-    /// The Raft ids of the voters and learners there, in ascending order.
+    /// The Raft IDs of the voters and learners at that position, in ascending order.
     pub members: &'c [u64],
-    /// The entries of all batches before.
+    /// The audit entries of all earlier batches.
     pub entries: &'c dyn Entries,
 }
 
 impl From<Position> for ApplyInput<'_> {
-    /// Where nobody is a member, and no entry can be read.
+    /// Creates an input without members or earlier audit entries.
     fn from(at: Position) -> Self {
         const NONE: &[Entry] = &[];
         Self {
@@ -67,25 +76,25 @@ impl Entries for &[Entry] {
 
 impl fmt::Debug for ApplyInput<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context")
+        f.debug_struct("ApplyInput")
             .field("at", &self.at)
             .field("members", &self.members)
             .finish_non_exhaustive()
     }
 }
 
-/// Why a command came to no answer of its own.
+/// The reason why a command handler returned no regular reply.
 #[derive(Debug)]
 pub(crate) enum ApplyError {
-    /// It is not carried out, and every replica says so.
+    /// The command is refused. Every replica refuses it in the same way.
     Refused(Refusal),
-    /// The node ends.
+    /// The node cannot continue and must stop.
     Fault(Fault),
 }
 
-impl From<Refusal> for ApplyError {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+impl<E: Into<Refusal>> From<E> for ApplyError {
+    fn from(refusal: E) -> Self {
+        Self::Refused(refusal.into())
     }
 }
 
@@ -97,27 +106,28 @@ impl From<Fault> for ApplyError {
 
 pub(crate) type ApplyResult<T = Reply> = Result<T, ApplyError>;
 
-/// The commands of one batch at work on the rows, one after the other.
+/// The state of one batch while it is applied.
 ///
-/// INVARIANT: a command saves nothing before its last refusal; entries of refusals apart, a refused one leaves no
-/// trace.
+/// INVARIANT: a handler finishes all checks before it saves anything, because there is no rollback.
+/// A refused command changes nothing, except that an authorization failure adds an audit entry.
 pub(crate) struct ApplyContext<'t> {
     pub rows: &'t mut dyn RowsMut,
-    /// The cluster was initialised.
+    /// Whether the cluster is initialized.
     pub begun: bool,
     pub cluster: Cluster,
     pub chain: Chain,
     context: ApplyInput<'t>,
-    /// Of the command that is carried out.
+    /// The random seed of the current command.
     seed: Digest,
     authenticated_by_node: Option<&'t String>,
     credential: Option<&'t CredentialId>,
-    /// That a person signed it.
+    /// The proof that the user signed the current command, if it has a valid one.
     pub proof: Option<String>,
     clock: Option<Timestamp>,
     minted: u32,
     entries: Vec<Entry>,
-    /// Entries of what the command brought about; they follow its own.
+    /// Audit entries for side effects of the current command. They are appended after its own
+    /// entries.
     consequences: Vec<Entry>,
     events: Vec<Event>,
 }
@@ -150,9 +160,9 @@ impl<'t> ApplyContext<'t> {
         })
     }
 
-    /// Begins the next command of the batch.
+    /// Prepares for the command with this index in the batch.
     pub fn begin(&mut self, batch: &'t Batch, ordinal: u64) {
-        // INVARIANT: log time never runs backwards, whatever the proposers' clocks do.
+        // INVARIANT: log time never moves backwards, even if a new leader's clock is behind.
         self.cluster.now = self.cluster.now.max(batch.proposed);
         let term = self.context.at.term;
         if self.cluster.led.is_none_or(|led| led.term != term) {
@@ -168,14 +178,15 @@ impl<'t> ApplyContext<'t> {
         self.credential = by.and_then(|by| by.credential.as_ref());
     }
 
-    /// Ends a command.
+    /// Finishes the current command by appending its deferred audit entries.
     pub fn end(&mut self) {
         for entry in std::mem::take(&mut self.consequences) {
             self.record(entry);
         }
     }
 
-    /// Saves what all commands share, once, with the digest of all changes; gives the entries and events they made.
+    /// Finishes the batch. Saves the cluster and chain rows, updates the digest of state changes,
+    /// and returns the new audit entries and events.
     pub fn close(mut self) -> (Vec<Entry>, Vec<Event>) {
         if self.begun {
             self.rows.put(Key::Cluster, Row::Cluster(self.cluster));
@@ -187,39 +198,40 @@ impl<'t> ApplyContext<'t> {
         (self.entries, self.events)
     }
 
-    /// Log time at this command.
+    /// Returns the current log time.
     pub fn now(&self) -> Timestamp {
         self.cluster.now
     }
 
-    /// The same, but while that is ahead of the voters' clocks: then what they say.
+    /// Returns the best estimate of the real time: log time, or the voters' time if log time is
+    /// ahead of it.
     pub fn clock(&self) -> Timestamp {
         self.clock.map_or(self.now(), |clock| clock.min(self.now()))
     }
 
-    /// The version of the rules that is active.
+    /// Returns the active state machine version.
     pub fn version(&self) -> u32 {
         self.cluster.version
     }
 
-    /// The Raft ids of the voters and learners, in ascending order.
+    /// Returns the Raft IDs of the voters and learners, in ascending order.
     pub fn members(&self) -> &[u64] {
         self.context.members
     }
 
-    // Rows.
+    // Rows and timers.
 
     pub fn find<T: Table>(&self, id: &T::Id) -> Result<Option<Record<T>>, Fault> {
         let found = self.rows.get::<T>(id)?;
         Ok(found.map(|row| Record::new(id.clone(), row.at(&self.cluster))))
     }
 
-    /// A row that another row says is there.
+    /// Loads a row that another row refers to. Its absence is a fault.
     pub fn require<T: Table>(&self, id: &T::Id) -> Result<Record<T>, Fault> {
         self.find(id)?.ok_or_else(|| Fault::Missing(T::key(id)))
     }
 
-    /// A row, or what it is where nothing was written yet.
+    /// Loads a row, or returns its default value if it does not exist.
     pub fn find_or_default<T: Table + Default>(&self, id: &T::Id) -> Result<Record<T>, Fault> {
         Ok(Record::new(id.clone(), self.rows.get(id)?.unwrap_or_default()))
     }
@@ -228,7 +240,7 @@ impl<'t> ApplyContext<'t> {
         self.rows.put(T::key(&record.id), record.row.into_row());
     }
 
-    /// Saves a row, or removes it where it says nothing.
+    /// Saves a row, or deletes it if it equals the default value.
     pub fn save_unless_empty<T: Table + Default + PartialEq>(&mut self, record: Record<T>) {
         if record.row == T::default() {
             self.remove::<T>(&record.id);
@@ -241,7 +253,7 @@ impl<'t> ApplyContext<'t> {
         self.rows.delete(T::key(id));
     }
 
-    /// Writes a key that says it all.
+    /// Writes a key without a value, such as an index entry or a timer.
     pub fn mark(&mut self, key: Key) {
         self.rows.put(key, Row::Mark);
     }
@@ -262,9 +274,10 @@ impl<'t> ApplyContext<'t> {
         self.unmark(Key::Due(at, work));
     }
 
-    // Reach.
+    // Authorization.
 
-    /// A session as it may still be named: some time after its end it is gone, however far its removal is.
+    /// Loads a session. A session whose retention period is over is reported as not found, even if
+    /// its rows have not been removed yet.
     pub fn session(&self, id: &SessionId) -> ApplyResult<Record<Session>> {
         let there = |session: &Record<Session>| {
             let ended = session.ended_at;
@@ -273,17 +286,17 @@ impl<'t> ApplyContext<'t> {
         Ok(self.find(id)?.filter(there).ok_or(Refusal::SessionNotFound)?)
     }
 
-    /// The same, for whoever speaks for its agent.
+    /// Loads a session, and checks that the caller may act as its agent.
     pub fn session_of_agent(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
         self.session_where(by, id, |it| by.speaks_for(&it.organization, &it.agent))
     }
 
-    /// The same, for whoever's reach includes its organization.
+    /// Loads a session, and checks that the caller may access its organization.
     pub fn session_in_reach(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
         self.session_where(by, id, |it| by.reaches(&it.organization))
     }
 
-    /// The same, where it is theirs.
+    /// Loads a session, and checks access to it with the given predicate.
     pub fn session_where(
         &mut self,
         by: &Principal,
@@ -294,16 +307,17 @@ impl<'t> ApplyContext<'t> {
         if is_theirs(&session) {
             return Ok(session);
         }
-        let what = format!("session/{id}");
-        Err(self.deny_as_not_found(by, &session.organization, what, Refusal::SessionNotFound))
+        let error = AccessError::Scope(Scope::Session(id.clone()));
+        Err(self.deny_as_not_found(by, &session.organization, error, Refusal::SessionNotFound))
     }
 
-    /// Without an organization, what is meant is the whole cluster's.
+    /// Checks that the caller may access an organization. `None` stands for a cluster-wide
+    /// resource, which requires a cluster-wide role.
     pub fn reaches(
         &mut self,
         by: &Principal,
         organization: Option<&OrganizationId>,
-        what: impl FnOnce() -> String,
+        error: impl FnOnce() -> AccessError,
     ) -> ApplyResult<()> {
         let within = match organization {
             None => by.organization.is_none(),
@@ -312,43 +326,47 @@ impl<'t> ApplyContext<'t> {
         if within {
             return Ok(());
         }
-        Err(self.permission_denied(by, what()))
+        Err(self.permission_denied(by, error()))
     }
 
-    /// Refuses what is another's. Of another organization nobody learns what it has: the answer is that of what is
-    /// absent, and the record says what was asked for.
+    /// Denies access to a resource of the organization `owner` and audits the attempt. A caller
+    /// from another organization gets `not_found`, so that it cannot learn whether the resource
+    /// exists.
     pub fn deny_as_not_found(
         &mut self,
         by: &Principal,
-        of: &OrganizationId,
-        what: String,
-        absent: Refusal,
-    ) -> ApplyError {
-        let stop = self.permission_denied(by, what);
-        if !by.reaches(of) {
-            return absent.into();
+        owner: &OrganizationId,
+        error: AccessError,
+        not_found: Refusal,
+        ) -> ApplyError {
+        let denied = self.permission_denied(by, error);
+        if !by.reaches(owner) {
+            return not_found.into();
         }
-        stop
+        denied
     }
 
-    /// Records a refusal of an identity: the victim's rows stay as they are.
-    pub fn permission_denied(&mut self, by: &Principal, what: String) -> ApplyError {
+    /// Records an authorization failure in the audit log and returns the refusal. No rows of the
+    /// target are changed.
+    pub fn permission_denied(&mut self, by: &Principal, error: AccessError) -> ApplyError {
         let mut entry = self.entry(Kind::AccessDenied);
         entry.operator_id.clone_from(&by.name);
-        entry.detail.clone_from(&what);
+        entry.detail = error.to_string();
         entry.deny_reason = DenyReason::AuthFailed;
-        // Its own auditor sees what an identity tried.
+        // File the entry under the caller's organization, so that its auditors see the attempt.
         if let Some(own) = &by.organization {
             own.as_str().clone_into(&mut entry.organization_id);
         }
         self.record(entry);
-        Refusal::PermissionDenied(what).into()
+        Refusal::PermissionDenied(error).into()
     }
 
-    // Retries.
+    // Idempotency.
 
-    /// Carries a request out once: one that comes again gets its answer again, or the conflict with what came first.
-    /// An identity's answers are kept for a day, a session's as long as the call they are about.
+    /// Executes a request at most once. A retry gets the stored reply, or a conflict if its payload
+    /// differs.
+    ///
+    /// Replies are stored for a day for an identity, and for as long as their call for a session.
     pub fn idempotent<'r>(
         &mut self,
         by: Requester,
@@ -367,7 +385,7 @@ impl<'t> ApplyContext<'t> {
         }
         let before = self.chain.head.sequence;
         let reply = act(self)?;
-        // What made no entry changed nothing: it needs no memory to come to the same answer.
+        // A command without an audit entry changed nothing, so a retry can simply run it again.
         if self.chain.head.sequence == before {
             return Ok(reply);
         }
@@ -384,14 +402,14 @@ impl<'t> ApplyContext<'t> {
         self.save(Record::new(id, IdempotencyRecord { payload, answer }));
     }
 
-    // The audit chain, and what is told.
+    // Audit entries and events.
 
-    /// An entry to be filled in and recorded.
+    /// Returns a blank audit entry at the current log time.
     pub fn entry(&self, kind: Kind) -> Entry {
         Entry::blank(kind, self.now())
     }
 
-    /// The same about somebody's order: who gave it, why, and by which request.
+    /// Returns an audit entry for an admin command, with its caller, request ID and reason.
     pub fn order(&self, kind: Kind, by: &Principal, request: &Request, reason: &str) -> Entry {
         Entry {
             operator_id: by.name.clone(),
@@ -401,7 +419,7 @@ impl<'t> ApplyContext<'t> {
         }
     }
 
-    /// The same about a session, its owner filled in.
+    /// Returns an audit entry for a session, with its organization and agent.
     pub fn entry_of(&self, kind: Kind, session: &Record<Session>) -> Entry {
         Entry {
             session_id: session.id.as_str().to_owned(),
@@ -411,7 +429,7 @@ impl<'t> ApplyContext<'t> {
         }
     }
 
-    /// Links an entry to the chain; gives its sequence.
+    /// Appends an entry to the audit chain and returns its sequence number.
     pub fn record(&mut self, mut entry: Entry) -> u64 {
         entry.log_term = self.context.at.term;
         entry.log_index = self.context.at.index;
@@ -431,19 +449,20 @@ impl<'t> ApplyContext<'t> {
         self.chain.head.sequence
     }
 
-    /// Records an entry behind those that the command has still to make: a cause stands before its effect.
+    /// Defers an entry until the current command has finished, so that a cause precedes its effect
+    /// in the audit log.
     pub fn record_after(&mut self, entry: Entry) {
         self.consequences.push(entry);
     }
 
-    /// Entries that stand, those of this batch included.
+    /// Returns the audit entries in `from..=to`, including those of this batch.
     pub fn entries(&self, from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
         let mut found = self.context.entries.entries(from, to)?;
         found.extend(self.entries.as_slice().entries(from, to)?);
         Ok(found)
     }
 
-    /// The sequence that the next recorded entry gets.
+    /// Returns the sequence number of the next audit entry.
     pub fn next_sequence(&self) -> u64 {
         self.chain.head.sequence.saturating_add(1)
     }
@@ -452,7 +471,7 @@ impl<'t> ApplyContext<'t> {
         self.events.push(event);
     }
 
-    /// Where an answer is made; with sequence 0 where the command makes no entry.
+    /// Returns the commit position for a reply. `sequence` is 0 if the command has no audit entry.
     pub fn place(&self, sequence: u64) -> CommitPosition {
         CommitPosition {
             log_index: self.context.at.index,
@@ -462,7 +481,8 @@ impl<'t> ApplyContext<'t> {
         }
     }
 
-    // Chance, alike on every replica: from the leader's seed, the command's place, a counter.
+    // Random values. They are derived from the leader's seed, the command's index and a counter, so
+    // every replica generates the same ones.
 
     pub fn random(&mut self) -> [u8; 32] {
         self.minted = self.minted.saturating_add(1);
@@ -470,7 +490,7 @@ impl<'t> ApplyContext<'t> {
         *Digest::sha256(&source).as_bytes()
     }
 
-    /// A new id: the prefix, and 16 bytes in hexadecimal.
+    /// Generates an ID that consists of the prefix and 16 random bytes in hexadecimal.
     pub fn mint(&mut self, prefix: &str) -> String {
         let random = self.random();
         prefix.to_owned() + &hex(random.first_chunk::<16>().unwrap_or(&[0; 16]))
@@ -478,7 +498,7 @@ impl<'t> ApplyContext<'t> {
 }
 
 impl IdempotencyRecord {
-    /// The answer, where the request is the one it was given to.
+    /// Returns the stored reply, or a conflict if the request's payload differs from the original.
     pub(crate) fn answer_to(self, request: &Request) -> Result<Answer, Refusal> {
         if self.payload == request.payload {
             Ok(self.answer)
@@ -489,5 +509,5 @@ impl IdempotencyRecord {
 }
 
 pub(crate) fn used_for_another(request: &Request) -> Refusal {
-    Refusal::Conflict(format!("request_id {} was used with another payload", request.id))
+    ConflictError::RequestIdReused(request.id.clone()).into()
 }

@@ -1,27 +1,27 @@
-//! How values rest on disk, and how they are hashed.
+//! The CBOR encoding of stored values, and a canonical encoding for hashing.
 
 use std::convert::Infallible;
 
 use decision::Digest;
 use minicbor::{Decode, Encode};
 
-/// Encodes a value as it rests on disk.
+/// Encodes a value in its on-disk format.
 pub fn bytes<T: Encode<()>>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
     append(value, &mut bytes);
     bytes
 }
 
-/// The same behind other bytes.
+/// Appends the on-disk encoding of a value to `bytes`.
 pub(crate) fn append<T: Encode<()>>(value: &T, bytes: &mut Vec<u8>) {
     #[expect(
         clippy::expect_used,
-        reason = "derived encoders fail only where the writer does, this one never does"
+        reason = "a derived encoder fails only if its writer fails, and this writer is infallible"
     )]
-    minicbor::encode(value, Growing(bytes)).expect("encoding into memory");
+    minicbor::encode(value, Growing(bytes)).expect("encoding into memory should not fail");
 }
 
-/// Most of what is written is one byte long: a header, or a small number with it.
+/// A writer with a fast path for single bytes. Most CBOR writes are one header byte.
 struct Growing<'b>(&'b mut Vec<u8>);
 
 impl minicbor::encode::Write for Growing<'_> {
@@ -38,9 +38,11 @@ impl minicbor::encode::Write for Growing<'_> {
     }
 }
 
-/// Bytes that are hashed and nothing else: a label, then of each field that is set its tag (1 byte), the length of its
-/// value (4 bytes, big-endian) and the value. A field that is not set leaves no byte, so that one more kind of field
-/// changes no digest that was made before; one that is never unset is put from a version of the rules on.
+/// A canonical encoding of a record, for hashing.
+///
+/// It consists of a label and a newline, followed by the tag (1 byte), length (4 bytes, big-endian)
+/// and CBOR value of each field. Fields that are `None` are omitted, so adding an optional field
+/// does not change existing digests. Adding a required field needs a new state machine version.
 pub(crate) struct Canonical(Vec<u8>);
 
 impl Canonical {
@@ -69,7 +71,7 @@ impl Canonical {
         self.0
     }
 
-    /// Reads the field of a tag back from such bytes.
+    /// Decodes the field with this tag from a canonical encoding.
     pub fn field<'b, T: Decode<'b, ()>>(bytes: &'b [u8], tag: u8) -> Option<T> {
         let mut rest = bytes.splitn(2, |byte| *byte == b'\n').nth(1)?;
         while let Some(([found, length @ ..], behind)) = rest.split_first_chunk::<5>() {
@@ -89,7 +91,7 @@ mod tests {
     use super::Canonical;
 
     #[test]
-    fn what_is_not_set_leaves_no_byte() {
+    fn unset_fields_are_omitted() {
         let put = |later: Option<u32>| {
             Canonical::of("label")
                 .put(0, &7_u32)

@@ -1,50 +1,68 @@
-//! What others may watch: pushed after the write that made it true.
+//! Events that the state machine emits for metrics and streaming RPCs.
 
 use decision::{ApprovalId, HaltMode, NanoUsd, SessionId};
 
 use crate::scope::Scope;
 
+/// A notification of a state change. It is published after the change has been written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A hold was settled by its agent.
+    /// An agent settled a hold.
     Settled {
-        /// What was reported beyond what the guard lets one call go.
+        /// The part of the reported cost that exceeded the guard's `max_overdraft` and was not
+        /// charged.
         uncharged: NanoUsd,
     },
-    /// A hold was settled by time or by the session's end.
+    /// A hold expired, or was settled because its session ended.
     HoldExpired,
+    /// A session's circuit breaker tripped.
     Tripped {
+        /// The session that tripped.
         session: SessionId,
     },
-    /// An operator closed its circuit again.
+    /// An operator reset a session's circuit breaker.
     CircuitReset {
+        /// The session that was reset.
         session: SessionId,
     },
+    /// A halt was engaged.
     Engaged {
+        /// The scope of the halt.
         scope: Scope,
+        /// The mode that now applies.
         mode: HaltMode,
+        /// The halt epoch of the change.
         epoch: u64,
     },
+    /// A halt was released or expired.
     Released {
+        /// The scope of the halt.
         scope: Scope,
+        /// The halt epoch of the change.
         epoch: u64,
     },
-    /// Other halts may stop some sessions now: their agent got another parent guard, or entered a tree that is stopped.
+    /// The halts that apply to some sessions may have changed, because a guard got a new parent or
+    /// an agent entered a halted guard tree.
     GuardsMoved,
-    /// An approval was opened, shown, decided, or is over.
+    /// An approval was opened, decided or closed.
     Approval {
+        /// The session of the pending call.
         session: SessionId,
+        /// The ID of the approval.
         id: ApprovalId,
     },
+    /// A session was opened.
     SessionOpened,
+    /// A session ended.
     SessionClosed {
+        /// The session that ended.
         session: SessionId,
     },
 }
 
 impl Event {
-    /// Says whether streams wait for it. That is seldom, beside what is decided all the time: there may be thousands of
-    /// them, and each one wakes.
+    /// Returns whether streaming RPCs wait for this event. Frequent events are excluded, because
+    /// each published event may wake thousands of streams.
     pub fn is_followed(&self) -> bool {
         match self {
             Self::Tripped { .. }

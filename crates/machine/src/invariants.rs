@@ -1,4 +1,8 @@
-//! Invariants over all rows: what must hold between any two commands.
+//! Checks the consistency of the whole state. Only tests use this module.
+//!
+//! The invariants must be true between any two commands. Golden scripts, property tests and the
+//! simulation check them, for example that the amount held on each account equals the sum of its
+//! open holds, and that every timer belongs to an existing row.
 
 mod meters;
 mod tree;
@@ -15,18 +19,18 @@ use crate::row::{
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
-/// Reads all rows that the invariants are about, and gives what is broken.
+/// Reads the relevant rows and returns a description of each violated invariant.
 ///
 /// # Errors
-/// The rows cannot be read.
+/// Fails if the rows cannot be read.
 pub fn broken_in<R: Rows>(rows: &R) -> Result<Vec<String>, Fault> {
     Ok(broken(&rows_of(rows)?))
 }
 
-/// Reads all rows that the invariants are about.
+/// Reads all rows that the invariants cover.
 ///
 /// # Errors
-/// The rows cannot be read.
+/// Fails if the rows cannot be read.
 pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     let (first, last) = (SessionId::below_all(), SessionId::above_all());
     let least = OrganizationId::below_all;
@@ -96,7 +100,8 @@ pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     Ok(all)
 }
 
-/// Gives every broken invariant in words; none when all hold.
+/// Returns a description of each violated invariant. The result is empty if the state is
+/// consistent.
 pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     let mut check = Check {
         rows,
@@ -136,9 +141,9 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
 
 struct Check<'a> {
     rows: &'a BTreeMap<Key, Row>,
-    /// What the open holds say of each account.
+    /// The amount held on each account, recomputed from the open holds.
     held: BTreeMap<AccountId, NanoUsd>,
-    /// What the sessions say of each tally.
+    /// The state of each scope, recomputed from the sessions.
     tallies: BTreeMap<AccountId, ScopeState>,
     broken: Vec<String>,
 }
@@ -178,7 +183,8 @@ impl Check<'_> {
         }
     }
 
-    /// Its rows are being removed, some of them gone already.
+    /// Returns whether the session is past its retention period, so that some of its rows may be
+    /// gone.
     fn is_going(&self, id: &SessionId) -> bool {
         let Some(Row::Cluster(cluster)) = self.rows.get(&Key::Cluster) else {
             return false;
@@ -192,19 +198,19 @@ impl Check<'_> {
 
     fn of_a_session(&mut self, key: &Key, id: &SessionId) {
         let there = self.find_session(id).is_some();
-        self.fail(there, || format!("{key:?} is of a session that is not there"));
+        self.fail(there, || format!("{key:?} belongs to a session that does not exist"));
     }
 
     fn session(&mut self, id: &SessionId, session: &Session) {
         self.count(session);
         let waiting = session.waiting.len();
         self.fail(waiting <= OPEN_APPROVALS_MAX, || {
-            format!("session {id}: {waiting} calls wait")
+            format!("session {id} has too many pending calls: {waiting}")
         });
         let goes_on = matches!(session.status, SessionStatus::Paused | SessionStatus::Active);
         self.fail(goes_on || session.waiting.is_empty(), || {
             format!(
-                "session {id}: a call waits in a session that is {:?}",
+                "session {id} has a pending call, but its status is {:?}",
                 session.status
             )
         });
@@ -214,23 +220,23 @@ impl Check<'_> {
                 .find_call(id, number)
                 .is_some_and(|call| call.phase == Phase::AwaitingApproval);
             self.fail(waits, || {
-                format!("session {id}: call {number} should wait, and does not")
+                format!("session {id} lists call {number} as pending, but the call is not")
             });
             let asked = self.find_approval(&waiting.approval_id).is_some_and(|approval| {
                 !approval.status.is_over() && approval.session == *id && approval.call_number == number
             });
             self.fail(asked, || {
-                format!("session {id}: call {number} waits for an approval that is not open for it")
+                format!("session {id}: pending call {number} has no open approval")
             });
         }
         let ended = session.status == SessionStatus::Terminated;
         self.fail(ended == session.ended_at.is_some(), || {
-            format!("session {id}: its status and its time of end disagree")
+            format!("session {id}: status and ended_at are inconsistent")
         });
         if let Some(name) = &session.key {
             let run = Key::Run(session.organization.clone(), session.agent.clone(), name.clone());
             let found = matches!(self.rows.get(&run), Some(Row::Run(run)) if run.session == *id);
-            self.fail(found, || format!("session {id} is not found by its name {name}"));
+            self.fail(found, || format!("session {id} is not indexed under its session key {name}"));
         }
         let index = Key::SessionOf(session.organization.clone(), session.agent.clone(), id.clone());
         let indexed = self.rows.contains_key(&index);
@@ -244,7 +250,7 @@ impl Check<'_> {
         let holds = self.find_session(&run.session).is_some_and(is_its);
         self.fail(holds, || {
             format!(
-                "{name} of {of}/{agent} names session {}, which has another",
+                "session key {name} of {of}/{agent} points to session {}, which does not have that key",
                 run.session
             )
         });
@@ -253,10 +259,10 @@ impl Check<'_> {
     fn call(&mut self, id: &SessionId, number: u64, call: &Call) {
         let answered = call.answer.call_number;
         self.fail(answered == number, || {
-            format!("call {id}/{number} answers for {answered}")
+            format!("call {id}/{number} stores the reply of call {answered}")
         });
         let Some(session) = self.find_session(id) else {
-            return self.fail(false, || format!("call {id}/{number} is of no session"));
+            return self.fail(false, || format!("call {id}/{number} has no session"));
         };
         let waits = session
             .waiting
@@ -264,9 +270,9 @@ impl Check<'_> {
             .any(|waiting| waiting.call_number == number);
         let (beyond, going) = (number > session.highest_call, self.is_going(id));
         self.fail(waits == (call.phase == Phase::AwaitingApproval), || {
-            format!("call {id}/{number}: it and its session disagree whether it waits")
+            format!("call {id}/{number} and its session disagree on whether it is pending")
         });
-        self.fail(!beyond, || format!("call {id}/{number} is beyond the highest"));
+        self.fail(!beyond, || format!("call {id}/{number} is above the session's highest call number"));
         let needs_hold = match call.phase {
             Phase::Allowed => true,
             Phase::Expired(_) => !going,
@@ -283,7 +289,7 @@ impl Check<'_> {
         );
         self.fail(ran || call.ticket.is_none(), || {
             format!(
-                "call {id}/{number} is {:?} and has a ticket that lets it run",
+                "call {id}/{number} is {:?}, but has a ticket",
                 call.phase
             )
         });
@@ -294,11 +300,12 @@ impl Check<'_> {
         let nonces = self.rows.get(&Key::Nonces(id.clone(), Nonces::block(call.nonce)));
         let seen = matches!(nonces, Some(Row::Nonces(nonces)) if nonces.has(call.nonce));
         self.fail(seen || !spends || going, || {
-            format!("call {id}/{number}: its nonce {} is not spent", call.nonce)
+            format!("call {id}/{number}: nonce {} is not marked as used", call.nonce)
         });
     }
 
-    /// What is not over waits in its session and has a timer.
+    /// Checks that an approval is pending in its session and has an expiry timer until it is
+    /// finished.
     fn approval(&mut self, id: &ApprovalId, approval: &Approval) {
         let waits = self
             .find_session(&approval.session)
@@ -306,14 +313,14 @@ impl Check<'_> {
         let over = approval.status.is_over();
         self.fail(waits != over, || {
             format!(
-                "approval {id} is {:?}, and its session waits for it: {waits}",
+                "approval {id} is {:?}, but pending in its session is {waits}",
                 approval.status
             )
         });
         let due = Key::Due(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
         let armed = self.rows.contains_key(&due);
         self.fail(armed != over, || {
-            format!("approval {id}: its expiry is armed: {armed}")
+            format!("approval {id}: wrong expiry timer state (scheduled: {armed})")
         });
         let index = Key::ApprovalOf(approval.organization.clone(), id.clone());
         let indexed = self.rows.contains_key(&index);
@@ -334,20 +341,20 @@ impl Check<'_> {
         let phase = self.find_call(id, number).map(|call| call.phase);
         let open = phase == Some(Phase::Allowed);
         self.fail(open || matches!(phase, Some(Phase::Expired(_))), || {
-            format!("hold {id}/{number} is of a call that is {phase:?}")
+            format!("hold {id}/{number} belongs to a call in phase {phase:?}")
         });
         let due = Key::Due(hold.expires_at, Timer::HoldExpiry(id.clone(), number));
         let armed = self.rows.contains_key(&due) || hold.expires_at == Timestamp::MAX;
         self.fail(open == armed, || {
-            format!("hold {id}/{number}: open is {open}, but its expiry is not armed alike")
+            format!("hold {id}/{number}: the expiry timer does not match its state (open: {open})")
         });
         self.fail(open || hold.open == NanoUsd::ZERO, || {
-            format!("hold {id}/{number}: {} still held of a closed call", hold.open)
+            format!("hold {id}/{number}: {} is still held for a closed call", hold.open)
         });
         let below_zero = [hold.amount, hold.open, hold.charged]
             .iter()
             .any(|amount| amount.is_negative());
-        self.fail(!below_zero, || format!("hold {id}/{number} is below zero"));
+        self.fail(!below_zero, || format!("hold {id}/{number} has a negative amount"));
     }
 
     fn timer(&mut self, at: Timestamp, id: &SessionId, number: u64) {
@@ -356,11 +363,11 @@ impl Check<'_> {
             _ => None,
         };
         self.fail(armed_for == Some(at), || {
-            format!("an expiry is armed at {at} for {id}/{number}, which expires at {armed_for:?}")
+            format!("hold {id}/{number} has a timer at {at}, but expires at {armed_for:?}")
         });
     }
 
-    /// What a retry would be answered with is there, and is its own.
+    /// Checks that an idempotency record points to a call with the same request ID.
     fn request(&mut self, id: &SessionId, request: &RequestId, recorded: &IdempotencyRecord) {
         let Answer::Call(number) = recorded.answer else {
             return self.of_a_session(&Key::Session(id.clone()), id);
@@ -369,7 +376,7 @@ impl Check<'_> {
             .find_call(id, number)
             .is_some_and(|call| call.request.as_ref() == Some(request));
         self.fail(own, || {
-            format!("request {id}/{request} is answered by call {number}, which is not its own")
+            format!("request {id}/{request} points to call {number}, which has another request ID")
         });
     }
 
@@ -381,18 +388,18 @@ impl Check<'_> {
             let sum = self.held.remove(id).unwrap_or_default();
             let Account { spent, held, .. } = *account;
             self.fail(account.estimated <= Some(spent), || {
-                format!("account {id}: more is estimated than spent")
+                format!("account {id}: the estimated spend exceeds the total spend")
             });
             self.fail(sum == held, || {
                 format!("account {id}: held {held} but its holds sum to {sum}")
             });
             self.fail(!held.is_negative() && !spent.is_negative(), || {
-                format!("account {id}: below zero, spent {spent} held {held}")
+                format!("account {id} has a negative amount: spent {spent}, held {held}")
             });
         }
         for (id, sum) in std::mem::take(&mut self.held) {
             self.fail(sum == NanoUsd::ZERO, || {
-                format!("account {id} does not exist, but {sum} is held of it")
+                format!("account {id} does not exist, but {sum} is held on it")
             });
         }
     }

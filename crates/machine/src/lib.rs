@@ -1,20 +1,33 @@
-//! The replicated state machine: commands in; replies, changed rows, audit entries and events out.
+//! Haltgate's replicated state machine.
 //!
-//! ```text
-//!   Batch{proposed, seed, commands}        Rows (RocksDB, a map, a test)
-//!                 │                          │ read, scan
-//!                 ▼                          ▼
-//!   apply ─ one match ─► op/ ─ a file a command ─► step/ ─ shared moves ─► turn ─ rows, due work, audit, retries
-//!                 │                                                             │
-//!                 ▼                                                             ▼
-//!   Applied{replies, entries, events}          +          changes of the rows, written as one
-//! ```
+//! Every change to sessions, budgets, guards, halts and approvals is a [`Command`] in the Raft log.
+//! Each node passes committed commands to [`apply`], which reads the state through the
+//! [`Rows`](row::Rows) trait and returns replies, audit entries and events. The changed rows are
+//! collected in an [`Overlay`], which the caller writes atomically.
 //!
-//! In floors, each using only those below it: `apply`, `op/`, `step/`, `turn`, what is read of several tables
-//! (`guard_path`, `above`, `content`, `stops`, `ticket`), `order`, `command`, `working`, `row/`, names. `query` and `check` only read.
-//! `tests/tests/floors.rs` holds that.
+//! The crate is deterministic. It uses no clock, random number generator or I/O: the leader puts
+//! the
+//! time and a random seed into each [`Batch`]. The same log therefore produces the same bytes on
+//! every replica.
 //!
-//! Pure: no clock, no randomness, no I/O. The same log gives the same bytes on every replica.
+//! # Layers
+//!
+//! Each layer uses only the layers below it, which `tests/tests/module_layers.rs` enforces.
+//!
+//! | Layer | Purpose |
+//! |---|---|
+//! | [`apply`], [`restore`] | The entry points that change the state. |
+//! | `op` | One handler per command. |
+//! | `step` | Logic that several handlers share, such as settling a hold. |
+//! | `context` | Access to rows, timers and the audit log while a batch is applied. |
+//! | [`guard`], `active_halts`, [`ticket_check`] | Read-only logic that spans several tables. |
+//! | [`command`], [`signed_command`] | The commands, and the text that users sign for them. |
+//! | [`row`], [`refusal`] | The stored data types, replies and errors. |
+//!
+//! The [`query`] module serves read requests. Section numbers and rule names such as R5 refer to
+//! the specification, `docs/internals/specification.md`.
+
+#![deny(missing_docs)]
 
 mod active_halts;
 mod apply;
@@ -24,11 +37,13 @@ mod context;
 mod encoding;
 mod event;
 pub mod guard;
+#[cfg(feature = "invariants")]
 pub mod invariants;
 mod op;
 mod overlay;
 mod principal;
 pub mod query;
+pub mod refusal;
 pub mod restore;
 pub mod row;
 mod scope;
@@ -47,7 +62,8 @@ pub use guard::ancestors::lint_warnings;
 pub use guard::path::GuardPath;
 pub use overlay::{Change, Overlay};
 pub use query::is_due;
-pub use row::reply::{self, Refusal, Reply};
+pub use refusal::Refusal;
+pub use row::reply::{self, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
 pub use scope::{AccountId, GuardScope, InvalidScope, Scope};
 pub use version::VERSION;

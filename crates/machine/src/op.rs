@@ -1,4 +1,5 @@
-//! The commands, one file each. None uses another.
+//! The command handlers, one per file. A handler never calls another handler; shared logic belongs
+//! in `step`.
 
 pub(crate) mod activate_version;
 pub(crate) mod adjust_spend;

@@ -1,4 +1,8 @@
-//! Changes of a run of commands, laid over the rows they began with: a command sees what the one before it did.
+//! Uncommitted row changes, layered over the stored rows.
+//!
+//! Commands write to an [`Overlay`] and read through it, so each command sees the changes of the
+//! previous ones. The caller can apply several batches to one overlay and then write all changes
+//! atomically, or drop the overlay to discard them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,24 +10,26 @@ use std::collections::BTreeMap;
 use crate::encoding::{append, bytes};
 use crate::row::{Fault, Key, Row, Rows};
 
-/// One changed row.
+/// A change to one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "nearly all of them put a row")]
+#[expect(clippy::large_enum_variant, reason = "almost all changes are puts")]
 pub enum Change {
-    /// The row, and its bytes as they rest on disk.
+    /// Writes a row. The last field is the row's on-disk encoding.
     Put(Key, Row, Vec<u8>),
+    /// Deletes a row.
     Delete(Key),
 }
 
-/// Rows that can be changed.
+/// Rows that can be modified.
 pub trait RowsMut: Rows {
     fn put(&mut self, key: Key, row: Row);
     fn delete(&mut self, key: Key);
-    /// Appends what was changed since the last call, in key order: of each row its key, and its bytes or nothing.
+    /// Appends the changes since the last call to `to`, in key order. Each change is encoded as a
+    /// CBOR pair of the key and the row, or null for a deletion.
     fn append_changes(&mut self, to: &mut Vec<u8>);
 }
 
-/// So that changes can be tried out over them.
+/// Allows a second overlay on top, to validate changes without applying them.
 impl Rows for &(dyn RowsMut + '_) {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         (**self).read(key)
@@ -34,24 +40,25 @@ impl Rows for &(dyn RowsMut + '_) {
     }
 }
 
-/// A row as it was laid over the others; none where it was deleted.
+/// A changed row. `row` is `None` if it was deleted.
 #[derive(Debug)]
 struct OverlayEntry {
     row: Option<Row>,
-    /// As it rests on disk; empty while its batch is at work.
+    /// The on-disk encoding. It is empty until the current batch has finished.
     bytes: Vec<u8>,
 }
 
-/// Changes laid over rows.
+/// A set of uncommitted changes on top of the rows in `R`.
 #[derive(Debug)]
 pub struct Overlay<'a, R> {
     base: &'a R,
-    /// By the batches before.
+    /// The changes of finished batches.
     changed: BTreeMap<Key, OverlayEntry>,
-    /// By the batch at work; over all others.
+    /// The changes of the current batch, which take precedence.
     fresh: BTreeMap<Key, OverlayEntry>,
-    /// Where a scan began, and how far it found nothing but changed rows: the next one from there goes on from here.
-    /// Due work is deleted where every scan of it begins.
+    /// The start key of the last scan, and the key up to which all base rows were shadowed by
+    /// changes. The next scan with the same start skips that range. Timers are always deleted at
+    /// the start of the scanned range, so this avoids quadratic work.
     passed: RefCell<Option<(Key, Key)>>,
 }
 
@@ -69,7 +76,7 @@ impl<R: Rows> Rows for Overlay<'_, R> {
             .take()
             .filter(|(began, to)| began == from && to < until);
         let begin = passed.as_ref().map_or(from, |(_, to)| to);
-        // Changed rows may hide some of what the base gives: ask for as many more.
+        // Changes may shadow some base rows, so read that many more.
         let hidden = self.laid(begin, until).count();
         let found = self.base.scan(begin, until, limit.saturating_add(hidden))?;
         let is_hidden =
@@ -89,6 +96,7 @@ impl<R: Rows> Rows for Overlay<'_, R> {
 }
 
 impl<'a, R: Rows> Overlay<'a, R> {
+    /// Creates an empty overlay on top of `base`.
     pub fn over(base: &'a R) -> Self {
         Self {
             base,
@@ -98,7 +106,7 @@ impl<'a, R: Rows> Overlay<'a, R> {
         }
     }
 
-    /// The changes, in key order.
+    /// Returns the changes in key order.
     pub fn into_changes(mut self) -> Vec<Change> {
         self.settle(|_, _| ());
         self.changed
@@ -118,13 +126,15 @@ impl<'a, R: Rows> Overlay<'a, R> {
         self.fresh.insert(key, laid);
     }
 
-    /// What lies over the rows of a range; of a key that is there twice the newest comes last.
+    /// Iterates over the changes in a key range. If a key occurs twice, its newest change comes
+    /// last.
     fn laid(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &OverlayEntry)> {
         let newest = self.fresh.range(from..until);
         self.changed.range(from..until).chain(newest)
     }
 
-    /// The batch at work is done: what it changed is encoded, shown, and laid with what the batches before changed.
+    /// Finishes the current batch: encodes its changes, passes each one to `visit`, and merges them
+    /// into those of the earlier batches.
     fn settle(&mut self, mut show: impl FnMut(&Key, &OverlayEntry)) {
         for (key, laid) in &mut self.fresh {
             laid.bytes = laid.row.as_ref().map(bytes).unwrap_or_default();
@@ -149,11 +159,11 @@ impl<R: Rows> RowsMut for Overlay<'_, R> {
     }
 
     fn append_changes(&mut self, to: &mut Vec<u8>) {
-        /// CBOR of a pair, and of nothing.
+        /// The CBOR header of a two-element array.
         const PAIR: u8 = 0x82;
         const NULL: &[u8] = &[0xf6];
         self.settle(|key, laid| {
-            // The chain's own row holds the digest.
+            // The chain row is excluded, because it stores the digest of these changes.
             if *key != Key::Chain {
                 to.push(PAIR);
                 append(key, to);
@@ -171,7 +181,7 @@ mod tests {
     use super::{Overlay, RowsMut as _};
     use crate::row::{Fault, Key, Row, Rows};
 
-    /// Counts the rows that it gives.
+    /// Rows that count how many of them were scanned.
     struct Counting(BTreeMap<Key, Row>, Cell<usize>);
 
     impl Rows for Counting {
@@ -187,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_in_front_is_gone_over_once() {
+    fn repeated_scans_skip_deleted_prefix() {
         let base = Counting(
             (0..1_000).map(|number| (Key::Seal(number), Row::Mark)).collect(),
             Cell::new(0),
@@ -195,7 +205,8 @@ mod tests {
         let mut working = Overlay::over(&base);
         let (first, last) = (Key::Seal(0), Key::Seal(u64::MAX));
         let mut expected = 0..1_000_u64;
-        // Each time the first ten are taken away; one comes back in front of what was passed, and is seen.
+        // Each round deletes the first ten rows. A row that is later inserted into the skipped
+        // range must still be found.
         for round in 0..50 {
             base.1.set(0);
             let rows = working.scan(&first, &last, 10).unwrap();
@@ -211,7 +222,7 @@ mod tests {
             rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>(),
             [Key::Seal(5), Key::Seal(500)]
         );
-        // Another scan is not shortened by it.
+        // A scan with another start key skips nothing.
         working.put(Key::Seal(7), Row::Mark);
         assert_eq!(
             working.scan(&Key::Seal(6), &last, 1).unwrap(),

@@ -1,37 +1,40 @@
-//! Who speaks.
+//! The authenticated caller of a command.
 
 use std::fmt;
 
 use audit::signed_command::Signature;
 use decision::{AgentId, CredentialId, OrganizationId};
 
-/// The organization of drills. No certificate is of it.
+/// The reserved organization in which kill switch drills run. No certificate belongs to it.
 pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
 
 decision::stored! {
-    /// Who speaks: the identity that the ingress node read from the client's certificate, or found by its key.
+    /// A caller's identity, which the receiving node took from a client certificate, an API key or
+    /// a console session.
     pub struct Principal {
-        /// The certificate's path, such as `org/acme/agent/bot-1` or `cluster/admin/root`.
+        /// The identity's path, such as `org/acme/agent/bot-1` or `cluster/admin/root`.
         0 name: String,
-        /// The organization it is bound to; none for a cluster-wide role.
+        /// The caller's organization, or `None` for a cluster-wide role.
         1 organization: Option<OrganizationId>,
-        /// The agents it may speak for.
+        /// The agents that the caller may act as.
         2 agents: Vec<AgentPattern>,
-        /// The key that was shown, where no certificate was.
+        /// The API key or console token that the caller presented instead of a certificate.
         3 credential: Option<CredentialId>,
-        /// A person's own, over the command that this is part of. It rests in no row.
+        /// The user's signature over the enclosing command. It is never stored in a row.
         4 signature: Option<Box<Signature>>,
     }
 
-    /// Agents of the principal's organization: one name, or all that start with a prefix.
+    /// A set of agents within one organization.
     pub enum AgentPattern {
+        /// The agent with this ID.
         0 Exact(AgentId),
+        /// All agents whose IDs start with this prefix.
         1 Prefix(String),
     }
 }
 
 impl AgentPattern {
-    /// Says whether the agent is one of those named.
+    /// Returns whether the agent is in the set.
     pub fn matches(&self, agent: &AgentId) -> bool {
         match self {
             AgentPattern::Exact(id) => id == agent,
@@ -40,7 +43,7 @@ impl AgentPattern {
     }
 }
 
-/// As a certificate has it: `bot-1`, or `bot-*`.
+/// Formats the pattern as it appears in a certificate, such as `bot-1` or `bot-*`.
 impl fmt::Display for AgentPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -51,7 +54,7 @@ impl fmt::Display for AgentPattern {
 }
 
 impl Principal {
-    /// A node, or somebody with a role in the whole cluster.
+    /// Creates the principal of a node, or of a user with a cluster-wide role.
     pub fn of_cluster(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -62,7 +65,7 @@ impl Principal {
         }
     }
 
-    /// An agent as its own certificate names it.
+    /// Creates the principal of an agent that uses its own certificate.
     pub fn agent(organization: &OrganizationId, agent: &AgentId) -> Self {
         Self {
             name: format!("org/{organization}/agent/{agent}"),
@@ -73,13 +76,14 @@ impl Principal {
         }
     }
 
-    /// Says whether this principal may speak for the agent.
+    /// Returns whether this principal may act as the agent.
     pub fn speaks_for(&self, organization: &OrganizationId, agent: &AgentId) -> bool {
         self.organization.as_ref() == Some(organization)
             && self.agents.iter().any(|pattern| pattern.matches(agent))
     }
 
-    /// Says whether this principal's reach includes the organization (cluster-wide roles reach all).
+    /// Returns whether this principal may access the organization. A cluster-wide role may access
+    /// all organizations.
     pub fn reaches(&self, organization: &OrganizationId) -> bool {
         self.organization.as_ref().is_none_or(|own| own == organization)
     }

@@ -1,4 +1,8 @@
-//! What is asked of the state: pure functions over any rows, RocksDB's or a map's in a test.
+//! Read-only queries over the replicated state.
+//!
+//! The queries are pure functions over any [`Rows`]. List queries are paginated with cursors and
+//! return only what the caller may access. They never scan the rows of other tenants, so not even
+//! their timing reveals anything about those rows.
 
 mod accounts;
 mod credentials;
@@ -26,40 +30,47 @@ use crate::scope::{AccountId, GuardScope, Scope};
 pub use accounts::{AccountsWanted, accounts, open_holds, reaches_account};
 pub use credentials::{CredentialPlace, credential, credentials};
 
-/// Rows that one page looks at before it gives up being full: a page has a bounded price.
+/// The maximum number of rows that are examined for one page. It bounds the cost of a request, so a
+/// page may be short even though more items follow.
 const LOOKED_AT_MAX: usize = 20_000;
-/// Rows that are read at once.
+/// The number of rows that one storage scan reads.
 const CHUNK: usize = 500;
-/// Latches that are told at once.
+/// The maximum number of latches that are listed.
 const LATCHED_MAX: usize = 100;
 
-/// Which part of a list is wanted.
+/// A request for one page of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page<T> {
+    /// The maximum number of items.
     pub limit: usize,
-    /// The last item of the page before; none for the first page.
+    /// The cursor from the previous page, or `None` for the first page.
     pub after: Option<T>,
 }
 
-/// Which sessions are wanted.
+/// Selects the sessions to list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionFilter {
-    /// Of this organization or agent; none for all.
+    /// The organization or agent to list, or `None` for all that the caller may access.
     pub of: Option<Scope>,
-    /// In one of these; empty for every status.
+    /// The statuses to include. An empty list includes all.
     pub statuses: Vec<SessionStatus>,
+    /// Whether to include only sessions with a tripped circuit breaker.
     pub tripped: bool,
+    /// The page to return.
     pub page: Page<SessionCursor>,
 }
 
-/// A place in the list of approvals.
+/// A position in the list of approvals.
 pub type ApprovalCursor = (OrganizationId, ApprovalId);
 
-/// A place in the list of sessions, which is in the order of their agents.
+/// A position in the list of sessions, which is ordered by organization, agent and session ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionCursor {
+    /// The organization of the session at this position.
     pub organization: OrganizationId,
+    /// The agent of that session.
     pub agent: AgentId,
+    /// The ID of that session.
     pub session: SessionId,
 }
 
@@ -84,9 +95,9 @@ impl SessionCursor {
     }
 }
 
-/// A text that is no place in the list of sessions.
+/// The error for a string that is not a valid cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a place in the list of sessions")]
+#[error("invalid page cursor")]
 pub struct InvalidPlace;
 
 impl FromStr for SessionCursor {
@@ -111,16 +122,18 @@ impl fmt::Display for SessionCursor {
     }
 }
 
-/// A place in a list of what scopes have: halts, accounts, guards. A session's says whose it is, so that the way on leads
-/// past nobody else's.
+/// A position in a list of halts, accounts or guards.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScopeCursor {
+    /// A position at a scope.
     Named(Scope),
+    /// A position at a session. It includes the session's owner, so that the scan can resume
+    /// without passing the rows of other tenants.
     Session(SessionCursor),
 }
 
 impl ScopeCursor {
-    /// The scope, by whose order the parts of a list follow each other.
+    /// Returns the scope at this position. Lists are ordered by scope.
     fn scope(&self) -> Scope {
         match self {
             Self::Named(scope) => scope.clone(),
@@ -149,37 +162,41 @@ impl fmt::Display for ScopeCursor {
     }
 }
 
-/// A session's rows, read at one log position.
+/// A session and its related state, read at one log position.
 #[derive(Debug, Clone)]
 pub struct SessionView {
+    /// The session ID.
     pub id: SessionId,
+    /// The session's row.
     pub session: Session,
-    /// The session's own account.
+    /// The session's own account, if it has one.
     pub account: Option<Account>,
-    /// The guard in force.
+    /// The effective guard.
     pub guard: Guard,
-    /// Scopes that have a guard, outermost first; the last one is in force.
+    /// The scopes of the guards on the session's guard path.
     pub guard_path: Vec<GuardScope>,
-    /// The outermost scope that holds its calls back.
+    /// The scope of the outermost halt, or else pause, that applies to the session.
     pub halted_by: Option<Scope>,
-    /// Its own, and those held on its agent.
+    /// The session's labels, including those that are retained on its agent.
     pub labels: decision::Labels,
-    /// Log time of the position.
+    /// The log time of the read.
     pub now: Timestamp,
+    /// The log index of the read.
     pub log_index: u64,
 }
 
-/// Says whether any work is due at this time: what the leader looks at before it proposes `Due`.
+/// Returns whether any timer is due at `now`. The leader checks this before it proposes a command
+/// to fire timers.
 ///
 /// # Errors
-/// The rows cannot be read.
+/// Fails if the rows cannot be read.
 pub fn is_due(rows: &(impl Rows + ?Sized), now: Timestamp) -> Result<bool, Fault> {
     let first = Key::Due(Timestamp::ZERO, Timer::first());
     let until = Key::Due(now.just_after(), Timer::first());
     Ok(!rows.scan(&first, &until, 1)?.is_empty())
 }
 
-/// The marks by which certificates are refused.
+/// Returns the keys of all revocations.
 pub fn revoked_marks<R: Rows>(rows: &R) -> Result<BTreeSet<String>, Fault> {
     let (first, last) = (Key::Revoked(String::new()), Key::Revoked("\u{10ffff}".to_owned()));
     let found = rows.scan(&first, &last, REVOKED_MAX)?.into_iter();
@@ -191,18 +208,18 @@ pub fn revoked_marks<R: Rows>(rows: &R) -> Result<BTreeSet<String>, Fault> {
         .collect())
 }
 
-/// Lists what is revoked in a principal's reach.
+/// Lists the revocations that the caller may access.
 pub fn revoked<R: Rows>(
     rows: &R,
     by: &Principal,
     page: Page<String>,
 ) -> Result<Listed<(String, Revoked), String>, Fault> {
     let (first, last) = match &by.organization {
-        // What follows `/` is `0`.
+        // `0` is the character after `/`, so this range covers the prefix.
         Some(own) => (format!("org/{own}/"), format!("org/{own}0")),
         None => (String::new(), "\u{10ffff}".to_owned()),
     };
-    // A token from elsewhere does not widen what is seen.
+    // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
     let first = first.max(page.after.clone().unwrap_or_default());
     let mut list = List::new(page.limit);
     scan(rows, Key::Revoked(first), &Key::Revoked(last), |key, row| {
@@ -215,8 +232,8 @@ pub fn revoked<R: Rows>(
     Ok(list.listed())
 }
 
-/// Says whether there is anything of a scope: a session, an account, a guard. An order about a name that is written wrong is
-/// carried out like any other.
+/// Returns whether a scope has any session, account or guard. A command with a misspelled scope
+/// succeeds like any other, so the API uses this to warn the user.
 pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
     let sessions = |organization: &OrganizationId, agents: [AgentId; 2]| {
         let [first, last] = agents;
@@ -248,14 +265,16 @@ pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
     })
 }
 
-/// A page of a list: its items, and what the next one begins after.
+/// One page of a list.
 #[derive(Debug)]
 pub struct Listed<T, P> {
+    /// The items of this page.
     pub items: Vec<T>,
+    /// The cursor for the next page, or `None` if this is the last one.
     pub next: Option<P>,
 }
 
-/// Reads a session with all that is shown of it.
+/// Reads a session together with its account, guard, halt and labels.
 pub fn session_view<R: Rows>(rows: &R, id: &SessionId, log_index: u64) -> Result<Option<SessionView>, Fault> {
     match rows.session(id)? {
         Some(session) => view_of(rows, id.clone(), session, log_index).map(Some),
@@ -282,7 +301,9 @@ fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -
     })
 }
 
-/// The session that an agent's own name of its run stands for, where nothing has to be recorded to go on with it.
+/// Looks up a session by the request's session key without going through the log. Returns `None` if
+/// the registration must be proposed, because the session does not exist, is stale or has another
+/// guard.
 pub fn found_again<R: Rows>(
     rows: &R,
     register: &Register,
@@ -317,14 +338,16 @@ pub fn found_again<R: Rows>(
     }))
 }
 
-/// What the account that a session's budget rule looks at has left; none where there is no limit.
+/// Returns the available amount of the account that rule R5 checks for this session, or `None` if
+/// there is no limit.
 pub fn budget_left<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Option<NanoUsd>, Fault> {
     let path = GuardPath::of(rows, session)?;
     let account = session.account(id, path.effective().budget_scope);
     Ok(path.payer(rows, &account)?.as_ref().and_then(Account::available))
 }
 
-/// What keeps a session's calls from running (K1): the outermost halt, else the outermost pause.
+/// Returns the halt that blocks a session's calls (rule K1): the outermost halt, or else the
+/// outermost pause.
 pub fn halted<R: Rows>(
     rows: &R,
     id: &SessionId,
@@ -341,8 +364,9 @@ pub fn halted<R: Rows>(
     Ok(halt.map(|halt| (kind, halt)))
 }
 
-/// An approval as whoever waits for it has to know it: what a pause asked is over with the pause, whether anybody has said
-/// so yet or not. The call is decided anew.
+/// Reads an approval for a caller that is waiting on it. An approval that a pause requested is
+/// reported as canceled as soon as the pause is released, even before that is written, so that the
+/// caller retries its call.
 pub fn awaited<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, Fault> {
     let Some(mut approval) = rows.approval(id)? else {
         return Ok(None);
@@ -357,7 +381,7 @@ pub fn awaited<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, F
     Ok(Some(approval))
 }
 
-/// Lists the halts in force that reach into what a principal may see, outermost first.
+/// Lists the engaged halts that the caller may access, including a global one, outermost first.
 pub fn halts<R: Rows>(
     rows: &R,
     by: &Principal,
@@ -370,8 +394,8 @@ pub fn halts<R: Rows>(
     of_scopes(rows, parts(by), page, |scope| Some(Key::Halt(scope)), item)
 }
 
-/// Lists the guards that a principal may see: its own, and those in force for everyone, the ceiling on top of the first
-/// page.
+/// Lists the guards that the caller may access, including the default guard. The ceiling is the
+/// first item of the first page.
 pub fn guards<R: Rows>(
     rows: &R,
     by: &Principal,
@@ -390,7 +414,9 @@ pub fn guards<R: Rows>(
     Ok(listed)
 }
 
-/// The guard of a scope, or, where asked for, the one in force there; with the scope that it is of.
+/// Returns the guard of a scope, together with the scope that it is stored under. If `effective` is
+/// set and the scope has no guard, this falls back to the organization's guard and then to the
+/// default.
 pub fn guard<R: Rows>(
     rows: &R,
     scope: &GuardScope,
@@ -413,7 +439,8 @@ pub fn guard<R: Rows>(
     Ok(None)
 }
 
-/// Lists the approvals that a principal may see: those that are not over, or all that are kept.
+/// Lists the unfinished approvals that the caller may access. If `all` is set, finished approvals
+/// that are still retained are included.
 pub fn approvals<R: Rows>(
     rows: &R,
     by: &Principal,
@@ -427,7 +454,7 @@ pub fn approvals<R: Rows>(
     let mut first = Key::ApprovalOf(first_org, ApprovalId::below_all());
     let last = Key::ApprovalOf(last_org, ApprovalId::above_all());
     if let Some((organization, id)) = page.after.clone() {
-        // A token from elsewhere does not widen what is seen.
+        // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
         first = first.max(Key::ApprovalOf(organization, id));
     }
     let mut list = List::new(page.limit);
@@ -444,7 +471,7 @@ pub fn approvals<R: Rows>(
     Ok(list.listed())
 }
 
-/// Lists the sessions that a principal may see, in the order of their agents.
+/// Lists the sessions that the caller may access, ordered by organization and agent.
 pub fn sessions<R: Rows>(
     rows: &R,
     by: &Principal,
@@ -468,7 +495,7 @@ pub fn sessions<R: Rows>(
     let mut first = Key::SessionOf(first_org, first_agent, SessionId::below_all());
     let last = Key::SessionOf(last_org, last_agent, SessionId::above_all());
     if let Some(after) = &wanted.page.after {
-        // A token from elsewhere does not widen what is seen.
+        // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
         first = first.max(after.key());
     }
     let mut list = List::new(wanted.page.limit);
@@ -491,7 +518,8 @@ pub fn sessions<R: Rows>(
     Ok(list.listed())
 }
 
-/// The agents and guards that a session which is gone has latched: no list of sessions shows why they stand still.
+/// Lists the agents and guards that are latched by a session that has been removed. The session
+/// list cannot show why these are blocked.
 pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Fault> {
     let mut parts = parts(by);
     parts.retain(|part| !matches!(part, Part::Sessions(..)));
@@ -504,17 +532,17 @@ pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Faul
     Ok(of_scopes(rows, parts, Page { limit, after }, key, item)?.items)
 }
 
-/// A part of what scopes have.
+/// A contiguous part of a table that is keyed by scope.
 enum Part {
     One(Scope),
-    /// From the first to before the last, in the order of scopes.
+    /// The half-open range between two scopes.
     Range(Scope, Scope),
     /// The sessions of an organization, or of one agent of it.
     Sessions(OrganizationId, Option<AgentId>),
 }
 
-/// What a principal may see. A tenant's way leads past nobody else's rows: neither an answer nor the time that it takes
-/// tells of them.
+/// Returns the parts of a table that the caller may access. For a tenant, they contain no rows of
+/// other tenants.
 fn parts(by: &Principal) -> Vec<Part> {
     let mut parts = vec![Part::One(Scope::Global)];
     match &by.organization {
@@ -538,7 +566,7 @@ fn of_organization(of: &OrganizationId) -> [Part; 4] {
     ]
 }
 
-/// Lists the rows that scopes have in one table, part by part.
+/// Lists the rows of a table that is keyed by scope, one part after another.
 fn of_scopes<R: Rows, T>(
     rows: &R,
     parts: Vec<Part>,
@@ -559,7 +587,7 @@ fn of_scopes<R: Rows, T>(
                     .transpose()?
                     .flatten();
                 let found = row.and_then(|row| item(&scope, row));
-                // The last row of a page may be the last of its part.
+                // If this fills the page, the check at the top of the loop ends it.
                 let _more = list.look(found, ScopeCursor::Named(scope));
             }
             Part::Range(first, last) if after.as_ref().is_none_or(|after| *after < last) => {
@@ -616,13 +644,13 @@ fn of_scopes<R: Rows, T>(
     Ok(list.listed())
 }
 
-/// Items as they are collected for one page.
+/// Collects the items of one page.
 struct List<T, P> {
     items: Vec<T>,
     limit: usize,
     looked_at: usize,
     last: Option<P>,
-    /// Where the page ends, when there is more behind it.
+    /// The cursor for the next page. It is set when this page is complete.
     next: Option<P>,
 }
 
@@ -637,8 +665,8 @@ impl<T, P> List<T, P> {
         }
     }
 
-    /// Looks at one row. The page ends before the first item that it has no room for, or when it has looked at
-    /// enough.
+    /// Processes one row, where `item` is `None` if the row is filtered out. The page ends before
+    /// the first item that does not fit, or when the maximum number of rows has been examined.
     fn look(&mut self, item: Option<T>, place: P) -> ControlFlow<()> {
         if item.is_some() && self.items.len() >= self.limit {
             self.next = self.last.take();
@@ -662,7 +690,7 @@ impl<T, P> List<T, P> {
     }
 }
 
-/// Walks the rows from `first` up to `last`, a chunk at a time, until it is told to stop.
+/// Visits the rows in `first..last` in chunks, until the callback breaks.
 fn scan<R: Rows>(
     rows: &R,
     first: Key,

@@ -1,7 +1,10 @@
-//! Makes a new cluster of a backup's rows (docs/internals/specification.md 24). Nobody knows what happened after the backup was taken: so all
-//! is halted, and whatever was under way is over.
+//! Turns the rows of a backup into the state of a new cluster (section 24).
 //!
-//! INVARIANT: this is no command. No log can carry it, so no node can do it to a cluster that lives.
+//! What happened after the backup was taken is unknown, so the restore is conservative. It engages
+//! a global halt, charges all open holds, ends all sessions and starts a new audit chain.
+//!
+//! INVARIANT: a restore is not a command. It cannot be put into the log, so no node can apply it to
+//! a running cluster.
 
 use audit::signed_command::TrustStore;
 use audit::{ChainHead, Detail, Entry, KeyRing, Kind};
@@ -11,7 +14,7 @@ use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocati
 use crate::context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::op;
 use crate::overlay::Overlay;
-use crate::row::reply::Refusal;
+use crate::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SessionStatus, SharedGuard,
     Unsettled,
@@ -21,43 +24,49 @@ use crate::step::session::{DUE_MAX, forget_run, terminate};
 use crate::step::{credential, guard_audit, hold_expiry};
 use crate::version;
 
-/// Why holds and sessions end, and why all is halted.
+/// The reason that is recorded for the halt and for the holds and sessions that are closed.
 const WHY: &str = "restored from a backup";
 
-/// What a restore is told, besides the rows.
+/// The parameters of a restore.
 #[derive(Debug, Clone)]
 pub struct Restore {
-    /// Names the new chain and the new cluster.
+    /// The ID of the new cluster and its audit chain.
     pub chain_id: String,
+    /// The identity that performs the restore.
     pub by: Principal,
+    /// The justification for the audit log.
     pub justification: String,
-    /// The one node that the new cluster has, and its signing key.
+    /// The only node of the new cluster, and its signing key.
     pub founder: RegisterKey,
+    /// The time of the restore.
     pub now: Timestamp,
-    /// What names the backup.
+    /// The digest that identifies the backup.
     pub backup: Digest,
-    /// Who is cut off before anybody can ask.
+    /// The identities to revoke before the cluster serves any request.
     pub revocations: Vec<SetRevocation>,
-    /// In the place of the backup's, which may be lost by now, or stolen.
+    /// The command-signing CAs of the new cluster. They replace those in the backup, whose keys may
+    /// have been lost or stolen since.
     pub authorities: Option<TrustStore>,
 }
 
-/// What one step did, besides the rows it changed.
+/// The result of one restore step, apart from the row changes.
 #[derive(Debug)]
 pub struct Step {
+    /// The new audit entries.
     pub entries: Vec<Entry>,
-    /// Where the next one goes on; none where all is done.
+    /// The key at which the next step starts, or `None` if the restore is complete.
     pub next: Option<Key>,
 }
 
 impl Restore {
-    /// Where the first step begins.
+    /// The key at which the first step starts.
     pub const FIRST: Key = Key::Cluster;
 
-    /// Does a part, of a size that does not depend on how many rows there are.
+    /// Performs one step of the restore. The work per step is bounded, however many rows there are.
     ///
     /// # Errors
-    /// The rows are broken, or of a version that this binary lacks; inside, what is wrong with the order.
+    /// Returns a [`Fault`] if the rows are corrupt or this binary does not support their version.
+    /// The inner result is a [`Refusal`] if the restore's parameters are invalid.
     pub fn step<R: Rows>(
         &self,
         rows: &mut Overlay<'_, R>,
@@ -90,14 +99,13 @@ impl Restore {
         }
     }
 
-    /// Begins the new chain: where it comes from, who signs it, and the halt.
+    /// Starts the new audit chain, registers the node's signing key and engages the global halt.
     fn begin(&self, turn: &mut ApplyContext<'_>) -> ApplyResult<Option<Key>> {
         let known = turn.rows.keys()?.unwrap_or_default();
         let is_retired =
             |key: &audit::PublicKey| key.public == self.founder.public && key.retired_at.is_some();
         if known.iter().any(is_retired) {
-            let why = "this node's signing key was retired: give it another";
-            return Err(Refusal::Precondition(why.to_owned()).into());
+            return Err(PreconditionError::SigningKeyRetired.into());
         }
         turn.remove::<KeyRing>(&());
         let old = std::mem::replace(&mut turn.chain, Chain::empty(&self.chain_id)).head;
@@ -111,7 +119,7 @@ impl Restore {
         for revocation in &self.revocations {
             op::set_revocation::apply(turn, revocation)?;
         }
-        // Verdicts cite guards, and this chain has none of their bodies.
+        // Verdicts refer to guards by digest, so the new chain needs their bodies.
         guard_audit::keep_older(turn)?;
         Ok(tables().into_iter().map(|(first, _)| first).next())
     }
@@ -136,7 +144,7 @@ impl Restore {
     }
 
     fn halt(&self) -> Result<Engage, Refusal> {
-        let id = RequestId::parse(&self.chain_id).map_err(|error| Refusal::Invalid(error.to_string()))?;
+        let id = RequestId::parse(&self.chain_id).map_err(|error| InvalidError::ChainId(error.to_string()))?;
         Ok(Engage {
             by: self.by.clone(),
             scope: Scope::Global,
@@ -152,7 +160,8 @@ impl Restore {
         })
     }
 
-    /// Ends some of what does not outlive the old cluster, from this key on.
+    /// Closes or deletes a bounded number of rows that must not outlive the old cluster, starting
+    /// at `from`.
     fn sweep(&self, turn: &mut ApplyContext<'_>, from: &Key) -> ApplyResult<Option<Key>> {
         let mut ahead = tables()
             .into_iter()
@@ -175,13 +184,14 @@ impl Restore {
         Ok(ahead.next().map(|(first, _)| first))
     }
 
-    /// With a session end its approvals and its tickets.
+    /// Ends a session, which also cancels its approvals and invalidates its tickets.
     fn end(&self, turn: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
         let mut session = turn.require::<Session>(id)?;
         if session.status == SessionStatus::Terminated {
             return Ok(());
         }
-        // Whoever names its run again gets a new session, unless that would be a way out.
+        // Free the session key so that the agent can open a new session, unless that would let it
+        // escape a trip, pause or halt.
         let halt = turn.rows.halt(&Scope::Session(id.clone()))?;
         if session.trip.is_none() && !session.paused_by_operator && !halt.is_some_and(|halt| halt.engaged) {
             forget_run(turn, &mut session);
@@ -190,7 +200,8 @@ impl Restore {
     }
 }
 
-/// The call may have run, and its report be among what was lost: also a guard that gives back what nobody reports does not.
+/// Charges an open hold, even if its guard would release it. The call may have run, and its report
+/// may have been lost with the old cluster.
 fn charge(turn: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
     let mut hold = turn.require::<Hold>(&(session.clone(), number))?;
     if hold.unsettled == Unsettled::Release {
@@ -200,8 +211,8 @@ fn charge(turn: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Resul
     hold_expiry::expire_hold(turn, &session, number, WHY).map(drop)
 }
 
-/// The tables that are gone through, in this order, each with its bounds. Holds come first: a session's end would settle them
-/// as its guard says.
+/// Returns the key ranges to sweep, in order. Holds come first, because ending a session would
+/// settle them according to its guard.
 fn tables() -> [(Key, Key); 5] {
     let (first, last) = (SessionId::below_all, SessionId::above_all);
     let of_person = |name| Key::ConsoleOf(name, CredentialId::below_all());

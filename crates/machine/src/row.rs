@@ -1,7 +1,9 @@
-//! Every table: its key, its row, and how a row is read as what it is. One file a table.
+//! The tables of the replicated state.
 //!
-//! Nothing here knows what a command does. `Rows` is what the machine reads from: RocksDB, an in-memory map, the
-//! script runner.
+//! The state is an ordered map from [`Key`] to [`Row`]. The submodules define the row types and
+//! contain no command logic. The [`Rows`] trait abstracts the storage, which is RocksDB in a node
+//! and an in-memory map in tests and offline evaluation. The [`Table`] and [`Read`] traits add
+//! typed access.
 
 pub mod account;
 pub mod approval;
@@ -60,58 +62,89 @@ pub use session::{
 pub use ticket::{Authorization, Ticket};
 
 decision::stored! {
-    /// One row, tagged with its table.
+    /// The value of one row, tagged with its table.
     pub enum Row {
+        /// The cluster-wide settings and counters.
         0 Cluster(Cluster),
+        /// The head of the audit chain.
         1 Chain(Chain),
+        /// A guard.
         2 SharedGuard(SharedGuard),
+        /// An engaged or released halt.
         3 Halt(Halt),
+        /// A budget account.
         4 Account(Account),
+        /// A session.
         5 Session(Box<Session>),
+        /// A call that has received a verdict.
         6 Call(Box<Call>),
+        /// The budget that is reserved for a call.
         7 Hold(Hold),
+        /// A block of a session's used nonces.
         8 Nonces(Nonces),
+        /// The stored reply for a request ID.
         9 IdempotencyRecord(IdempotencyRecord),
+        /// The public keys that sign the audit log.
         10 KeyRing(KeyRing),
+        /// The signatures over a range of audit entries.
         11 Seal(Seal),
-        /// The key says it all (indexes, due work).
+        /// A row without a value, such as an index entry or a timer.
         12 Mark,
+        /// An approval request.
         13 Approval(Box<Approval>),
+        /// The session counts, latch and labels of a scope.
         14 ScopeState(ScopeState),
+        /// A revocation.
         15 Revoked(Revoked),
+        /// The session that a session key refers to.
         16 Run(Run),
+        /// An API key, console link or console session.
         17 Credential(Credential),
+        /// The delivery progress of a notification channel.
         18 Channel(Channel),
+        /// The command-signing CAs.
         20 TrustStore(TrustStore),
     }
 }
 
-/// A fault below the rules: the node stops, because going on would split the replicas.
+/// A fatal error while applying or querying. A node that hits one while applying must stop, because
+/// continuing could make the replicas diverge.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    #[error("state could not be read: {0}")]
+    /// The storage engine failed, or a row could not be decoded.
+    #[error("failed to read the state: {0}")]
     Storage(String),
-    #[error("row {0:?} is of another table")]
+    /// The row under this key has the wrong type.
+    #[error("row {0:?} has the type of another table")]
     WrongRow(Key),
-    #[error("row {0:?} is missing, though another row says that it exists")]
+    /// A row that another row refers to does not exist.
+    #[error("row {0:?} is missing, although another row refers to it")]
     Missing(Key),
-    /// Nothing is wrong with the data: another binary reads it.
+    /// This binary does not support the active state machine version. The data is intact.
     #[error(
-        "the cluster runs version {needs} of the rules, this binary has versions {oldest} to {newest}: start a release \
-         that has version {needs}"
+        "the cluster uses state machine version {needs}, but this binary supports versions {oldest} to {newest}; \
+         run a binary that supports version {needs}"
     )]
-    Version { needs: u32, oldest: u32, newest: u32 },
+    Version {
+        /// The active version.
+        needs: u32,
+        /// The oldest version that this binary supports.
+        oldest: u32,
+        /// The newest version that this binary supports.
+        newest: u32,
+    },
 }
 
-/// Where rows are read from.
+/// Read access to the stored rows.
 pub trait Rows {
     /// Reads one row.
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault>;
-    /// Reads the rows with `from <= key < until` of one table, in key order, at most `limit`.
+    /// Reads at most `limit` rows with `from <= key < until`, in key order. Both bounds must be in
+    /// the same table.
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault>;
 }
 
-/// Rows in memory: for the script runner, for library mode, and under every `Working`.
+/// In-memory rows, for tests and offline evaluation.
 impl Rows for BTreeMap<Key, Row> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         Ok(self.get(key).cloned())
@@ -126,29 +159,37 @@ impl Rows for BTreeMap<Key, Row> {
     }
 }
 
-/// A row that is read by an id of its own.
+/// A row type, with the mapping between its ID and its [`Key`].
 pub trait Table: Sized {
+    /// The type that identifies a row in this table.
     type Id: Clone;
 
+    /// Returns the key of the row with this ID.
     fn key(id: &Self::Id) -> Key;
+    /// Wraps the value in a [`Row`].
     fn into_row(self) -> Row;
+    /// Unwraps a [`Row`], or returns `None` if it belongs to another table.
     fn from_row(row: Row) -> Option<Self>;
 
-    /// The row as the cluster's time shows it.
+    /// Applies the changes that result from the passing of log time alone.
     #[must_use]
     fn at(self, _cluster: &Cluster) -> Self {
         self
     }
 }
 
-/// A row together with its id, which stands in its key alone: it is changed in place and saved as a whole.
+/// A row together with its ID, so that it can be modified and saved again. The stored row does not
+/// contain the ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record<T: Table> {
+    /// The row's ID.
     pub id: T::Id,
+    /// The row's value.
     pub row: T,
 }
 
 impl<T: Table> Record<T> {
+    /// Creates a record.
     pub fn new(id: T::Id, row: T) -> Self {
         Self { id, row }
     }
@@ -168,7 +209,8 @@ impl<T: Table> DerefMut for Record<T> {
     }
 }
 
-/// Ties each type to its key and its variant; `boxed` ones are large, `timed` ones change with time alone.
+/// Implements [`Table`] for each row type. `boxed` marks large types that [`Row`] stores in a box,
+/// and `timed` marks types that override [`Table::at`].
 macro_rules! tables {
     ($($row:ident($($kind:ident)*) by $id:ty: |$arg:pat_param| $key:expr;)*) => {$(
         impl Table for $row {
@@ -225,8 +267,10 @@ tables! {
     TrustStore() by (): |()| Key::Authorities;
 }
 
-/// Rows read as what they are: a row of another table under a key is a fault, not a guess.
+/// Typed accessors for [`Rows`]. Each returns `None` if the row does not exist, and a [`Fault`] if
+/// it has the wrong type.
 pub trait Read: Rows {
+    /// Reads a row of any table by its ID.
     fn get<T: Table>(&self, id: &T::Id) -> Result<Option<T>, Fault> {
         let key = T::key(id);
         match self.read(&key)? {
@@ -235,35 +279,42 @@ pub trait Read: Rows {
         }
     }
 
+    /// Reads the cluster row.
     fn cluster(&self) -> Result<Option<Cluster>, Fault> {
         self.get(&())
     }
 
+    /// Reads the head of the audit chain.
     fn chain(&self) -> Result<Option<Chain>, Fault> {
         self.get(&())
     }
 
+    /// Reads the audit signing keys.
     fn keys(&self) -> Result<Option<KeyRing>, Fault> {
         self.get(&())
     }
 
+    /// Reads the guard of a scope.
     fn guard(&self, scope: &GuardScope) -> Result<Option<SharedGuard>, Fault> {
         self.get(scope)
     }
 
+    /// Reads the halt of a scope, whether engaged or released.
     fn halt(&self, scope: &Scope) -> Result<Option<Halt>, Fault> {
         self.get(scope)
     }
 
+    /// Reads an account.
     fn account(&self, id: &AccountId) -> Result<Option<Account>, Fault> {
         self.get(id)
     }
 
+    /// Reads the state of an organization, agent or named guard.
     fn tally(&self, of: &AccountId) -> Result<Option<ScopeState>, Fault> {
         self.get(of)
     }
 
-    /// As it is at the newest log time.
+    /// Reads a session, with its status as of the current log time.
     fn session(&self, id: &SessionId) -> Result<Option<Session>, Fault> {
         let Some(session) = self.get::<Session>(id)? else {
             return Ok(None);
@@ -278,14 +329,17 @@ pub trait Read: Rows {
         }))
     }
 
+    /// Reads a call.
     fn call(&self, session: &SessionId, number: u64) -> Result<Option<Call>, Fault> {
         self.get(&(session.clone(), number))
     }
 
+    /// Reads the hold of a call.
     fn hold(&self, session: &SessionId, number: u64) -> Result<Option<Hold>, Fault> {
         self.get(&(session.clone(), number))
     }
 
+    /// Reads an approval.
     fn approval(&self, id: &ApprovalId) -> Result<Option<Approval>, Fault> {
         self.get(id)
     }

@@ -1,4 +1,4 @@
-//! What an operator can name: the reach of a kill switch, an account, a guard.
+//! The hierarchical names of halts, accounts and guards.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,52 +7,64 @@ use decision::value::id::GuardId;
 use decision::{AgentId, OrganizationId, SessionId};
 
 decision::stored! {
-    /// The reach of the kill switch. Written `global`, `org/acme`, `org/acme/agent/bot-1`, `session/ses_…`,
-    /// `org/acme/guard/research`.
+    /// The scope of a halt. Its text form is `global`, `org/acme`, `org/acme/agent/bot-1`,
+    /// `session/ses_…` or `org/acme/guard/research`.
     #[derive(PartialOrd, Ord)]
     pub enum Scope {
+        /// All sessions.
         0 Global,
+        /// The sessions of an organization.
         1 Organization(OrganizationId),
+        /// The sessions of an agent.
         2 Agent(OrganizationId, AgentId),
+        /// One session.
         3 Session(SessionId),
-        /// A guard and all below it.
+        /// The sessions under a named guard or its descendants.
         4 Guard(OrganizationId, GuardId),
     }
 
-    /// Whose money: written like a scope, without `global`.
+    /// The owner of a budget account. Its text form is that of a [`Scope`] other than `global`.
     #[derive(PartialOrd, Ord)]
     pub enum AccountId {
+        /// An organization.
         0 Organization(OrganizationId),
+        /// An agent.
         1 Agent(OrganizationId, AgentId),
+        /// A session.
         2 Session(SessionId),
-        /// Shared by all that run under the guard.
+        /// A named guard. All sessions under it share the account.
         3 Guard(OrganizationId, GuardId),
     }
 
-    /// Where a guard is put: written `ceiling`, `default`, `org/acme`, `org/acme/agent/bot-1`,
-    /// `org/acme/guard/research`.
+    /// The scope under which a guard is stored. Its text form is `ceiling`, `default`, `org/acme`,
+    /// `org/acme/agent/bot-1` or `org/acme/guard/research`.
     #[derive(PartialOrd, Ord)]
     pub enum GuardScope {
+        /// The guard for agents that have neither their own nor an organization's guard.
         0 Default,
+        /// The guard for an organization's agents that have none of their own.
         1 Organization(OrganizationId),
+        /// The guard of one agent.
         2 Agent(OrganizationId, AgentId),
-        /// A guard of a tree, which sessions name.
+        /// A guard in a tree, which sessions register under by name.
         3 Named(OrganizationId, GuardId),
-        /// The provider's: what it says beyond the shipped guard holds of every session, whatever tenants put.
+        /// The cluster operator's guard. Its non-default settings apply to every session, whatever
+        /// guards the tenants set.
         4 Ceiling,
     }
 }
 
-/// A text that names no scope, account or guard.
+/// The error for a string that is not a valid scope, account ID or guard scope.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{given:?} is not one of: {expected}")]
+#[error("invalid scope {given:?}; expected one of: {expected}")]
 pub struct InvalidScope {
     given: String,
     expected: &'static str,
 }
 
 impl Scope {
-    /// The organization that is named; none for all, and for a session, whose id does not say it.
+    /// Returns the scope's organization. It is `None` for the global scope and for a session, whose
+    /// ID does not contain it.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Organization(of) | Self::Agent(of, _) | Self::Guard(of, _) => Some(of),
@@ -62,7 +74,7 @@ impl Scope {
 }
 
 impl AccountId {
-    /// The account of a scope; all have none together.
+    /// Returns the account of a scope. The global scope has none.
     pub fn of(scope: Scope) -> Option<Self> {
         match scope {
             Scope::Global => None,
@@ -73,7 +85,8 @@ impl AccountId {
         }
     }
 
-    /// The organization that is named; none for a session, whose id does not say it.
+    /// Returns the account's organization. It is `None` for a session, whose ID does not contain
+    /// it.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Organization(of) | Self::Agent(of, _) | Self::Guard(of, _) => Some(of),
@@ -105,7 +118,7 @@ impl From<GuardScope> for Scope {
 }
 
 impl GuardScope {
-    /// Where a scope's guard is put; a session has none of its own.
+    /// Returns the guard scope for a scope. A session has none.
     pub fn of(scope: Scope) -> Option<Self> {
         match scope {
             Scope::Global => Some(Self::Default),
@@ -116,7 +129,7 @@ impl GuardScope {
         }
     }
 
-    /// The organization that the guard is of; none for the default.
+    /// Returns the guard's organization. It is `None` for the default guard and the ceiling.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Default | Self::Ceiling => None,
@@ -124,7 +137,7 @@ impl GuardScope {
         }
     }
 
-    /// The name of a guard of a tree.
+    /// Returns the ID of a named guard, or `None` for any other scope.
     pub fn named(&self) -> Option<&GuardId> {
         match self {
             Self::Named(_, id) => Some(id),

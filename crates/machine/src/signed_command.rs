@@ -1,5 +1,7 @@
-//! Each command of a person in the words that the person signs (docs/internals/specification.md 23). The client makes them from its message and
-//! `apply` from the command: a node between the two can change nothing that is named here.
+//! The canonical text that a user signs for each admin command (section 23).
+//!
+//! The client derives the text from its request, and the state machine derives it again from the
+//! command. A node between them therefore cannot change any field that the text contains.
 
 mod verify;
 
@@ -13,7 +15,8 @@ use crate::scope::{AccountId, GuardScope};
 pub(crate) use verify::told;
 pub use verify::{SignedCommandError, SignedCommandVerifier};
 
-/// None for what agents ask, what nodes see to, and what only stops something.
+/// Returns the text to sign for a command. It is `None` for commands that are never signed: those
+/// of agents and nodes, and those that only stop something.
 pub fn of(command: &Command) -> Option<AdminCommand> {
     Some(match command {
         Command::Release(it)
@@ -92,7 +95,7 @@ pub fn of(command: &Command) -> Option<AdminCommand> {
             .with("session", &it.session)
             .with_each("label", it.labels.iter().map(|label| label.as_str())),
         Command::IssueCredential(it) => {
-            // An agent speaks for itself.
+            // An agent's own key implicitly covers that agent, so the agent is not listed.
             let is_itself =
                 it.holder
                     .organization
@@ -112,7 +115,8 @@ pub fn of(command: &Command) -> Option<AdminCommand> {
             asked(CommandKind::RetireKey, &it.request, &it.justification).with("key", &it.key_id)
         }
         Command::ActivateVersion(it) => activate_version(it.version),
-        // A node takes a wiped one in again, and finishes what was cut short.
+        // Nodes make some changes on their own, to readmit a wiped node or finish an interrupted
+        // change.
         Command::Members(it) if !it.by.name.starts_with("node/") => change_members(&it.change),
         Command::SetAuthorities(it) => {
             let mut order = asked(CommandKind::SetAuthorities, &it.request, &it.justification);
@@ -141,8 +145,10 @@ pub fn of(command: &Command) -> Option<AdminCommand> {
     })
 }
 
-// Of these four a node makes the command: a client has the words alone.
+// For the next four commands, the node builds the `Command`, so the client calls these functions
+// directly.
 
+/// Returns the text to sign for issuing an API key.
 pub fn issue_key(
     request: &str,
     holder: &str,
@@ -156,14 +162,17 @@ pub fn issue_key(
         .with("valid_ns", valid_for.nanos())
 }
 
+/// Returns the text to sign for activating a state machine version.
 pub fn activate_version(version: u32) -> AdminCommand {
     AdminCommand::new(CommandKind::ActivateVersion).with("version", version)
 }
 
+/// Returns the text to sign for a membership change.
 pub fn change_members(change: &str) -> AdminCommand {
     AdminCommand::new(CommandKind::ChangeMembers).with("change", change)
 }
 
+/// Returns the text to sign for opening the console, which delegates signing to `key`.
 pub fn open_console(key: Option<[u8; 32]>) -> AdminCommand {
     AdminCommand::new(CommandKind::OpenConsole).with_each("key", key.map(|key| hex(&key)))
 }

@@ -1,4 +1,4 @@
-//! What stands against running on a ticket.
+//! Ticket validation, which is shared by redemption and read-only verification (section 21).
 
 use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
 
@@ -6,10 +6,10 @@ use crate::active_halts::ActiveHalts;
 use crate::guard::path::GuardPath;
 use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
 
-/// Says what stands against running on this ticket now; nothing, where it may be redeemed. Changes nothing.
+/// Returns the reason why a ticket cannot be redeemed now, or `None` if it can.
 ///
 /// # Errors
-/// The rows cannot be read.
+/// Fails if the rows cannot be read.
 pub fn rejection_reason(
     rows: &(impl Rows + ?Sized),
     now: Timestamp,
@@ -39,7 +39,7 @@ pub fn rejection_reason(
     Ok((decision.verdict != Verdict::Allow).then_some(decision.reason))
 }
 
-/// P1: the check of the ticket that fails.
+/// Returns the name of the first check of the ticket itself that fails (rule P1).
 fn failed_check(
     now: Timestamp,
     path: &GuardPath,

@@ -1,4 +1,4 @@
-//! What the guards above a scope mean for one that is put there.
+//! Finds the ancestors of a guard that is being written, and checks the guard against them.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,9 @@ use crate::guard::path::branch;
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
 use crate::scope::GuardScope;
 
-/// Those that are on a path with it, as far as that is known without a session: its tree, the ceiling, and of a named guard
-/// the organization's own. A parent that is not there yet has none above it.
+/// Returns the guards that share a guard path with this one, as far as that is known without a
+/// session. These are the ceiling, the guard's parents and, for a named guard, the organization's
+/// guard (or the default). A parent that does not exist yet is skipped.
 pub(crate) fn on_its_path(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
@@ -40,7 +41,8 @@ pub(crate) fn on_its_path(
     Ok(above)
 }
 
-/// Those whose keys a put needs: the guards on its path, those that it takes the place of, and the trees that these are in.
+/// Returns the guards whose policy keys must sign a change to this one: the guards on its path, the
+/// guards that it replaces or overrides, and the guards on their paths.
 pub(crate) fn governing(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
@@ -69,7 +71,9 @@ fn found(
     Ok(found)
 }
 
-/// Says what a guard's rules wait for that neither it nor a guard above it brings about. One below still may.
+/// Returns a warning for each label, tool type or signal that a guard's rules test but that neither
+/// the guard nor its ancestors can produce. These are not errors, because a descendant may produce
+/// it.
 pub fn lint_warnings(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
@@ -85,18 +89,18 @@ pub fn lint_warnings(
         let id = &rule.id;
         let labels = rule.required_labels().filter(|label| !given.contains(label));
         said.extend(
-            labels.map(|label| format!("rule {id}: no tool or rule here or above gives the label {label}")),
+            labels.map(|label| format!("rule {id}: no tool or rule in this guard or its ancestors adds the label {label}")),
         );
         let absent = rule
             .given
             .iter()
             .flat_map(|given| &given.types)
             .filter(|name| !types.contains(name));
-        said.extend(absent.map(|name| format!("rule {id}: no tool here or above has the type {name}")));
+        said.extend(absent.map(|name| format!("rule {id}: no tool in this guard or its ancestors has the type {name}")));
     }
     let every: Signals = Signal::ALL.iter().copied().collect();
     let wanted: Signals = guard.rules.iter().map(|rule| rule.matching_signals(every)).collect();
-    // URLs are looked for in every string.
+    // URLs are left out, because every string is searched for them.
     for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
         let is_inspected = rows()
             .flat_map(|row| &row.inspect)
@@ -107,7 +111,7 @@ pub fn lint_warnings(
                 .any(|signal| signal.as_str().starts_with(kind.as_str()))
         {
             said.push(format!(
-                "rules on {kind}.*: no tool here or above has an argument inspected as {kind}"
+                "rules on {kind}.*: no tool in this guard or its ancestors has a parameter that is inspected as {kind}"
             ));
         }
     }

@@ -1,8 +1,13 @@
-//! A call under the catalogues and rules of its path, in two halves: [`judge`] where its arguments are, [`RuleEvaluation`] at its
-//! place in the log.
+//! Evaluates the policy rules of a guard path in two phases.
 //!
-//! INVARIANT: a guard below loosens nothing. Its rows could lend a tool a proof, a type or a place in the catalogue, so each
-//! guard is asked with the rows down to its own, and again with those of each guard below; what stops the call once does.
+//! Parameters never enter the log, so the node that receives a call runs [`evaluate_arguments`] and
+//! puts the results into the command. The state machine then builds a [`RuleEvaluation`], which
+//! adds the conditions that depend on replicated state, such as the session's labels.
+//!
+//! INVARIANT: a descendant guard never loosens an ancestor. A descendant's tool catalog could make
+//! a tool look safe by listing it, giving it a type or adding an inspection. Each guard is
+//! therefore evaluated with the catalogs down to its own, and again with each descendant's catalog
+//! added. A restriction applies if it matches in any of these evaluations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +25,8 @@ use crate::guard::path::GuardPath;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
 use crate::scope::AccountId;
 
-/// Judges the first halves of the rules above a session; none where its guards ask nothing.
+/// Runs the first phase, which evaluates the rules' conditions on the call. Returns `None` if no
+/// guard on the path has rules or a tool catalog.
 pub fn evaluate_arguments(
     path: &GuardPath,
     session: &Session,
@@ -60,7 +66,9 @@ pub fn evaluate_arguments(
     Some(facts)
 }
 
-/// From the top, so that no guard below uses up the steps of one above; nor does one that only observes.
+/// Inspects the parameters and evaluates the guards from the ceiling down, so that a descendant
+/// cannot use up an ancestor's fuel. Guards in observe mode have their own fuel for the same
+/// reason.
 fn inspect<'p>(
     path: &'p GuardPath,
     asked: &CallInput<'_>,
@@ -111,7 +119,8 @@ fn inspect<'p>(
     }
 }
 
-/// Says whether a call was judged under these very guards, where they ask anything.
+/// Returns whether the call's rule results were computed for exactly this guard path. It is always
+/// true if the path has nothing to evaluate.
 pub(crate) fn is_judged(path: &GuardPath, call: &PreExec) -> bool {
     let facts = call
         .rules
@@ -127,7 +136,7 @@ pub(crate) fn is_judged(path: &GuardPath, call: &PreExec) -> bool {
     judged == Some(path.guards().len())
 }
 
-/// A session's labels, with those that are held on its agent.
+/// Returns a session's labels together with the labels that are retained on its agent.
 pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) -> Result<Labels, Fault> {
     let mut labels = session.labels.clone().unwrap_or_default();
     let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
@@ -138,28 +147,32 @@ pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) ->
     Ok(labels)
 }
 
-/// What both halves come to.
+/// The result of both phases of policy rule evaluation.
 #[derive(Debug, Clone, Default)]
 pub struct RuleEvaluation {
-    /// The call's signals, and the session's labels with the tool's own among them.
+    /// The call's signals and the session's labels, including the labels that the tool adds.
     pub noticed: Findings,
+    /// The sum of the risk points of the matching rules.
     pub points: u32,
+    /// The highest risk level of the tool and the matching rules.
     pub level: u32,
     /// The version of the inspectors.
     pub(crate) inspectors: u32,
-    /// Of each guard, outermost first.
+    /// The matching rules of each guard, outermost first.
     pub(crate) hits: Vec<Hits>,
     pub(crate) matched: Vec<Matched>,
-    /// The labels that the rules give, and those that the call brings where it runs.
+    /// The labels that the matching rules add.
     pub(crate) marks: BTreeSet<Keyword>,
+    /// The labels that are added only if the call is allowed.
     pub(crate) reads: BTreeSet<Keyword>,
-    /// P2: the modes of the guards that refuse the tool's type, and of those that refuse its operation.
+    /// For rule P2, the modes of the guards that do not allow the tool's type.
     pub(crate) type_refused: BTreeSet<Mode>,
+    /// For rule P2, the modes of the guards that do not allow the tool's operation.
     pub(crate) operation_refused: BTreeSet<Mode>,
 }
 
 impl RuleEvaluation {
-    /// Of a call that was judged under this path.
+    /// Runs the second phase. The call's rule results must have been computed for this guard path.
     pub fn of(
         rows: &(impl Rows + ?Sized),
         path: &GuardPath,
@@ -207,7 +220,8 @@ impl RuleEvaluation {
                 self.points = self.points.saturating_add(rule.points.unwrap_or(0));
                 self.level = self.level.max(rule.level.unwrap_or(0));
             }
-            // Under a guard that only observes, a call runs though its rule could not be judged.
+            // In observe mode, a call runs even if a rule could not be evaluated. Add that rule's
+            // labels as a precaution.
             self.reads.extend(
                 hits.unevaluable_rules(&guard.rules)
                     .flat_map(|rule| rule.labels.iter().flatten().cloned()),
@@ -234,7 +248,7 @@ impl RuleEvaluation {
         }
     }
 
-    /// The signals and labels that the deciding rule asked for, where it asked for any.
+    /// Returns the signals and labels that the deciding policy rule tested, if there are any.
     pub(crate) fn because(&self, path: &GuardPath, reason: &Reason) -> Option<Findings> {
         let Reason::Policy(id) = reason else { return None };
         let guards = path.guards().iter().zip(&self.hits);

@@ -1,4 +1,8 @@
-//! The guards a session runs under, and what they come to together: the tightest of each limit.
+//! The guard path of a session, and the effective guard that results from it.
+//!
+//! Several guards can apply to a session: the one assigned to its agent, the named guards above
+//! that one, the named guards that the session registered under, and the ceiling. The effective
+//! guard has the strictest value of each limit (section 9 of the specification).
 
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
@@ -6,21 +10,23 @@ use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 use crate::row::{Account, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
 use crate::scope::{AccountId, GuardScope};
 
-/// Guards on one path at most: a tree is no deeper.
+/// The maximum depth of a guard tree.
 pub const GUARD_DEPTH_MAX: usize = 16;
 
-/// The guards above a session, outermost first, and the ceiling behind them; never empty.
+/// The guards that apply to a session, outermost first, followed by the ceiling if there is one.
+/// The path is never empty.
 #[derive(Debug, Clone)]
 pub struct GuardPath {
     guards: Vec<(GuardScope, SharedGuard)>,
     effective: SharedGuard,
-    /// Of those that enforce, where some only observe.
+    /// The combination of only the enforcing guards. It is `None` unless some guard is in observe
+    /// mode.
     enforced: Option<SharedGuard>,
     digest: Digest,
 }
 
 impl GuardPath {
-    /// The path of a session as it is now.
+    /// Loads the current guard path of a session.
     pub fn of(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
         let path = Self::under(
             rows,
@@ -28,7 +34,7 @@ impl GuardPath {
             &session.agent,
             session.guard.as_ref(),
         )?;
-        if session.shared_session != Some(true) || path.effective.shared_session == Some(false) {
+        if !session.shared_session || path.effective.shared_session == Some(false) {
             return Ok(path);
         }
         Ok(Self {
@@ -38,8 +44,8 @@ impl GuardPath {
         })
     }
 
-    /// The agent's own guard (else the organization's, else the default), the tree that this one runs in, and the
-    /// branch that the session named.
+    /// Loads the guard path for an agent. It consists of the agent's assigned guard with its
+    /// ancestors, the guard `named` with its ancestors, and the ceiling.
     pub fn under(
         rows: &(impl Rows + ?Sized),
         organization: &OrganizationId,
@@ -47,7 +53,7 @@ impl GuardPath {
         named: Option<&GuardId>,
     ) -> Result<Self, Fault> {
         let own = assigned(rows, organization, agent)?;
-        // Whose account is looked at first is the agent's own guard's word, in whatever tree it runs.
+        // The assigned guard alone determines the budget and its scope, in any tree.
         let (budget, scope) = (own.1.budget, own.1.budget_scope);
         let mut guards = branch(rows, organization, own.1.parent.as_ref())?;
         guards.push(own);
@@ -73,7 +79,7 @@ impl GuardPath {
         };
         let observing = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
         let (effective, enforced) = (merged(false), observing.then(|| merged(true)));
-        // The last of the path: lists, prices and rules of its own count beside the others'.
+        // The ceiling is also appended to the path, so that its lists, prices and rules apply.
         guards.extend(ceiling.map(|ceiling| (GuardScope::Ceiling, ceiling)));
         Ok(Self {
             effective,
@@ -83,22 +89,22 @@ impl GuardPath {
         })
     }
 
-    /// What all guards come to.
+    /// Returns the combination of all guards.
     pub fn effective(&self) -> &Guard {
         &self.effective
     }
 
-    /// What the enforcing guards come to, where some only observe.
+    /// Returns the combination of the enforcing guards, or `None` if no guard is in observe mode.
     pub fn enforced(&self) -> Option<&Guard> {
         self.enforced.as_deref()
     }
 
-    /// What may trip a session: the enforcing guards alone.
+    /// Returns the guard that decides whether a session trips. Guards in observe mode are excluded.
     pub fn tripping(&self) -> &Guard {
         self.enforced().unwrap_or(&self.effective)
     }
 
-    /// Says whether the guard enforces that has the account which R5 looks at.
+    /// Returns whether the budget that rule R5 checks is enforced rather than observed.
     pub fn enforces_own_account(&self) -> bool {
         self.guards
             .iter()
@@ -106,34 +112,36 @@ impl GuardPath {
             .all(|(_, guard)| guard.mode == Mode::Enforce)
     }
 
-    /// The provider's guard above all others, where one was put.
+    /// Returns the cluster operator's ceiling, if one is set.
     pub fn ceiling(&self) -> Option<&Guard> {
         let (scope, last) = self.guards.last()?;
         (*scope == GuardScope::Ceiling).then_some(last)
     }
 
-    /// The guards themselves, outermost first.
+    /// Returns the individual guards, outermost first, followed by the ceiling.
     pub fn guards(&self) -> &[(GuardScope, SharedGuard)] {
         &self.guards
     }
 
-    /// The same with their places, from the ceiling down.
+    /// Iterates over the guards from the ceiling down, with their indexes in `guards`.
     pub(crate) fn downwards(&self) -> impl Iterator<Item = (usize, &Guard)> {
         let below = self.guards.len() - usize::from(self.ceiling().is_some());
         let all = self.guards.iter().map(|(_, guard)| &**guard).enumerate();
         all.clone().skip(below).chain(all.take(below))
     }
 
+    /// Returns whether any guard has policy rules.
     pub fn has_rules(&self) -> bool {
         self.guards.iter().any(|(_, guard)| !guard.rules.is_empty())
     }
 
-    /// Says whether calls are inspected.
+    /// Returns whether any guard requires content inspection.
     pub fn reads_content(&self) -> bool {
         self.guards.iter().any(|(_, guard)| guard.reads_content())
     }
 
-    /// What a call is expected to cost: what it names, else the dearest price of its tool, else the default.
+    /// Returns the expected cost of a call: the caller's estimate, or else the highest listed price
+    /// of the tool, or else the default cost.
     pub(crate) fn price(&self, tool: &ToolName, named: Option<NanoUsd>) -> NanoUsd {
         let listed = || {
             self.guards
@@ -144,14 +152,15 @@ impl GuardPath {
         named.or_else(listed).unwrap_or(self.effective.default_cost)
     }
 
-    /// The named guards above the session, outermost first.
+    /// Iterates over the named guards on the path, outermost first.
     pub fn named(&self) -> impl DoubleEndedIterator<Item = (&GuardId, &Guard)> {
         self.guards
             .iter()
             .filter_map(|(scope, guard)| Some((scope.named()?, &**guard)))
     }
 
-    /// An account, or the slice of it that pays in its place on this path.
+    /// Returns the account that pays for `id` on this path: an allocation from it, if a guard on
+    /// the path has one, or else the account itself.
     pub(crate) fn payer(
         &self,
         rows: &(impl Rows + ?Sized),
@@ -174,12 +183,13 @@ impl GuardPath {
         Ok(account)
     }
 
-    /// Says whether a guard is above the session.
+    /// Returns whether the named guard is on the path.
     pub fn has(&self, id: &str) -> bool {
         self.named().any(|(named, _)| named.as_str() == id)
     }
 
-    /// P2: every guard allows the tool, or every one that enforces.
+    /// Returns whether every guard allows the tool (rule P2). If `enforcing` is set, guards in
+    /// observe mode are ignored.
     pub fn allows(&self, tool: &ToolName, enforcing: bool) -> bool {
         self.guards
             .iter()
@@ -187,7 +197,8 @@ impl GuardPath {
             .all(|(_, guard)| guard.allows(tool))
     }
 
-    /// Of what all these guards say; whatever was derived under another digest does not hold.
+    /// Returns the digest of all guards on the path. Rule results and tickets are valid only for
+    /// the digest that they were created with.
     pub fn digest(&self) -> Digest {
         self.digest
     }
@@ -200,7 +211,8 @@ fn digest_of(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     }
 }
 
-/// The guard that an operator gave the agent: its own, else its organization's, else the default, whole.
+/// Returns the guard that is assigned to an agent: its own, or else its organization's, or else the
+/// default. These three are never merged.
 pub(crate) fn assigned(
     rows: &(impl Rows + ?Sized),
     organization: &OrganizationId,
@@ -219,7 +231,8 @@ pub(crate) fn assigned(
     Err(Fault::Missing(Key::Guard(GuardScope::Default)))
 }
 
-/// A named guard and all above it, outermost first; empty where none is named.
+/// Returns a named guard and its ancestors, outermost first. The result is empty if `named` is
+/// `None`.
 pub(crate) fn branch(
     rows: &(impl Rows + ?Sized),
     organization: &OrganizationId,
@@ -230,7 +243,8 @@ pub(crate) fn branch(
     while let Some(id) = next.take() {
         let scope = GuardScope::Named(organization.clone(), id);
         let key = Key::Guard(scope.clone());
-        // INVARIANT: parents are there before their children, never change, and no path is deeper than this.
+        // INVARIANT: a parent is created before its children and never changes, and no tree is
+        // deeper than the limit. Anything else means that the rows are corrupt.
         if branch.len() >= GUARD_DEPTH_MAX {
             return Err(Fault::Missing(key));
         }

@@ -1,4 +1,4 @@
-//! What must hold of slices and meters (I14).
+//! Invariants of allocations and meters (property I14 in the specification).
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ fn accounts(rows: &BTreeMap<Key, Row>) -> impl Iterator<Item = (&AccountId, &Acc
 }
 
 impl Check<'_> {
-    /// Each slice is held of its source, which is none itself.
+    /// Checks that each allocation is held on its source, and that no source is itself an
+    /// allocation.
     pub(super) fn allocations(&mut self) {
         let mut allocated = BTreeMap::<AccountId, NanoUsd>::new();
         for (_, account) in accounts(self.rows) {
@@ -30,17 +31,18 @@ impl Check<'_> {
             let sum = allocated.remove(id);
             self.fail(sum == account.allocated, || {
                 format!(
-                    "account {id}: allocated {:?}, its allocations have {sum:?}",
+                    "account {id}: allocated is {:?}, but its allocations sum to {sum:?}",
                     account.allocated
                 )
             });
             self.fail(sum.is_none() || account.allocation.is_none(), || {
-                format!("allocation {id} has allocations")
+                format!("allocation {id} has nested allocations")
             });
         }
     }
 
-    /// A meter holds what the calls of its period hold, and the end of a period that was used is armed.
+    /// Checks that a meter's held amount equals the holds of its period, and that each used period
+    /// has a timer for its end.
     pub(super) fn meters(&mut self) {
         let mut held = BTreeMap::<_, i128>::new();
         for row in self.rows.values() {
@@ -70,7 +72,7 @@ impl Check<'_> {
                         .contains_key(&Key::Due(end, Timer::PeriodEnd(id.clone())))
                 });
                 self.fail(is_armed, || {
-                    format!("meter {id}#{name}: the end of its period is not armed")
+                    format!("meter {id}#{name} has no timer for the end of its period")
                 });
             }
         }

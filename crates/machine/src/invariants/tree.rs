@@ -1,4 +1,4 @@
-//! What must hold above sessions: guards, the paths of holds, counts of sessions, halts and their timers.
+//! Invariants of guard trees, the account paths of holds, session counts, labels, halts and timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::row::{Guard, Halt, HaltMode, Hold, Key, Row, ScopeState, Session, Tim
 use crate::scope::{AccountId, GuardScope, Scope};
 
 impl Check<'_> {
-    /// A guard was written by a put, and its parents are there, up to a root.
+    /// Checks that a guard has a version, and that its parents exist and lead to a root.
     pub(super) fn guard(&mut self, scope: &GuardScope, guard: &Guard) {
         self.fail(guard.version > 0, || format!("guard {scope} has no version"));
         let organization = match scope {
@@ -28,24 +28,25 @@ impl Check<'_> {
             let key = Key::Guard(GuardScope::Named(organization.clone(), parent.clone()));
             let Some(Row::SharedGuard(found)) = self.rows.get(&key) else {
                 return self.fail(false, || {
-                    format!("guard {scope}: its parent {parent} is not there")
+                    format!("guard {scope}: its parent {parent} does not exist")
                 });
             };
             if !seen.insert(parent) {
-                return self.fail(false, || format!("guard {scope} is below itself"));
+                return self.fail(false, || format!("guard {scope} is its own ancestor"));
             }
             above = found.parent.as_ref();
         }
         let depth = seen.len();
         self.fail(depth <= GUARD_DEPTH_MAX, || {
-            format!("guard {scope} is {depth} deep")
+            format!("guard {scope} is too deep: {depth} levels")
         });
     }
 
-    /// A hold was taken from its own session outwards, from each account once, of one organization.
+    /// Checks that a hold's accounts belong to its session, are distinct, and are ordered from the
+    /// session outwards.
     pub(super) fn path(&mut self, id: &SessionId, number: u64, hold: &Hold) {
         let Some(session) = self.find_session(id) else {
-            return self.fail(false, || format!("hold {id}/{number} is of no session"));
+            return self.fail(false, || format!("hold {id}/{number} has no session"));
         };
         let (organization, agent) = (session.organization.clone(), session.agent.clone());
         let mut places = Vec::new();
@@ -57,18 +58,18 @@ impl Check<'_> {
                 AccountId::Organization(of) => (*of == organization).then_some(3),
             };
             self.fail(place.is_some(), || {
-                format!("hold {id}/{number} was taken from {account}")
+                format!("hold {id}/{number} was taken from the unrelated account {account}")
             });
             places.extend(place);
         }
         let distinct: BTreeSet<_> = hold.accounts.iter().collect();
         let once = distinct.len() == hold.accounts.len();
         self.fail(once && places.is_sorted(), || {
-            format!("hold {id}/{number}: its path is {:?}", hold.accounts)
+            format!("hold {id}/{number} has duplicate or unordered accounts: {:?}", hold.accounts)
         });
     }
 
-    /// Counts a session where it is to be counted; its guard is there.
+    /// Adds a session to the recomputed scope states, and checks that its guard exists.
     pub(super) fn count(&mut self, session: &Session) {
         for place in session.tallies() {
             let tally = self.tallies.entry(place).or_default();
@@ -91,11 +92,11 @@ impl Check<'_> {
         if let Some(guard) = &session.guard {
             let named = GuardScope::Named(session.organization.clone(), guard.clone());
             let there = self.rows.contains_key(&Key::Guard(named));
-            self.fail(there, || format!("guard {guard} has a session and is not there"));
+            self.fail(there, || format!("guard {guard} has a session, but does not exist"));
         }
     }
 
-    /// What is kept of each tally is what its sessions come to.
+    /// Checks that the stored scope states equal the recomputed ones.
     pub(super) fn tallies(&mut self) {
         for (key, row) in self.rows {
             let (Key::Tally(of), Row::ScopeState(kept)) = (key, row) else {
@@ -111,17 +112,18 @@ impl Check<'_> {
             };
             let agree = counts(&counted) == counts(kept) && stays(&counted) == stays(kept);
             self.fail(agree, || {
-                format!("tally {of} is {kept:?}, its sessions come to {counted:?}")
+                format!("the state of {of} is {kept:?}, but its sessions add up to {counted:?}")
             });
         }
         for (of, counted) in std::mem::take(&mut self.tallies) {
             self.fail(counted.open == 0 && counted.tripped == 0, || {
-                format!("tally {of} is not there, its sessions come to {counted:?}")
+                format!("the state of {of} is missing, but its sessions add up to {counted:?}")
             });
         }
     }
 
-    /// Labels are bounded and counted; those that are held on an agent have their times, and one timer.
+    /// Checks that label sets are bounded and have positive counts, and that an agent's retained
+    /// labels have expiry times and exactly one timer.
     pub(super) fn labels(&mut self) {
         let is_sound =
             |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
@@ -146,34 +148,35 @@ impl Check<'_> {
                 }
                 _ => true,
             };
-            self.fail(holds, || format!("the labels of {key:?} are not sound"));
+            self.fail(holds, || format!("the labels of {key:?} are inconsistent"));
         }
         armed.sort();
         self.fail(armed == holding, || {
-            format!("labels are held on {holding:?}, and expire for {armed:?}")
+            format!("labels are retained on {holding:?}, but timers exist for {armed:?}")
         });
     }
 
-    /// Only a drain ends by itself, and it is armed to; what is released asks nobody any more.
+    /// Checks that only a drain expires, that it has a timer, and that a released halt has no
+    /// pending release.
     pub(super) fn halt(&mut self, scope: &Scope, halt: &Halt) {
         if let Scope::Session(id) = scope {
             self.of_a_session(&Key::Halt(scope.clone()), id);
         }
         let by_itself = halt.engaged && halt.mode == HaltMode::Drain;
         self.fail(by_itself || halt.until.is_none(), || {
-            format!("the {:?} of {scope} would end by itself", halt.mode)
+            format!("the {:?} of {scope} has an expiry time, but is not an engaged drain", halt.mode)
         });
         if let Some(until) = halt.until {
             let armed = self
                 .rows
                 .contains_key(&Key::Due(until, Timer::DrainEnd(scope.clone())));
-            self.fail(armed, || format!("the end of the drain of {scope} is not armed"));
+            self.fail(armed, || format!("the drain of {scope} has no timer"));
         }
         self.fail(halt.engaged || halt.release_requested.is_none(), || {
-            format!("{scope} is released, and waits for a second person")
+            format!("{scope} is released, but has a pending release")
         });
         self.fail(halt.epoch <= self.halt_epoch(), || {
-            format!("{scope} is of halt epoch {}, which is to come", halt.epoch)
+            format!("{scope} has the future halt epoch {}", halt.epoch)
         });
     }
 
@@ -184,35 +187,35 @@ impl Check<'_> {
         }
     }
 
-    /// A drain's timer is that of a drain which ends then.
+    /// Checks that a drain timer matches the expiry time of a drain.
     pub(super) fn drain_timer(&mut self, at: Timestamp, scope: &Scope) {
         let until = match self.rows.get(&Key::Halt(scope.clone())) {
             Some(Row::Halt(halt)) => halt.until,
             _ => None,
         };
         self.fail(until == Some(at), || {
-            format!("the end of a drain of {scope} is armed at {at}, and it lasts until {until:?}")
+            format!("the drain of {scope} has a timer at {at}, but expires at {until:?}")
         });
     }
 
-    /// An approval's timer is that of one which is not over, at its end.
+    /// Checks that an approval timer matches the expiry time of an unfinished approval.
     pub(super) fn approval_timer(&mut self, at: Timestamp, id: &ApprovalId) {
         let expires_at = self
             .find_approval(id)
             .filter(|approval| !approval.status.is_over())
             .map(|approval| approval.expires_at);
         self.fail(expires_at == Some(at), || {
-            format!("approval {id} is armed to expire at {at}, and expires at {expires_at:?}")
+            format!("approval {id} has a timer at {at}, but expires at {expires_at:?}")
         });
     }
 
-    /// An index entry of an organization names an approval of it.
+    /// Checks that an entry of an organization's approval index points to one of its approvals.
     pub(super) fn approval_index(&mut self, organization: &OrganizationId, id: &ApprovalId) {
         let own = self
             .find_approval(id)
             .is_some_and(|approval| approval.organization == *organization);
         self.fail(own, || {
-            format!("{organization} lists approval {id}, which is not there")
+            format!("the index of {organization} lists approval {id}, which does not exist there")
         });
     }
 }

@@ -1,32 +1,27 @@
-//! Goes on with a newer version of the rules. A cluster never goes back: what the newer one wrote, the older one may
-//! not read.
+//! Activates the next state machine version. This cannot be undone, because an older version may be
+//! unable to read what the newer one writes.
 
 use audit::{Detail, Entry, Kind};
 
 use crate::command::ActivateVersion;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, PreconditionError};
+use crate::row::reply::Reply;
 use crate::version;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, activate: &ActivateVersion) -> ApplyResult {
-    turn.reaches(&activate.by, None, || "cluster".to_owned())?;
+    turn.reaches(&activate.by, None, || AccessError::Cluster)?;
     let (active, version) = (turn.cluster.version, activate.version);
     if version != active.saturating_add(1) {
-        return Err(Refusal::Precondition(format!(
-            "version {active} is active: version {version} is not the next"
-        ))
-        .into());
+        return Err(PreconditionError::VersionNotNext { active, requested: version }.into());
     }
-    // Those that answered have to be all there are here: one that was added since may not have the version.
+    // A member that joined after the versions were collected may not support this one.
     if activate.members != turn.members() {
-        return Err(Refusal::Precondition(format!(
-            "the members are {:?}, and {:?} said that they have version {version}: ask again",
-            turn.members(),
-            activate.members
-        ))
-        .into());
+        let (members, confirmed) = (turn.members().to_vec(), activate.members.clone());
+        return Err(PreconditionError::MembersChanged { members, confirmed }.into());
     }
-    // A refusal here would be this binary's alone, and split the replicas: it stops instead.
+    // If this binary lacks the version, it must stop. A refusal would make it diverge from the
+    // replicas that support the version.
     version::check(version)?;
     turn.cluster.version = version;
     let sequence = turn.record(Entry {

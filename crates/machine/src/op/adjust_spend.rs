@@ -1,28 +1,26 @@
-//! Corrects what an account was charged: what was booked stays in the chain, and a compensating entry beside it.
+//! Adjusts an account's spend. The original charge stays in the audit log, and a compensating entry
+//! is added.
 
 use audit::Kind;
 use decision::NanoUsd;
 
 use crate::command::AdjustSpend;
 use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::{InvalidError, NotFoundError};
 use crate::row::Account;
-use crate::row::reply::Refusal;
 use crate::step::accounts::{Order, order};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, adjust: &AdjustSpend) -> ApplyResult {
     let order = order!(adjust, Kind::Adjustment);
     order.carry_out(turn, |account| {
         let Some(account) = account else {
-            return Err(Refusal::NotFound(format!("{} has no account", adjust.account)));
+            return Err(NotFoundError::Account(adjust.account.clone()).into());
         };
         let spent = account.spent.checked_add(adjust.amount);
         match spent.filter(|spent| !spent.is_negative()) {
             Some(spent) if adjust.amount != NanoUsd::ZERO => Ok(Account { spent, ..account }),
-            Some(_) => Err(Refusal::Invalid("an adjustment is not zero".to_owned())),
-            None => Err(Refusal::Invalid(format!(
-                "{} would be left with less than nothing spent, or with more than fits",
-                adjust.account
-            ))),
+            Some(_) => Err(InvalidError::ZeroAdjustment.into()),
+            None => Err(InvalidError::AdjustmentOutOfRange(adjust.account.clone()).into()),
         }
     })
 }

@@ -1,4 +1,4 @@
-//! Carves a slice from an account for a guard below it.
+//! Allocates part of an account's budget to a named guard below it (section 11.2).
 
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
@@ -6,8 +6,9 @@ use decision::{Limit, NanoUsd};
 use crate::command::AllocateBudget;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::path::branch;
+use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::account::Allocation;
-use crate::row::reply::{Refusal, Reply};
+use crate::row::reply::Reply;
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
 use crate::step::accounts::{Order, bears, fits, left, order};
@@ -21,18 +22,17 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &AllocateBudget) -> ApplyRe
             .rows
             .account(&id)?
             .unwrap_or(Account::opened(Limit::Suspended));
-        let refused = |why| Err(Refusal::Precondition(why).into());
         if amount <= NanoUsd::ZERO {
-            return Err(Refusal::Invalid("an allocation is above zero".to_owned()).into());
+            return Err(InvalidError::NotPositive("the allocation".to_owned()).into());
         }
         if source.allocation.is_some() {
-            return refused(format!("{} is an allocation itself", source.id));
+            return Err(PreconditionError::NestedAllocation(source.id).into());
         }
         if allocation.allocation.is_some() || allocation.spent != NanoUsd::ZERO || allocation.held != NanoUsd::ZERO {
-            return refused(format!("{id} has an allocation, or an account that was drawn on"));
+            return Err(PreconditionError::AllocationTargetInUse(id).into());
         }
         if !bears(&source, amount) || !fits(&source, amount) {
-            return refused(format!("{} has less than {amount} left", source.id));
+            return Err(PreconditionError::InsufficientBudget(source.id, amount).into());
         }
         let budget_before = left(&source);
         source.add_allocated(amount);
@@ -54,20 +54,16 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &AllocateBudget) -> ApplyRe
     })
 }
 
-/// The guard's account, where every call that draws on it has the source on its path.
+/// Returns the ID of the guard's account, after checking that the source is on the path of every
+/// call that charges it.
 fn below(turn: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult<AccountId> {
-    let not_above = || {
-        Refusal::Invalid(format!(
-            "{} is not above the guard {}",
-            allocate.account, allocate.guard
-        ))
-    };
+    let not_above = || InvalidError::SourceNotAncestor(allocate.account.clone(), allocate.guard.clone());
     let (AccountId::Organization(of) | AccountId::Guard(of, _)) = &allocate.account else {
         return Err(not_above().into());
     };
     let scope = GuardScope::Named(of.clone(), allocate.guard.clone());
     let guard = turn.rows.guard(&scope)?;
-    let guard = guard.ok_or_else(|| Refusal::NotFound(format!("there is no guard {scope}")))?;
+    let guard = guard.ok_or(NotFoundError::Guard(scope))?;
     let above = branch(&*turn.rows, of, guard.parent.as_ref())?;
     match &allocate.account {
         AccountId::Guard(_, source) if above.iter().all(|(scope, _)| scope.named() != Some(source)) => {

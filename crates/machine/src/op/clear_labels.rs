@@ -1,4 +1,4 @@
-//! An operator takes labels off a session, and off its agent: the only way down.
+//! Removes labels from a session and its agent. This is the only way for a session to lose a label.
 
 use audit::{Entry, Kind};
 use decision::Keyword;
@@ -6,7 +6,8 @@ use decision::Keyword;
 use crate::command::ClearLabels;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::evaluate;
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::PreconditionError;
+use crate::row::reply::Reply;
 use crate::row::{Requester, ScopeState};
 use crate::scope::AccountId;
 
@@ -18,8 +19,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, clear: &ClearLabels) -> ApplyRe
         cleared.0.retain(|label, _| goes(label));
         let absent = clear.labels.iter().find(|label| !cleared.0.contains_key(*label));
         if absent.is_some() || cleared.is_empty() {
-            let which = absent.map_or("at all", Keyword::as_str);
-            return Err(Refusal::Precondition(format!("the session has no label {which}")).into());
+            let error = absent.cloned().map_or(PreconditionError::NoLabels, PreconditionError::LabelNotSet);
+            return Err(error.into());
         }
         let mut own = session.labels.take().unwrap_or_default();
         own.0.retain(|label, _| !goes(label));

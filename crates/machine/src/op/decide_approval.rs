@@ -1,9 +1,10 @@
-//! A person decides about a held call. The first decision that ends the question wins.
+//! Records an approver's decision on a pending call. The first final decision wins.
 
 use crate::command::{ApprovalDecision, Decide};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::encoding::Canonical;
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError};
+use crate::row::reply::Reply;
 use crate::row::{Approval, ApprovalStatus, Decided, REJECTED_MAX, Record, Requester, Session, Successor};
 use crate::step::approval;
 use crate::step::dedup::{fresh_nonce, nonce_seen};
@@ -11,15 +12,15 @@ use audit::{Entry, Kind};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult {
     let approval = approval::named(turn, &decide.approval)?;
-    let what = || format!("approval/{}", approval.id);
+    let id = || decide.approval.clone();
     if !decide.by.reaches(&approval.organization) {
-        let absent = approval::absent(&decide.approval);
-        return Err(turn.deny_as_not_found(&decide.by, &approval.organization, what(), absent));
+        let (error, not_found) = (AccessError::Approval(id()), NotFoundError::Approval(id()));
+        return Err(turn.deny_as_not_found(&decide.by, &approval.organization, error, not_found.into()));
     }
     let is_whose_call_it_is = decide.by.name == approval.requested_by
         || decide.by.speaks_for(&approval.organization, &approval.agent);
     if is_whose_call_it_is {
-        return Err(turn.permission_denied(&decide.by, format!("{}: who asked does not decide", what())));
+        return Err(turn.permission_denied(&decide.by, AccessError::SelfApproval(id())));
     }
     turn.idempotent(Requester::identity(&decide.by), &decide.request, |turn| {
         rule(turn, decide, approval)
@@ -80,24 +81,22 @@ fn may_be_decided(
     turn: &ApplyContext<'_>,
     decide: &Decide,
     approval: &Record<Approval>,
-) -> Result<(), Refusal> {
+) -> Result<(), ConflictError> {
     let id = &approval.id;
     if !approval.status.is_open() {
-        let status = approval.status.as_str();
-        return Err(Refusal::Conflict(format!("approval {id} is {status} already")));
+        return Err(ConflictError::ApprovalClosed(id.clone(), approval.status));
     }
     if turn.now() >= approval.expires_at {
-        return Err(Refusal::Conflict(format!("approval {id} has expired")));
+        return Err(ConflictError::ApprovalExpired(id.clone()));
     }
     if decide.info_digest != approval.info_digest {
-        return Err(Refusal::Conflict(
-            "info_digest is not of what is shown now: look at the approval again".to_owned(),
-        ));
+        return Err(ConflictError::InfoDigestMismatch);
     }
     Ok(())
 }
 
-/// The successor as it may run: with a nonce that is new, and a number.
+/// Fills in the successor's nonce and call number if they are 0, and checks that the nonce is
+/// unused.
 fn complete(
     turn: &mut ApplyContext<'_>,
     approval: &Approval,
@@ -108,7 +107,7 @@ fn complete(
     }
     let seen = nonce_seen(turn, &approval.session, successor.nonce)?;
     if successor.nonce == approval.nonce || seen {
-        return Err(Refusal::Invalid("the successor's nonce was used in this session".to_owned()).into());
+        return Err(InvalidError::SuccessorNonceUsed.into());
     }
     if successor.call_number == 0 {
         let session = turn.find::<Session>(&approval.session)?;

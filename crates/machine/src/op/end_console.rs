@@ -1,19 +1,20 @@
-//! Ends a person's browser sessions, by that person or by an operator.
+//! Ends a user's console sessions, at the request of that user or an operator.
 
 use audit::{Entry, Kind};
 use decision::CredentialId;
 
 use crate::command::EndConsole;
 use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::AccessError;
 use crate::row::reply::Reply;
 use crate::step::credential::{end_console, named};
 
-/// Carried out twice it does the same: it needs no memory of requests.
+/// This command is naturally idempotent, so it needs no request ID.
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &EndConsole) -> ApplyResult {
     let person = &order.person;
     if person.name != order.by.name {
         turn.reaches(&order.by, person.organization.as_ref(), || {
-            format!("browser sessions of {}", person.name)
+            AccessError::ConsoleSessions(person.name.clone())
         })?;
     }
     let ended = end_console(turn, &person.name, order.only.as_ref())?;

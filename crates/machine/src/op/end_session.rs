@@ -1,4 +1,4 @@
-//! Ends a session at its own agent's wish.
+//! Ends a session at its agent's request.
 
 use crate::command::EndSession;
 use crate::context::{ApplyContext, ApplyResult};
@@ -10,11 +10,11 @@ use crate::version;
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResult {
     let mut session = turn.session_of_agent(&end.by, &end.session)?;
     let sequence = match session.status {
-        // Ending twice is one end.
+        // Ending a session again has no effect.
         SessionStatus::Terminated => 0,
         SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale => {
             let why = if turn.version() >= version::TEST_VERSION {
-                "ended by its agent, in a version that is made up"
+                "ended by its agent (test version)"
             } else {
                 "ended by its agent"
             };

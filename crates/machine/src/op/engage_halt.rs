@@ -6,7 +6,8 @@ use decision::HaltMode;
 use crate::command::Engage;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
-use crate::row::reply::{HaltReply, Refusal, Reply};
+use crate::refusal::{InvalidError, PreconditionError};
+use crate::row::reply::{HaltReply, Reply};
 use crate::row::{Halt, Read as _, Record, Requester, Timer};
 use crate::step::halts::{self, ChangeReason, change, disarm};
 
@@ -19,26 +20,19 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult
     let Reply::Halt(reply) = reply else {
         return Ok(reply);
     };
-    // What was engaged then and is released since is not said to be engaged.
+    // A retry must not report success if the halt has been released in the meantime.
     match turn.rows.halt(&engage.scope)?.filter(|halt| halt.engaged) {
         Some(halt) => Ok(Reply::Halt(HaltReply {
             halt: Some(Box::new(halt)),
             ..reply
         })),
-        None => Err(Refusal::Precondition(format!(
-            "{} was engaged with this request and released since: engage it again with a new request_id",
-            engage.scope
-        ))
-        .into()),
+        None => Err(PreconditionError::HaltAlreadyReleased(engage.scope.clone()).into()),
     }
 }
 
 fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String) -> ApplyResult {
     if engage.ttl.is_some() && engage.mode != HaltMode::Drain {
-        return Err(Refusal::Invalid(
-            "only a drain ends by itself: a halt stays until it is released".to_owned(),
-        )
-        .into());
+        return Err(InvalidError::TtlWithoutDrain.into());
     }
     let mut halt = match turn.find::<Halt>(&engage.scope)? {
         Some(halt) if halt.engaged => stronger(turn, engage, halt),
@@ -48,7 +42,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
     if engage.by.organization.is_none() {
         halt.provider.get_or_insert_with(|| engage.by.name.clone());
     }
-    // Whoever engages it again does not want it released.
+    // Engaging the halt again cancels a pending two-person release.
     halt.release_requested = None;
     if let Some(until) = halt.until {
         turn.schedule(until, Timer::DrainEnd(engage.scope.clone()));
@@ -88,7 +82,8 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
     Ok(Reply::Halt(reply))
 }
 
-/// The first reason sticks; later ones join the history.
+/// Creates the row for a scope that is not halted, retaining the history of earlier halts. This
+/// engagement's reason remains the halt's reason; later ones only enter the history.
 fn first(turn: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
     let earlier = released.map(|halt| halt.row);
     let halt = Halt {
@@ -109,7 +104,7 @@ fn first(turn: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>
     Record::new(engage.scope.clone(), halt)
 }
 
-/// A stronger mode takes the place of a weaker one, and what lasts longer that of what ends.
+/// Merges an engagement into an existing halt. The stricter mode and the later expiry win.
 fn stronger(turn: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
     disarm(turn, &halt);
     let until = engage.ttl.map(|ttl| turn.now().plus(ttl));

@@ -1,4 +1,8 @@
-//! What log time has made due. The command names nothing: every replica finds the same work.
+//! Fires the timers that are due at the current log time.
+//!
+//! The command has no arguments. Timers are rows that are ordered by time, so every replica finds
+//! the same ones. Each command does a bounded amount of work, and its reply tells the leader
+//! whether more remains.
 
 use decision::Timestamp;
 
@@ -30,7 +34,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>) -> ApplyResult {
     Ok(Reply::Due(more))
 }
 
-/// Does one work, or as much of it as `left` allows; gives how many rows it took.
+/// Fires one timer, processing at most about `left` rows, and returns the number of rows that it
+/// processed.
 fn carry_out(turn: &mut ApplyContext<'_>, work: Timer, left: usize) -> Result<usize, Fault> {
     match work {
         Timer::SessionIdle(id) => return idle(turn, id, left),
@@ -43,7 +48,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, work: Timer, left: usize) -> Result<us
                 .find::<Hold>(&(id.clone(), number))?
                 .and_then(|hold| hold.row.metered);
             hold_expiry::expire_hold(turn, &id, number, "hold expired")?;
-            // Each of its meters may leave an entry.
+            // Each meter of the hold may add an audit entry.
             return Ok(metered.map_or(0, |metered| {
                 metered.draws.iter().map(|(_, draws)| draws.len()).sum()
             }));

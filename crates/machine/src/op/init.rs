@@ -1,10 +1,11 @@
-//! The first command of a cluster's life; nothing is accepted before it.
+//! Initializes the cluster and writes the genesis entry of its audit log.
 
 use audit::{Entry, Kind};
 
 use crate::command::Init;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{InvalidError, Refusal};
+use crate::row::reply::Reply;
 use crate::row::{Chain, Cluster, Record, SharedGuard};
 use crate::scope::GuardScope;
 
@@ -12,14 +13,13 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     if turn.begun {
         return Err(Refusal::AlreadyInitialized.into());
     }
-    init.default_guard.check().map_err(Refusal::Invalid)?;
+    init.default_guard.check()?;
     if init.default_guard.parent.is_some() {
-        let none = "the default guard is of no organization: it has no parent";
-        return Err(Refusal::Invalid(none.to_owned()).into());
+        return Err(InvalidError::ParentWithoutOrganization(GuardScope::Default).into());
     }
     let authorities = init.authorities.as_ref();
     if let Some(first) = authorities {
-        first.check_form().map_err(Refusal::Invalid)?;
+        first.check_form().map_err(|error| InvalidError::TrustStore(error.to_string()))?;
         turn.save(Record::new((), first.clone()));
     }
     turn.begun = true;

@@ -1,11 +1,12 @@
-//! Makes a key known that callers show who have no certificate.
+//! Issues an API key, for callers that have no client certificate.
 
 use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
 use crate::command::{IssueCredential, Principal};
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Issued, Refusal, Reply};
+use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
+use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
 };
@@ -13,21 +14,20 @@ use crate::row::{
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &IssueCredential) -> ApplyResult {
     let holder = &order.holder;
     turn.reaches(&order.by, holder.organization.as_ref(), || {
-        format!("keys of {}", holder.name)
+        AccessError::ApiKeys(holder.name.clone())
     })?;
-    // What is signed is the name: the key is listed, and revoked, in the organization that this says.
+    // The user signs only the holder's name, so the organization under which the key is listed and
+    // revoked must match that name.
     let is_named = |own: &OrganizationId| holder.name.starts_with(&format!("org/{own}/"));
     let Some(organization) = holder
         .organization
         .clone()
         .filter(|own| is_named(own) && !holder.agents.is_empty())
     else {
-        let why = "a key speaks for one agent, or for one sidecar and its agents";
-        return Err(Refusal::Invalid(why.to_owned()).into());
+        return Err(InvalidError::ApiKeyHolder.into());
     };
     if !(CREDENTIAL_LEAST..=CREDENTIAL_MOST).contains(&order.valid_for) {
-        let why = "ttl_seconds must be 3,600 (an hour) to 34,560,000 (400 days)";
-        return Err(Refusal::Invalid(why.to_owned()).into());
+        return Err(InvalidError::ApiKeyTtl.into());
     }
     turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
         issue(turn, order, organization)
@@ -38,11 +38,10 @@ fn issue(turn: &mut ApplyContext<'_>, order: &IssueCredential, organization: Org
     let all = [CredentialId::below_all(), CredentialId::above_all()];
     let [first, last] = all.map(|id| Key::CredentialOf(organization.clone(), id));
     if turn.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
-        let why = format!("{organization} has {CREDENTIALS_MAX} keys, as many as may be: revoke some");
-        return Err(Refusal::Precondition(why).into());
+        return Err(PreconditionError::TooManyApiKeys(organization, CREDENTIALS_MAX).into());
     }
     if turn.find::<Credential>(&order.id)?.is_some() {
-        return Err(Refusal::Conflict(format!("there is a key {} already", order.id)).into());
+        return Err(ConflictError::ApiKeyExists(order.id.clone()).into());
     }
     let expires_at = turn.now().plus(order.valid_for);
     let credential = Credential {

@@ -1,11 +1,13 @@
-//! Lets a person into the console: a certificate gets a link, and the browser that opens the link a session.
+//! Logs a user in to the console in two steps. A user with a certificate gets a single-use link,
+//! and the browser that opens the link exchanges it for a console session.
 
 use audit::{Entry, Kind};
 use decision::{CredentialId, Timestamp};
 
 use crate::command::{OpenConsole, Principal};
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Issued, Refusal, Reply};
+use crate::refusal::{ConflictError, InvalidError, PreconditionError};
+use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, Key, Record,
     Timer,
@@ -14,11 +16,11 @@ use crate::step::credential::{console_of, named, remove};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &OpenConsole) -> ApplyResult {
     if let Some(there) = turn.find::<Credential>(&order.id)? {
-        // Whoever draws a link sends the same one again where the answer was lost.
+        // A request for a link is retried with the same ID if its reply was lost.
         let is_same =
             there.holder.name == order.by.name && there.console.as_ref().is_some_and(|it| it.is_link);
         if !(is_same && order.by.credential.is_none()) {
-            return Err(Refusal::Conflict("this was drawn before: ask again".to_owned()).into());
+            return Err(ConflictError::ConsoleTokenExists.into());
         }
         return Ok(issued(turn, order, there.expires_at, 0));
     }
@@ -60,10 +62,7 @@ fn issued(turn: &ApplyContext<'_>, order: &OpenConsole, expires_at: Timestamp, s
 fn link(turn: &ApplyContext<'_>, order: &OpenConsole) -> ApplyResult<ConsoleSession> {
     let name = &order.by.name;
     if console_of(turn, name)?.len() >= CONSOLE_SESSIONS_MAX {
-        let why = format!(
-            "{name} has {CONSOLE_SESSIONS_MAX} browser sessions, as many as may be: `haltgate console revoke` ends them"
-        );
-        return Err(Refusal::Precondition(why).into());
+        return Err(PreconditionError::TooManyConsoleSessions(name.clone(), CONSOLE_SESSIONS_MAX).into());
     }
     let longest = turn.now().plus(CONSOLE_MOST);
     Ok(ConsoleSession {
@@ -74,11 +73,13 @@ fn link(turn: &ApplyContext<'_>, order: &OpenConsole) -> ApplyResult<ConsoleSess
     })
 }
 
-/// INVARIANT: the link goes in the entry that opens the session: of all who try, one gets in.
+/// Exchanges a link for a session.
+///
+/// INVARIANT: the same command deletes the link and creates the session, so a link works only once.
 fn open(turn: &mut ApplyContext<'_>, link: &CredentialId) -> ApplyResult<ConsoleSession> {
     let found = turn.find::<Credential>(link)?;
     let found = found.and_then(|link| Some((link.console.clone()?, link)));
-    let (console, link) = found.ok_or_else(|| Refusal::Invalid("this is no link".to_owned()))?;
+    let (console, link) = found.ok_or(InvalidError::NotConsoleLink)?;
     remove(turn, link);
     Ok(ConsoleSession {
         is_link: false,

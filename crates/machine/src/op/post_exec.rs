@@ -1,4 +1,7 @@
-//! PostExec: a hold becomes what the call cost, once.
+//! Handles PostExec, which settles a call's hold at its actual cost (section 11).
+//!
+//! A call can have several partial reports and one final report. If the hold has already expired, a
+//! late final report replaces the amount that was charged at expiry.
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
@@ -8,8 +11,9 @@ use crate::command::PostExec;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
+use crate::refusal::{ConflictError, InvalidError, PreconditionError};
 use crate::row::guard::OVERDRAFT;
-use crate::row::reply::{Refusal, Reply, Settled};
+use crate::row::reply::{Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::accounts::{self, Settle, own_available, settle};
 use crate::step::counters::{heard_from, note_outcome, trip_if_outgrown};
@@ -22,8 +26,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResu
     let session = turn.session_of_agent(&report.by, &report.session)?;
     accounts::not_negative("actual_cost", report.actual)?;
     if report.partial && report.request.is_none() {
-        let needed = "a partial settlement needs a request_id";
-        return Err(Refusal::Invalid(needed.to_owned()).into());
+        return Err(InvalidError::PartialWithoutRequestId.into());
     }
     let by = Requester::Session(report.session.clone());
     turn.idempotent(by, report.request.as_ref(), |turn| {
@@ -31,8 +34,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResu
             return settle_call(turn, report, session);
         };
         let call = call_of(turn, &report.session, named)?;
-        let call =
-            call.ok_or_else(|| Refusal::Precondition(format!("no call came with request_id {named}")))?;
+        let call = call.ok_or_else(|| PreconditionError::UnknownCallRequest(named.clone()))?;
         let numbered = PostExec {
             call_number: call.id.1,
             ..report.clone()
@@ -45,7 +47,7 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
     let number = report.call_number;
     let id = (report.session.clone(), number);
     let Some(call) = turn.find::<Call>(&id)? else {
-        return Err(never_allowed(number));
+        return Err(PreconditionError::CallNotAllowed(number).into());
     };
     let path = GuardPath::of(&*turn.rows, &session)?;
     let guard = path.effective();
@@ -54,16 +56,13 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
         Phase::Allowed => None,
         Phase::Expired(charged) => Some(charged),
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
-            return Err(never_allowed(number));
+            return Err(PreconditionError::CallNotAllowed(number).into());
         }
         Phase::Settled { charged, .. } if is_said_again(report, call.phase) => {
             return Ok(settled(turn, charged, before, 0).again());
         }
         Phase::Settled { charged, .. } => {
-            return Err(Refusal::Conflict(format!(
-                "call {number} was settled at {charged}: adjustments are entries of their own"
-            ))
-            .into());
+            return Err(ConflictError::AlreadySettled(number, charged).into());
         }
     };
     may_be_partial(report, &call, late.is_some())?;
@@ -110,7 +109,8 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
     Ok(reply)
 }
 
-/// Moves accounts and meters; gives the facts of the entry. `booked` is on top of what time has charged.
+/// Charges the accounts and meters, and returns the usage facts for the audit entry. `amount` is
+/// added to what was charged when the hold expired.
 fn book<'r>(
     turn: &mut ApplyContext<'_>,
     report: &'r PostExec,
@@ -131,7 +131,7 @@ fn book<'r>(
         CostSource::Priced | CostSource::Held | CostSource::Expired => booked,
     };
     if !settle(turn, hold, of_money, estimated)? {
-        return Err(Refusal::Invalid("the account could not book this amount".to_owned()).into());
+        return Err(InvalidError::SettlementOutOfRange.into());
     }
     let usage = report.usage.as_ref();
     let model = usage.map_or("", |usage| &usage.model);
@@ -148,7 +148,7 @@ fn book<'r>(
     })
 }
 
-/// Says whether a call was settled by an equal report.
+/// Returns whether the call was already settled by an identical report.
 fn is_said_again(report: &PostExec, phase: Phase) -> bool {
     let Phase::Settled {
         reported,
@@ -162,7 +162,7 @@ fn is_said_again(report: &PostExec, phase: Phase) -> bool {
     !report.partial && reported == report.actual && said == tokens(report) && named == use_of(report)
 }
 
-/// Saves what the report leaves of the call and its hold.
+/// Saves the call and its hold after a partial report, or closes them after a final one.
 fn close(
     turn: &mut ApplyContext<'_>,
     report: &PostExec,
@@ -188,19 +188,19 @@ fn close(
     close_call(turn, session, call);
 }
 
-/// What the session is counted by.
+/// Updates the session's counters.
 fn note(turn: &ApplyContext<'_>, report: &PostExec, session: &mut Session, booked: NanoUsd) {
     heard_from(session, turn.now());
     session.cost = session.cost.saturating_add(booked);
     session.tokens = session.tokens.saturating_add(tokens(report));
-    // A part is not an end: it says nothing of success yet.
+    // A partial report does not tell whether the call succeeded.
     if !report.partial {
         note_outcome(session, report);
     }
 }
 
-/// Guards alone name labels.
-fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), Refusal> {
+/// Checks that each reported label is defined by a guard. Agents cannot invent labels.
+fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), InvalidError> {
     let named = || path.guards().iter().flat_map(|(_, guard)| guard.names_labels());
     match report
         .labels
@@ -208,33 +208,20 @@ fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), Refusal> 
         .flatten()
         .find(|label| !named().any(|named| named == *label))
     {
-        Some(label) => Err(Refusal::Invalid(format!(
-            "labels: no guard of the session names {label}"
-        ))),
+        Some(label) => Err(InvalidError::UnknownLabel(label.clone())),
         None => Ok(()),
     }
 }
 
-fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Refusal> {
+fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), PreconditionError> {
     let number = report.call_number;
     if report.partial && late {
-        return Err(Refusal::Precondition(format!(
-            "the hold of call {number} has expired: only one final report may still adjust it"
-        )));
+        return Err(PreconditionError::HoldExpired(number));
     }
     if report.partial && call.reports.len() >= PARTIALS_MAX {
-        return Err(Refusal::Precondition(format!(
-            "call {number} has had {PARTIALS_MAX} partial reports: only the final one is taken"
-        )));
+        return Err(PreconditionError::TooManyPartials(number, PARTIALS_MAX));
     }
     Ok(())
-}
-
-fn never_allowed(number: u64) -> crate::context::ApplyError {
-    Refusal::Precondition(format!(
-        "call {number} was never allowed in this session: nothing to settle"
-    ))
-    .into()
 }
 
 fn settled(turn: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
@@ -246,8 +233,10 @@ fn settled(turn: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>
     })
 }
 
-/// What the report adds to what is charged: a part, or the final amount on top of the partial ones and in the place
-/// of what time has charged. An unknown cost is charged at the hold, never at zero.
+/// Returns the amount that this report adds to the call's charges, and its source.
+///
+/// A final report adds to the partial ones and replaces what was charged at expiry. If the final
+/// cost is unknown, the rest of the hold is charged, never zero.
 fn charge(
     report: &PostExec,
     path: &GuardPath,
@@ -275,7 +264,7 @@ fn cached(report: &PostExec) -> u64 {
     report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
 }
 
-/// The first bytes of a digest over the model, its tokens and the labels: what two equal reports have in common.
+/// Returns a 64-bit fingerprint of the report's tokens, model and labels, to recognize a retry.
 fn use_of(report: &PostExec) -> u64 {
     let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
     if cached(report) > 0 {
@@ -291,7 +280,7 @@ fn use_of(report: &PostExec) -> u64 {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// What reported tokens cost, where no cost came with them.
+/// Prices the reported tokens, for a report without a cost.
 fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
@@ -300,13 +289,14 @@ fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
         cached: cached(report),
         output: report.tokens_out,
     };
-    // No tenant's row undercuts what a ceiling asks for the models that it does not list.
+    // A tenant's model price must not undercut the ceiling's price for unlisted models.
     let ceiling = path.ceiling().map(|ceiling| &ceiling.prices);
     let floor = ceiling.filter(|prices| prices.other_models != price::Prices::default().other_models);
     price::of_tokens(prices, model, tokens).max(price::of_tokens(floor.into_iter(), model, tokens))
 }
 
-/// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.
+/// Returns the most that can still be charged for a call: its hold plus the guard's
+/// `max_overdraft`, minus earlier charges.
 fn most(guard: &Guard, hold: &Hold) -> NanoUsd {
     let overdraft = guard.max_overdraft.unwrap_or(OVERDRAFT);
     let left = hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);

@@ -1,5 +1,8 @@
-//! PreExec: facts are looked up, `decide` decides, and the verdict, the money it holds, the counters it moves and
-//! its audit entry are one change.
+//! Handles PreExec, which produces the verdict for one call.
+//!
+//! The handler looks up the facts, passes them to `decision::decide`, and then applies the verdict.
+//! The hold, the counters, any approval request and the audit entry are all written in one atomic
+//! change. Retries are answered from the stored call (section 10).
 
 use audit::facts::Bytes;
 use decision::policy::Denied;
@@ -27,7 +30,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult 
     accounts::not_negative("estimated_cost", call.estimate)?;
     let call = &*numbered(turn, &session, call)?;
     let (held, earlier) = match arrive(turn, &mut session, call)? {
-        // The first arrival after a person's decision is decided like a new call.
+        // The first retry after an approver's decision is evaluated like a new call.
         Arrival::Again(earlier) if is_decided(turn, &earlier)? => (Some(earlier), None),
         Arrival::Again(earlier) => return answer_retry(turn, &session, call, earlier),
         Arrival::New(earlier) => (None, earlier),
@@ -57,7 +60,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult 
     };
     let (mut decision, mut grounds) = facts.decide();
     let asks_one_more = decision.verdict == Verdict::Hitl && approval.approval.is_none();
-    if asks_one_more && session.shared_session == Some(true) && is_full(&session) {
+    if asks_one_more && session.shared_session && is_full(&session) {
         facts.asks_no_more = true;
         (decision, grounds) = facts.decide();
     }
@@ -70,9 +73,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult 
         weighed,
         was_labelled: approval.held.is_some()
             || approval.stands_for.is_some()
-            || earlier
-                .as_ref()
-                .is_some_and(|earlier| earlier.is_labelled.is_some()),
+            || earlier.as_ref().is_some_and(|earlier| earlier.labels_added),
         number_taken: earlier
             .as_ref()
             .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedRetryable)),
@@ -87,8 +88,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult 
     decided.carry_out(turn, session, accounts, approval, nonces)
 }
 
-/// Looks up whether the call came before. Where it, or a new one, meets questions that a released pause had asked, these
-/// are taken back first.
+/// Determines whether the call is new or a retry. If it would be blocked by approval requests from
+/// a pause that has since been released, those requests are withdrawn first.
 fn arrive(
     turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -106,7 +107,7 @@ fn arrive(
         Arrival::New(_) => !passed.is_empty(),
         Arrival::Again(earlier) => passed.iter().any(|approval| approval.call_number == earlier.id.1),
     };
-    // What is sent back for its rules leaves no trace.
+    // A call that must be reevaluated because its guards changed must not change any state.
     if !is_met || !is_judged(&GuardPath::of(&*turn.rows, session)?, call) {
         return Ok(found);
     }
@@ -114,7 +115,7 @@ fn arrive(
     arrival(turn, call)
 }
 
-/// Says whether the call waited for people, and they have decided.
+/// Returns whether the call is pending and an approver has decided on it.
 fn is_decided(turn: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
     let (Phase::AwaitingApproval, Some(id)) = (earlier.phase, &earlier.approval) else {
         return Ok(false);
@@ -123,32 +124,35 @@ fn is_decided(turn: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
     Ok(approval.is_some_and(|approval| !approval.status.is_open()))
 }
 
-/// A decision that is still to be made true: rows, money, entry, answer.
+/// A decision that has not been applied to the state yet.
 struct Decided<'d> {
     call: &'d PreExec,
     path: &'d GuardPath,
     before: Option<decision::NanoUsd>,
     decision: Decision,
-    /// What it was found on, as its entry has it.
+    /// The encoded inputs of the decision, for the audit entry.
     grounds: Bytes,
     weighed: &'d RuleEvaluation,
-    /// The request came as far as the rules before.
+    /// Whether an earlier attempt of this request already added the labels of its matching rules.
     was_labelled: bool,
-    /// A plain client's repeated number must not hide the call that ran under it.
+    /// Whether the call number belongs to an earlier call that was not denied. A client without
+    /// request IDs may reuse a number, which must not overwrite that call's row.
     number_taken: bool,
-    /// The request that the call came with when it was denied for the time being.
+    /// The request ID of an earlier attempt that got a transient denial.
     older: Option<RequestId>,
-    /// The question that a pause asked about it, as long as it is denied for the time being.
+    /// The withdrawn approval request of an earlier attempt. It stays attached to the call while
+    /// its denial is transient.
     taken_back: Option<ApprovalId>,
 }
 
-/// What a decision came to.
+/// The effect of a verdict on the call's row.
 struct Outcome {
     phase: Phase,
     approval: Option<ApprovalId>,
     ticket: Option<Ticket>,
-    /// The held call that waited until now, or waits on: what is known of it stays.
+    /// The existing row of the call, if it was pending.
     held: Option<Record<Call>>,
+    /// Whether the call remains pending, in which case its row is left unchanged.
     waits_on: bool,
 }
 
@@ -164,7 +168,7 @@ impl Decided<'_> {
         let (call, verdict) = (self.call, self.decision.verdict);
         let refused_by = self.refused_by(&approval);
         heard_from(&mut session, turn.now());
-        let is_labelled = self.label(turn, &mut session)?;
+        let labels_added = self.label(turn, &mut session)?;
         let outcome = match verdict {
             Verdict::Allow => self.allow(turn, &mut session, &mut accounts, approval, nonces)?,
             Verdict::Deny => self.deny(turn, &mut session, &accounts, approval)?,
@@ -181,7 +185,7 @@ impl Decided<'_> {
         let mut answer = self.answer(turn, &session, &accounts, &outcome, sequence);
         answer.approval_id = answer.approval_id.or(refused_by);
         if !outcome.waits_on {
-            // What releases a held call is its newest request; an older one is forgotten.
+            // Only the newest request ID of a call is remembered.
             let older = outcome.held.and_then(|held| held.row.request).or(self.older);
             if let Some(older) = older {
                 forget_request(turn, &call.session, older);
@@ -199,7 +203,7 @@ impl Decided<'_> {
                     _ => outcome.approval,
                 },
                 ticket: outcome.ticket,
-                is_labelled: is_labelled.then_some(true),
+                labels_added,
             };
             if !self.number_taken {
                 remember(turn, call, row);
@@ -210,8 +214,9 @@ impl Decided<'_> {
         Ok(Reply::Verdict(answer))
     }
 
-    /// Gives the session the labels of the rules that matched, once a request, and those of a tool that is to run. Says
-    /// whether the rules' are counted now.
+    /// Adds labels to the session: those of the matching rules, once per request, and those of the
+    /// tool if the call is allowed. Returns whether the rules' labels have now been added for this
+    /// request.
     fn label(&self, turn: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
         let RuleEvaluation { marks, reads, .. } = self.weighed;
         if marks.is_empty() && reads.is_empty() {
@@ -229,7 +234,7 @@ impl Decided<'_> {
         }
         let mut gained = marks.clone();
         if let Some(own) = session.labels.as_ref().filter(|_| self.was_labelled) {
-            // A rule may match now that did not then.
+            // Add only the labels of rules that did not match on the earlier attempt.
             gained.retain(|label| own.count(label) == 0);
         }
         if self.decision.verdict == Verdict::Allow {
@@ -239,7 +244,7 @@ impl Decided<'_> {
         Ok(true)
     }
 
-    /// The approval that a denial comes from: whoever reads it finds the call that took its place.
+    /// Returns the approval that caused a denial, so that the caller can look up its successor.
     fn refused_by(&self, approval: &CallApproval) -> Option<ApprovalId> {
         let is_theirs = self.decision.verdict == Verdict::Deny && self.decision.rule == Rule::R4;
         let known = approval.approval.as_ref().map(|approval| approval.id.clone());
@@ -291,7 +296,7 @@ impl Decided<'_> {
             trip(turn, session, self.decision.reason.clone(), number)?;
         }
         let passes = may_pass && !trips;
-        // A request that is sent again is no misbehaviour (docs/internals/specification.md 10).
+        // A retransmitted request is not misbehavior (section 10).
         let is_repeat = self.decision.rule == Rule::R3;
         if !passes && !is_repeat {
             session.denials = session.denials.saturating_add(1);
@@ -307,7 +312,7 @@ impl Decided<'_> {
             },
             approval: None,
             ticket: None,
-            // A held call that was stopped still waits, for what stopped it.
+            // A pending call that is denied, for example by a halt, stays pending.
             waits_on: approval.held.is_some() || approval.stands_for.is_some(),
             held: approval.held,
         })
@@ -320,7 +325,8 @@ impl Decided<'_> {
         accounts: &Accounts,
         approval: CallApproval,
     ) -> Outcome {
-        // A call that waits already goes on waiting for the same decision; what was approved waits for what stopped it.
+        // A call that is already pending keeps its approval. A call that was approved also keeps
+        // it, and waits until the pause that blocks it is lifted.
         let given = approval.given();
         let waits_on = approval.held.is_some() || approval.stands_for.is_some() || given.is_some();
         let id = match approval.waits_for(session, self.call).or(given) {
@@ -394,8 +400,8 @@ impl Decided<'_> {
         }
     }
 
-    /// Says whether the same request may fare better without being another: once a halt or a pause is lifted, a window
-    /// or a period has moved on, or a hold was settled.
+    /// Returns whether the denial is transient, so that the same request may succeed after a halt
+    /// or pause is lifted, a window or period ends, or another hold is settled.
     fn may_pass(&self, accounts: &Accounts) -> bool {
         match &self.decision.reason {
             Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
@@ -409,7 +415,8 @@ impl Decided<'_> {
         }
     }
 
-    /// Says whether the denial trips the session's circuit. Money that open holds have is no misbehaviour.
+    /// Returns whether the denial trips the session's circuit breaker. A transient lack of budget
+    /// never does.
     fn trips(&self, session: &Session, may_pass: bool) -> bool {
         let decision = &self.decision;
         let of_money = matches!(decision.rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2);
@@ -417,26 +424,28 @@ impl Decided<'_> {
             return false;
         }
         match self.path.tripping().trip_policy {
-            // A policy rule says it itself, of a guard that enforces.
+            // A policy rule of an enforcing guard specifies whether it trips.
             TripPolicy::Behaviour if decision.rule == Rule::P3 => {
                 let found = found_by(self.path, &self.weighed.matched, true);
                 let said =
                     |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
                 first_denied(found).is_some_and(|denied| denied.trips && said(denied))
             }
-            // A heuristic warns first, in words that a model can act on.
+            // The loop heuristics first deny with a warning that a model can act on.
             TripPolicy::Behaviour if decision.rule == Rule::Q6 => is_warned(session, self.path.tripping()),
             TripPolicy::Behaviour => decision.rule.trips_by_default(),
-            // A request that is sent again is no misbehaviour (docs/internals/specification.md 10), nor is one beside a call that waits.
+            // A retransmitted request is not misbehavior (section 10), and neither is a call that
+            // arrives while another one is pending.
             TripPolicy::EveryDenial if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused => false,
-            // A latch cannot latch again, a stopped session needs none, and chance is no misbehaviour.
+            // A session that is halted, ended, stale or already tripped does not need to trip, and
+            // a probabilistic denial is not misbehavior.
             TripPolicy::EveryDenial => !matches!(decision.rule, Rule::K1 | Rule::K2 | Rule::R2 | Rule::X),
             TripPolicy::Never => false,
         }
     }
 }
 
-/// The ticket of a call that is allowed now, where its guard hands out tickets.
+/// Creates the ticket for an allowed call, if the guard issues tickets.
 fn issue(turn: &mut ApplyContext<'_>, path: &GuardPath) -> Option<Ticket> {
     let ttl = path.effective().ticket_ttl?;
     Some(Ticket {

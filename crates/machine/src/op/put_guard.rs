@@ -1,5 +1,7 @@
-//! Replaces the guard of a scope, or several at once. Guards are checked when they are written, and read live at every call's place in
-//! the log.
+//! Creates or replaces one guard, or a bundle of guards atomically.
+//!
+//! A guard is validated when it is written. Every call reads the current guards, so a change
+//! applies to existing sessions from the next command on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,15 +16,16 @@ use crate::event::Event;
 use crate::guard::ancestors;
 use crate::guard::path::{GUARD_DEPTH_MAX, assigned, branch};
 use crate::overlay::{Overlay, RowsMut as _};
+use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;
-use crate::row::reply::{Refusal, Reply};
+use crate::row::reply::Reply;
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
-    let what = || format!("guard {}", put.scope);
-    turn.reaches(&put.by, put.scope.organization(), what)?;
+    let error = || AccessError::Guard(put.scope.clone());
+    turn.reaches(&put.by, put.scope.organization(), error)?;
     turn.idempotent(Requester::identity(&put.by), &put.request, |turn| {
         admit(turn, std::slice::from_ref(put), None)?;
         let (guard, sequence) = write(turn, put)?;
@@ -33,7 +36,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult 
 pub(crate) fn apply_bundle(turn: &mut ApplyContext<'_>, bundle: &PutBundle) -> ApplyResult {
     let mut puts = Vec::new();
     for (scope, guard) in bundle.guards.iter().cloned() {
-        turn.reaches(&bundle.by, scope.organization(), || format!("guard {scope}"))?;
+        turn.reaches(&bundle.by, scope.organization(), || AccessError::Guard(scope.clone()))?;
         puts.push(PutGuard {
             by: bundle.by.clone(),
             scope,
@@ -56,7 +59,8 @@ pub(crate) fn apply_bundle(turn: &mut ApplyContext<'_>, bundle: &PutBundle) -> A
     })
 }
 
-/// Refuses all where one may not be put behind those before it. Keys count as they are before the first.
+/// Validates all guards before any is written. Each guard is checked as if the preceding ones had
+/// been written, but signatures are checked against the policy keys from before the bundle.
 fn admit(turn: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
     let signed = signed.map(|bundle| (PutBundle::signed(&bundle.guards), &bundle.signature));
     let mut tried = BTreeMap::new();
@@ -85,8 +89,12 @@ fn admit(turn: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBund
     Ok(())
 }
 
-/// A key of each guard above has signed, and one of its own, which could be dropped otherwise. The cluster's admin alone
-/// replaces keys that were lost: a guard's own, and in a tree those of the guards that run in it.
+/// Checks the policy key signatures. Each governing guard that has policy keys needs a signature
+/// from one of them. That includes the guard being replaced, because its keys could otherwise be
+/// removed.
+///
+/// To recover from lost keys, a cluster admin is exempt from a guard's own keys and, for a named
+/// guard, from the keys of the guards that have it as an ancestor.
 fn is_signed(
     rows: &impl Rows,
     put: &PutGuard,
@@ -98,11 +106,8 @@ fn is_signed(
         let runs_in_it = put.scope.named().is_some() && above_it.iter().any(|(above, _)| *above == put.scope);
         let binds = !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || runs_in_it));
         if binds && !keys.iter().any(&mut *has_signed) {
-            let what = format!(
-                "guard {} without the signature of one of the policy_keys of {scope}",
-                put.scope
-            );
-            return Err(Refusal::PermissionDenied(what).into());
+            let error = AccessError::GuardSignatureMissing(put.scope.clone(), scope);
+            return Err(Refusal::PermissionDenied(error).into());
         }
     }
     Ok(())
@@ -111,26 +116,18 @@ fn is_signed(
 fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     let earlier = rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
-    // A signature is for one version: nobody brings an old guard back with it.
+    // A signature covers exactly one version, so it cannot be replayed to restore an old guard.
     if (put.guard.version != 0 || is_signed) && put.guard.version != version {
-        return Err(Refusal::Conflict(format!(
-            "{} is at version {version}, not {}: look at it again",
-            put.scope, put.guard.version
-        ))
-        .into());
+        let (scope, expected) = (put.scope.clone(), put.guard.version);
+        return Err(ConflictError::GuardVersion { scope, current: version, expected }.into());
     }
-    put.guard.check().map_err(Refusal::Invalid)?;
-    put.guard.is_small().map_err(Refusal::Invalid)?;
+    put.guard.check()?;
+    put.guard.is_small()?;
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
-        let wrong = "a ceiling has no budget, and always enforces".to_owned();
-        return Err(Refusal::Invalid(wrong).into());
+        return Err(InvalidError::CeilingSettings.into());
     }
     if funds_the_organization(put, earlier.as_deref()) {
-        let what = format!(
-            "guard {}: only the cluster's operators fund an organization",
-            put.scope
-        );
-        return Err(Refusal::PermissionDenied(what).into());
+        return Err(Refusal::PermissionDenied(AccessError::GuardRaisesBudget(put.scope.clone())).into());
     }
     parent_is_above(rows, put)?;
     place_is_kept(put, earlier.as_deref())?;
@@ -138,13 +135,14 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     leaves_no_halt(rows, put, earlier.as_deref())
 }
 
-/// Gives the guard as it is stored, and the sequence of its entry.
+/// Writes a guard, and returns it with its new version and the sequence number of its audit entry.
 fn write(turn: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
     let earlier = turn.rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
     let mut guard = put.guard.clone();
     guard.version = version.saturating_add(1);
-    // A named guard's budget opens the account that all below it share; later changes go through budgets.
+    // A named guard's budget only creates its shared account. Later changes to that account are
+    // made with the budget commands.
     if let GuardScope::Named(organization, id) = &put.scope {
         let account = AccountId::Guard(organization.clone(), id.clone());
         accounts::open(turn, account, guard.budget)?;
@@ -167,16 +165,13 @@ fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let most = named.len().max(LABELS_MAX);
     named.extend(put.guard.names_labels());
     if named.len() > most {
-        let why = format!(
-            "labels: with the guards above it {} names more than {LABELS_MAX}",
-            put.scope
-        );
-        return Err(Refusal::Invalid(why).into());
+        return Err(InvalidError::TooManyLabels(put.scope.clone(), LABELS_MAX).into());
     }
     Ok(())
 }
 
-/// Says whether a tenant would have a registration open its organization's own account with more than was granted.
+/// Returns whether a tenant is raising the budget with which a registration would create its own
+/// organization's account.
 fn funds_the_organization(put: &PutGuard, earlier: Option<&Guard>) -> bool {
     let of_organization = |guard: &Guard| match guard.budget_scope {
         BudgetScope::Organization => guard.budget,
@@ -185,50 +180,41 @@ fn funds_the_organization(put: &PutGuard, earlier: Option<&Guard>) -> bool {
     put.by.organization.is_some() && of_organization(&put.guard) > earlier.and_then(of_organization)
 }
 
-/// The parent is there, and the guard has a place below it in its organization's tree.
+/// Checks that the parent exists, and that the guard creates no cycle and does not exceed the
+/// maximum depth.
 fn parent_is_above(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let Some(parent) = &put.guard.parent else {
         return Ok(());
     };
     let Some(organization) = put.scope.organization() else {
-        let none = "this guard is of no organization: it has no parent";
-        return Err(Refusal::Invalid(none.to_owned()).into());
+        return Err(InvalidError::ParentWithoutOrganization(put.scope.clone()).into());
     };
     let named = GuardScope::Named(organization.clone(), parent.clone());
     if rows.guard(&named)?.is_none() {
-        return Err(Refusal::Invalid(format!("the parent {named} is not there")).into());
+        return Err(InvalidError::ParentMissing(named).into());
     }
     let above = branch(rows, organization, Some(parent))?;
     if above.iter().any(|(scope, _)| *scope == put.scope) {
-        return Err(
-            Refusal::Invalid(format!("{} would be above itself: guards form a tree", put.scope)).into(),
-        );
+        return Err(InvalidError::GuardCycle(put.scope.clone()).into());
     }
     if above.len() >= GUARD_DEPTH_MAX {
-        return Err(Refusal::Invalid(format!(
-            "{named} is {} deep already: a tree has at most {GUARD_DEPTH_MAX} levels",
-            above.len()
-        ))
-        .into());
+        return Err(InvalidError::TreeTooDeep(named, GUARD_DEPTH_MAX).into());
     }
     Ok(())
 }
 
-/// A named guard stays where it is: what is below it would move with it, limits and money and all.
+/// Checks that a named guard keeps its parent. Moving it would change the limits and accounts of
+/// its whole subtree.
 fn place_is_kept(put: &PutGuard, earlier: Option<&Guard>) -> Result<(), Refusal> {
     match earlier.filter(|_| put.scope.named().is_some()) {
         Some(earlier) if earlier.parent != put.guard.parent => {
-            let parent = earlier.parent.as_ref().map_or("no guard", GuardId::as_str);
-            Err(Refusal::Precondition(format!(
-                "{} stays below {parent}: put another guard below the new parent",
-                put.scope
-            )))
+            Err(PreconditionError::ParentChanged(put.scope.clone()).into())
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// An agent does not leave what stops it: a halt of the tree that its guard is in holds until it is released.
+/// Checks that the change does not move an agent out of a halted guard tree.
 fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> ApplyResult<()> {
     let (organization, parent) = match &put.scope {
         GuardScope::Agent(organization, agent) => (
@@ -253,10 +239,7 @@ fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> 
 fn not_halted(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<()> {
     let of = Scope::Guard(organization.clone(), id.clone());
     if rows.halt(&of)?.is_some_and(|halt| halt.engaged) {
-        return Err(Refusal::Precondition(format!(
-            "{of} is stopped: what runs below it stays there until it is released"
-        ))
-        .into());
+        return Err(PreconditionError::LeavesHaltedGuard(of).into());
     }
     Ok(())
 }

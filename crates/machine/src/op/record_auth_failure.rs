@@ -1,8 +1,10 @@
-//! Records a call that the edge refused for its identity.
+//! Records an authorization failure of the API layer in the audit log.
 
 use crate::command::RecordAuthFailure;
 use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::AccessError;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, refused: &RecordAuthFailure) -> ApplyResult {
-    Err(turn.permission_denied(&refused.by, format!("{}: {}", refused.rpc, refused.why)))
+    let (rpc, reason) = (refused.rpc.clone(), refused.why.clone());
+    Err(turn.permission_denied(&refused.by, AccessError::Rpc { rpc, reason }))
 }

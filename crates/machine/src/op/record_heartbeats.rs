@@ -1,4 +1,4 @@
-//! Sessions that one node heard from since it last said so.
+//! Updates the last activity of the sessions from which a node has received heartbeats.
 
 use crate::command::RecordHeartbeats;
 use crate::context::{ApplyContext, ApplyResult};

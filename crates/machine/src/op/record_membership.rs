@@ -1,4 +1,4 @@
-//! Records a change of membership that Raft has made.
+//! Records a completed Raft membership change in the audit log.
 
 use audit::{Entry, Kind};
 

@@ -1,4 +1,5 @@
-//! Uses a ticket up: of all who try, on whatever node, one is told that the call may run.
+//! Redeems a ticket (section 21). Redemption goes through the log, so at most one attempt succeeds
+//! in the whole cluster.
 
 use audit::{Entry, Kind};
 

@@ -1,4 +1,5 @@
-//! Opens a session, or resumes one.
+//! Handles Register, which opens a session, resumes one by its ID, or finds one by its session key
+//! (section 14).
 
 use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};
@@ -9,14 +10,15 @@ use crate::command::Register;
 use crate::context::{ApplyContext, ApplyError, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
+use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{AGENT_SESSIONS, ORGANIZATION_SESSIONS};
-use crate::row::reply::{Refusal, Registered, Reply};
+use crate::row::reply::{Registered, Reply};
 use crate::row::scope_state::STAYS_MAX;
 use crate::row::{
     Answer, Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
     SessionStatus,
 };
-use crate::scope::{AccountId, GuardScope};
+use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::counters::trip;
 use crate::step::{accounts, session};
 
@@ -28,7 +30,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyRe
         ..
     } = register;
     if !by.speaks_for(organization, agent) {
-        return Err(turn.permission_denied(by, format!("org/{organization}/agent/{agent}")));
+        let scope = Scope::Agent(organization.clone(), agent.clone());
+        return Err(turn.permission_denied(by, AccessError::Scope(scope)));
     }
     forget_removed(turn, register)?;
     turn.idempotent(Requester::identity(by), register.request.as_ref(), |turn| {
@@ -45,8 +48,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyRe
     })
 }
 
-/// A registration whose session is gone opens another one, also where it comes again: its answer would name an id that
-/// nobody has any more.
+/// Discards the stored reply of this request if its session no longer exists, so that a retry opens
+/// a new session instead of returning an unusable ID.
 fn forget_removed(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
     let Some(request) = &register.request else {
         return Ok(());
@@ -88,7 +91,7 @@ fn resume(
     Ok((id.clone(), guard, sequence))
 }
 
-/// The session that the agent's own name stands for.
+/// Returns the session that the request's session key refers to, if there is one.
 fn run(turn: &ApplyContext<'_>, register: &Register) -> ApplyResult<Option<Record<Session>>> {
     let Some(name) = register.session_key.clone() else {
         return Ok(None);
@@ -104,16 +107,15 @@ fn run(turn: &ApplyContext<'_>, register: &Register) -> ApplyResult<Option<Recor
     }
 }
 
-/// Gives a session to whoever names it again: also one that an operator ended, so that its calls are told so. What goes on
-/// costs no entry.
+/// Returns the session that was found by its key. This includes a session that an operator ended,
+/// so that its calls are denied. An audit entry is written only if a stale session is resumed.
 fn find_again(
     turn: &mut ApplyContext<'_>,
     register: &Register,
     session: Record<Session>,
 ) -> ApplyResult<(SessionId, Guard, u64)> {
     if register.guard.is_some() && register.guard != session.guard {
-        let why = "this session_key names a session under another guard: end it, or name another";
-        return Err(Refusal::Precondition(why.to_owned()).into());
+        return Err(PreconditionError::SessionKeyInUse.into());
     }
     if session.status == SessionStatus::Stale {
         return resume(turn, register, &session.id);
@@ -141,14 +143,14 @@ fn open(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Sessio
     let id = mint(turn)?;
     if let Some(mut silent) = silent {
         session::forget_run(turn, &mut silent);
-        // What it holds is settled as due work: a registration costs no more than others.
-        session::terminate(turn, silent, "", "silent, and its agent needed the room", 0)?;
+        // Its holds are settled later by a timer, so that this registration stays cheap.
+        session::terminate(turn, silent, "", "evicted while stale to make room for a new session", 0)?;
     }
     let mut session = Record::new(id.clone(), session);
     accounts::open(turn, accounts::own_account(&guard, &session), guard.budget)?;
     let opened = Detail::Opened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
-        shared_session: register.shared_session == Some(true),
+        shared_session: register.shared_session,
     };
     let sequence = turn.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
@@ -176,16 +178,18 @@ fn software(register: &Register) -> Option<Bytes> {
     Some(register.software.as_ref()?.bytes())
 }
 
-/// A new id, unless it is somebody's already: no seed may ever give one session's rows to another.
+/// Generates a session ID. A collision is refused, so that no seed can give a caller another
+/// session's rows.
 fn mint(turn: &mut ApplyContext<'_>) -> ApplyResult<SessionId> {
     let minted = SessionId::parse(&turn.mint("ses_")).ok();
     match minted {
         Some(id) if turn.rows.session(&id)?.is_none() => Ok(id),
-        Some(_) | None => Err(Refusal::Invalid("no session id could be minted".to_owned()).into()),
+        Some(_) | None => Err(InvalidError::SessionIdCollision.into()),
     }
 }
 
-/// What is not there and what is not for this agent are refused alike.
+/// Checks that the agent may register under the named guard. A missing guard gets the same error,
+/// so that agents cannot probe for guard names.
 fn may_name_guard(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
     let Some(named) = &register.guard else {
         return Ok(());
@@ -193,25 +197,24 @@ fn may_name_guard(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResu
     let scope = GuardScope::Named(register.organization.clone(), named.clone());
     match turn.rows.guard(&scope)? {
         Some(guard) if guard.is_for(&register.agent) => Ok(()),
-        Some(_) | None => Err(turn.permission_denied(&register.by, scope.to_string())),
+        Some(_) | None => Err(turn.permission_denied(&register.by, AccessError::Scope(scope.into()))),
     }
 }
 
-/// An agent does not leave the tree that it belongs to by naming no guard, or another.
+/// Checks that every `required_guard` is on the path, so that an agent cannot avoid its guard tree.
 fn names_what_it_must(path: &GuardPath) -> Result<(), Refusal> {
     let required = path
         .guards()
         .iter()
         .filter_map(|(_, guard)| guard.required_guard.as_ref());
     match required.into_iter().find(|required| !path.has(required.as_str())) {
-        Some(required) => Err(Refusal::Precondition(format!(
-            "sessions of this agent have to name the guard {required}, or one below it"
-        ))),
+        Some(required) => Err(PreconditionError::GuardRequired(required.clone()).into()),
         None => Ok(()),
     }
 }
 
-/// Says whether this agent may open one more session; gives the one that has to end for it.
+/// Checks drains and session limits. Returns the stale session to evict, if one must end to make
+/// room.
 fn may_open(
     turn: &mut ApplyContext<'_>,
     session: &Session,
@@ -220,25 +223,20 @@ fn may_open(
     let stops = ActiveHalts::on(&*turn.rows, session, None, path)?;
     if let Some(scope) = stops.drain {
         let drained = scope_of(&scope, session, None).map_or(String::new(), |scope| scope.to_string());
-        return Err(Refusal::Precondition(format!(
-            "{drained} is drained: no new sessions until it is released"
-        ))
-        .into());
+        return Err(PreconditionError::Draining(drained).into());
     }
     let guard = path.effective();
     let organization = AccountId::Organization(session.organization.clone());
     let is_full = |turn: &ApplyContext<'_>, place: &AccountId, most: u32, ends: u32| {
         let open = turn.rows.tally(place)?.unwrap_or_default().open;
         Ok::<_, Fault>((open.saturating_sub(ends) >= most).then(|| {
-            Refusal::Precondition(format!(
-                "{place} has {open} open sessions, as many as its guard allows"
-            ))
+            PreconditionError::TooManySessions(place.clone(), open)
         }))
     };
     let mut ends = None;
     let most = guard.max_agent_sessions.unwrap_or(AGENT_SESSIONS);
     if let Some(refusal) = is_full(turn, &agent_of(session), most, 0)? {
-        // Where a limit was lowered, one that ends is not enough.
+        // If the limit was lowered, evicting one session may not be enough.
         if is_full(turn, &agent_of(session), most, 1)?.is_none() {
             ends = silent_one(turn, session)?;
         }
@@ -253,9 +251,11 @@ fn may_open(
     }
 }
 
-/// A session of this agent that was not heard from, which gives way to the next one: few say that a run is over, and a thousand
-/// of them come and go within the hour that silence takes. One of some that chance picks: looking at all would let whoever
-/// asks again and again hold up every replica.
+/// Finds a stale session of the agent that can be evicted.
+///
+/// Many clients never end their sessions, and a busy agent can reach its limit within the hour that
+/// they take to expire. Only a sample is examined, starting at a random ID, because a full scan
+/// would let repeated registrations slow down every replica.
 fn silent_one(turn: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option<Record<Session>>> {
     const LOOKED_AT: usize = 64;
     let of = |id| Key::SessionOf(next.organization.clone(), next.agent.clone(), id);
@@ -277,7 +277,7 @@ fn silent_one(turn: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option
     Ok(None)
 }
 
-/// Says whether this agent may be under these guards besides those of its other sessions.
+/// Checks that the agent's sessions do not run under too many different guards.
 fn may_enter(turn: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
     if session.guard.is_none() {
         return Ok(());
@@ -289,10 +289,7 @@ fn may_enter(turn: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> Ap
     let known = known.unwrap_or_default();
     let new = path.named().filter(|(guard, _)| !known.contains_key(*guard));
     if known.len().saturating_add(new.count()) > STAYS_MAX {
-        return Err(Refusal::Precondition(format!(
-            "the agent's sessions are under as many guards as they may be at once, {STAYS_MAX}: end some"
-        ))
-        .into());
+        return Err(PreconditionError::TooManyGuards(STAYS_MAX).into());
     }
     Ok(())
 }
@@ -301,7 +298,7 @@ fn agent_of(session: &Session) -> AccountId {
     AccountId::Agent(session.organization.clone(), session.agent.clone())
 }
 
-/// The latch of the agent's other sessions holds for a new one.
+/// Trips a new session if its agent is latched.
 fn start_tripped(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> ApplyResult<()> {
     if turn
         .rows

@@ -1,10 +1,11 @@
-//! Makes a node's public signing key known.
+//! Registers a node's public key for signing the audit log.
 
 use audit::{Entry, KeyChange, KeyRing, Kind};
 
 use crate::command::RegisterKey;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::InvalidError;
+use crate::row::reply::Reply;
 use crate::row::{Read as _, Record};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, key: &RegisterKey) -> ApplyResult {
@@ -14,7 +15,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, key: &RegisterKey) -> ApplyResu
     }
     let change = KeyChange::register(key.public, key.node.as_str());
     keys.change(&change, &turn.cluster.chain_id, turn.next_sequence())
-        .map_err(|broken| Refusal::Invalid(broken.to_string()))?;
+        .map_err(|error| InvalidError::SigningKey(error.to_string()))?;
     let sequence = turn.record(Entry {
         operator_id: format!("node/{}", key.node),
         detail: change.to_string(),

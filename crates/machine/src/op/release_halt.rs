@@ -1,11 +1,13 @@
-//! Releases the kill switch at a scope, or asks for it where two people have to.
+//! Releases a halt. Under the two-person rule, the first user's command only records a release
+//! request.
 
 use audit::{Detail, Entry, Kind};
 
 use crate::command::Release;
 use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::{AccessError, NotFoundError};
 use crate::row::halt::person;
-use crate::row::reply::{HaltReply, Refusal, Reply};
+use crate::row::reply::{HaltReply, Reply};
 use crate::row::{Halt, PendingRelease, RELEASE_ASKED_KEPT, Record, Requester};
 use crate::step::halts::{self, ChangeReason, lift};
 
@@ -15,8 +17,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, release: &Release) -> ApplyResu
         .find::<Halt>(&release.scope)?
         .and_then(|halt| halt.row.provider);
     if provided.is_some() && release.by.organization.is_some() {
-        let what = format!("{}: the cluster's operators engaged it", release.scope);
-        return Err(turn.permission_denied(&release.by, what));
+        let error = AccessError::HaltedByClusterOperator(release.scope.clone());
+        return Err(turn.permission_denied(&release.by, error));
     }
     turn.idempotent(Requester::identity(&release.by), &release.request, |turn| {
         let organization = organization.map_or(String::new(), |of| of.as_str().to_owned());
@@ -27,7 +29,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, release: &Release) -> ApplyResu
 fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: String) -> ApplyResult {
     let halt = turn.find::<Halt>(&release.scope)?.filter(|halt| halt.engaged);
     let Some(mut halt) = halt else {
-        return Err(Refusal::NotFound(format!("{} is not halted", release.scope)).into());
+        return Err(NotFoundError::Halt(release.scope.clone()).into());
     };
     let over = |asked: &PendingRelease| turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
     if halt.release_requested.as_ref().is_some_and(over) {
@@ -69,7 +71,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: Strin
     Ok(Reply::Halt(reply))
 }
 
-/// Where two people have to ask, says whether nobody, or the same person, has asked before.
+/// Returns whether the halt requires two users and no other user has requested its release yet.
 fn is_first_of_two(halt: &Record<Halt>, release: &Release) -> bool {
     match &halt.release_requested {
         _ if !halt.two_person => false,

@@ -1,10 +1,11 @@
-//! Lets an agent, or what runs below a guard, go on after a trip whose session may be long gone.
+//! Resets the latch of an agent or a named guard. The session that tripped it may no longer exist.
 
 use audit::{Entry, Kind};
 
 use crate::command::ResetLatch;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, InvalidError, PreconditionError};
+use crate::row::reply::Reply;
 use crate::row::{Requester, ScopeState};
 use crate::scope::AccountId;
 
@@ -12,16 +13,14 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, reset: &ResetLatch) -> ApplyRes
     let organization = match &reset.scope {
         AccountId::Agent(organization, _) | AccountId::Guard(organization, _) => organization.clone(),
         AccountId::Organization(_) | AccountId::Session(_) => {
-            return Err(
-                Refusal::Invalid("only an agent or a guard has a latch of its own".to_owned()).into(),
-            );
+            return Err(InvalidError::LatchScope.into());
         }
     };
-    turn.reaches(&reset.by, Some(&organization), || reset.scope.to_string())?;
+    turn.reaches(&reset.by, Some(&organization), || AccessError::Scope(reset.scope.clone().into()))?;
     turn.idempotent(Requester::identity(&reset.by), &reset.request, |turn| {
         let mut tally = turn.find_or_default::<ScopeState>(&reset.scope)?;
         if !tally.is_latched() {
-            return Err(Refusal::Precondition(format!("nothing is latched at {}", reset.scope)).into());
+            return Err(PreconditionError::NotLatched(reset.scope.clone()).into());
         }
         tally.reset();
         turn.save_unless_empty(tally);

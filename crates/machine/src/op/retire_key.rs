@@ -1,19 +1,21 @@
-//! Ends a signing key that was lost: it stays listed, and signs nothing from here on.
+//! Retires an audit signing key, for example because it was lost. The key stays listed so that old
+//! seals can be verified, but it cannot sign later entries.
 
 use audit::{Entry, Kind};
 
 use crate::command::RetireKey;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, PreconditionError};
+use crate::row::reply::Reply;
 use crate::row::{Read as _, Record, Requester};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, retire: &RetireKey) -> ApplyResult {
-    turn.reaches(&retire.by, None, || format!("key {}", retire.key_id))?;
+    turn.reaches(&retire.by, None, || AccessError::SigningKey(retire.key_id.clone()))?;
     turn.idempotent(Requester::identity(&retire.by), &retire.request, |turn| {
         let mut keys = turn.rows.keys()?.unwrap_or_default();
-        // It may still sign up to this entry, as a key that is rotated does.
+        // As with a rotated key, it may still sign entries up to this one.
         keys.retire(&retire.key_id, turn.next_sequence())
-            .map_err(|error| Refusal::Precondition(error.to_string()))?;
+            .map_err(|error| PreconditionError::RetireKey(error.to_string()))?;
         let sequence = turn.record(Entry {
             detail: retire.key_id.clone(),
             ..turn.order(

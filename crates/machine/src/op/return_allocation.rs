@@ -1,11 +1,13 @@
-//! Ends a slice: its source books what was spent, takes over the open holds, and has the rest again.
+//! Returns an allocation. The source account is charged its spend, takes over its open holds, and
+//! gets the remainder back (section 11.2).
 
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
 
 use crate::command::ReturnAllocation;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, PreconditionError};
+use crate::row::reply::Reply;
 use crate::row::{Account, Record};
 use crate::step::accounts::{Order, left, order};
 
@@ -14,17 +16,16 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &ReturnAllocation) -> Apply
     order.once(turn, |turn, entry| {
         let Record { id, row: account } = order.find(turn)?;
         let (Some(allocation), Limit::Amount(amount)) = (&account.allocation, account.limit) else {
-            return Err(Refusal::Precondition(format!("{id} is no allocation")).into());
+            return Err(PreconditionError::NotAllocation(id).into());
         };
         if allocation.by_provider && it.by.organization.is_some() {
-            return Err(turn.permission_denied(&it.by, format!("{id}: the cluster's operators allocated it")));
+            return Err(turn.permission_denied(&it.by, AccessError::AllocatedByClusterOperator(id)));
         }
         let mut source = turn.require::<Account>(&allocation.of)?;
         let budget_before = left(&source);
         let Account { spent, held, .. } = account;
-        let too_much =
-            || Refusal::Precondition(format!("{} could not book {spent}: adjust it first", allocation.of));
-        source.spent = source.spent.checked_add(spent).ok_or_else(too_much)?;
+        let overflow = || PreconditionError::ReturnOverflow(allocation.of.clone(), spent);
+        source.spent = source.spent.checked_add(spent).ok_or_else(overflow)?;
         source.add_estimated(account.estimated.unwrap_or_default());
         source.add_allocated(NanoUsd::ZERO.saturating_sub(account.held_above()));
         source.held = source.held.saturating_add(held);
@@ -37,7 +38,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &ReturnAllocation) -> Apply
             ),
             ..entry
         });
-        // Without an account, what runs below the guard would go on at the source's cost, and without a limit.
+        // Suspend the account instead of deleting it. Without an account, the guard's sessions
+        // would continue to spend from the source without their own limit.
         let ended = Account {
             meters: account.meters,
             ..Account::opened(Limit::Suspended)

@@ -1,16 +1,17 @@
-//! Ends a key before its time.
+//! Revokes an API key.
 
 use audit::{Entry, Kind};
 
 use crate::command::RevokeCredential;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, NotFoundError, Refusal};
+use crate::row::reply::Reply;
 use crate::row::{Credential, Requester};
 use crate::step::credential::remove;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &RevokeCredential) -> ApplyResult {
     turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
-        let absent = || Refusal::NotFound(format!("no key {}", order.id));
+        let absent = || Refusal::from(NotFoundError::ApiKey(order.id.clone()));
         let found = turn.find::<Credential>(&order.id)?;
         let found = found.filter(|found| found.console.is_none()).ok_or_else(absent)?;
         let Some(organization) = found.holder.organization.clone() else {
@@ -20,7 +21,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &RevokeCredential) -> Ap
             return Err(turn.deny_as_not_found(
                 &order.by,
                 &organization,
-                format!("key {}", order.id),
+                AccessError::ApiKey(order.id.clone()),
                 absent(),
             ));
         }

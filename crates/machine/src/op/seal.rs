@@ -1,26 +1,24 @@
-//! Takes signatures over the next unsealed range of the audit chain. The range's last hash is the chain's own, so a
-//! seal over anything else does not verify.
+//! Stores the signatures over the next unsealed range of the audit chain. They are verified against
+//! this replica's own entries, so a seal over any other entries is refused.
 
 use audit::Seal;
 
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{ConflictError, InvalidError};
+use crate::row::reply::Reply;
 use crate::row::{Read as _, Record};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     let (sealed_to, head) = (turn.chain.sealed_to, turn.chain.head.sequence);
     if seal.from != sealed_to.saturating_add(1) || seal.to > head {
-        return Err(Refusal::Conflict(format!(
-            "a seal over {} to {} does not continue a chain sealed to {sealed_to} of {head}",
-            seal.from, seal.to
-        ))
-        .into());
+        let (from, to) = (seal.from, seal.to);
+        return Err(ConflictError::SealRange { from, to, sealed_to, head }.into());
     }
     let keys = turn.rows.keys()?.unwrap_or_default();
-    let invalid = |broken: audit::Error| Refusal::Invalid(broken.to_string());
+    let invalid = |error: audit::Error| InvalidError::Seal(error.to_string());
     seal.check_shape().map_err(invalid)?;
     let key = keys.signing(&seal.key_id, seal.to).map_err(invalid)?;
-    // What does not verify would make the chain fail for every auditor, for good.
+    // Storing an invalid seal would make every future audit verification fail.
     let entries = turn.entries(seal.from, seal.to)?;
     seal.verify(key, &entries).map_err(invalid)?;
     turn.chain.sealed_to = seal.to;

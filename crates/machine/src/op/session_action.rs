@@ -1,4 +1,5 @@
-//! An operator's act on one session.
+//! Applies an operator's action to a session: reset its circuit breaker, pause, resume or terminate
+//! it.
 
 use audit::{Entry, Kind};
 use decision::breaker::limits::RateWindow;
@@ -7,7 +8,8 @@ use decision::{NanoUsd, Outcomes, Reason};
 use crate::command::{SessionAct, SessionAction};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, PreconditionError};
+use crate::row::reply::Reply;
 use crate::row::{Fault, Record, Requester, Session, SessionStatus};
 use crate::step::approval::cancel_all;
 use crate::step::counters::tally;
@@ -19,27 +21,25 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, act: &SessionAct) -> ApplyResul
         && act.by.organization.is_some()
         && session.paused_by_provider.is_some()
     {
-        let what = format!("session/{}: the cluster's operators paused it", session.id);
-        return Err(turn.permission_denied(&act.by, what));
+        return Err(turn.permission_denied(&act.by, AccessError::PausedByClusterOperator(session.id)));
     }
     turn.idempotent(Requester::identity(&act.by), &act.request, |turn| {
-        may(act.act, &session)?;
+        check_applicable(act.act, &session)?;
         carry_out(turn, act, session)
     })
 }
 
-fn may(act: SessionAction, session: &Session) -> Result<(), Refusal> {
-    let against = match (act, session.status) {
+fn check_applicable(act: SessionAction, session: &Session) -> Result<(), PreconditionError> {
+    Err(match (act, session.status) {
         (
             SessionAction::Pause | SessionAction::Resume | SessionAction::Terminate,
             SessionStatus::Terminated,
-        ) => "the session has ended",
-        (SessionAction::ResetCircuit, _) if session.trip.is_none() => "the circuit is not tripped",
-        (SessionAction::Pause, SessionStatus::Stale) => "a stale session denies every call already",
-        (SessionAction::Resume, SessionStatus::Active | SessionStatus::Stale) => "the session is not paused",
+        ) => PreconditionError::SessionEnded,
+        (SessionAction::ResetCircuit, _) if session.trip.is_none() => PreconditionError::NotTripped,
+        (SessionAction::Pause, SessionStatus::Stale) => PreconditionError::SessionStale,
+        (SessionAction::Resume, SessionStatus::Active | SessionStatus::Stale) => PreconditionError::NotPaused,
         _ => return Ok(()),
-    };
-    Err(Refusal::Precondition(against.to_owned()))
+    })
 }
 
 fn carry_out(turn: &mut ApplyContext<'_>, act: &SessionAct, mut session: Record<Session>) -> ApplyResult {
@@ -69,7 +69,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, act: &SessionAct, mut session: Record<
             session.paused_by_provider = None;
             cancel_all(turn, &mut session)?;
             session.status = SessionStatus::Active;
-            // Resuming counts as hearing from it: it does not go stale in the same breath.
+            // Resuming counts as activity. Otherwise the session could become stale immediately.
             session.last_activity = turn.now();
             Kind::SessionUnpaused
         }
@@ -85,8 +85,8 @@ fn carry_out(turn: &mut ApplyContext<'_>, act: &SessionAct, mut session: Record<
     Ok(reply)
 }
 
-/// Unlatches the circuit and clears the counter that tripped it, so that it does not trip again at once. The
-/// others keep their count: a reset is not a new session.
+/// Closes the circuit breaker and clears the counter that tripped it, so that it does not trip
+/// again immediately. All other counters are unchanged.
 fn reset_circuit(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
     let Some(trip) = session.trip.take() else {
         return Ok(());
@@ -114,7 +114,7 @@ fn reset_circuit(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> 
                 last.failed = false;
             }
         }
-        // Nothing is counted towards the others: an operator removes their cause.
+        // The other reasons have no counter. The operator must remove their cause.
         _ => {}
     }
     tally(turn, session, |_, tally| tally.reset_one())

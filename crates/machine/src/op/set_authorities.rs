@@ -1,17 +1,21 @@
-//! Replaces the authorities whose people sign orders. That its own order is signed, under those before and these, was seen to.
+//! Replaces the command-signing CAs. `step::signature` has already verified this command's
+//! signature against both the current CAs and the new ones.
 
+use audit::signed_command::CommandKind;
 use audit::{Entry, Kind};
 
 use crate::command::SetAuthorities;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, InvalidError, ProofError};
+use crate::row::reply::Reply;
 use crate::row::{Record, Requester};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyResult {
     let new = &set.authorities;
-    new.check_form().map_err(Refusal::Invalid)?;
+    new.check_form().map_err(|error| InvalidError::TrustStore(error.to_string()))?;
     if turn.proof.is_none() {
-        return Err(turn.permission_denied(&set.by, "the authorities: the order is not signed".to_owned()));
+        let error = AccessError::Signature(CommandKind::SetAuthorities, ProofError::Unsigned);
+        return Err(turn.permission_denied(&set.by, error));
     }
     turn.idempotent(Requester::identity(&set.by), &set.request, |turn| {
         let (count, required) = (new.certificates.len(), new.required);

@@ -1,11 +1,12 @@
-//! Sets a meter of an account, or removes it.
+//! Sets or removes a meter of an account (section 11.1).
 
 use audit::{Entry, Kind};
 
 use crate::command::{MeterChange, SetMeter};
 use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::meter::{METERS_MAX, Meter, MeterState, PeriodUsage};
-use crate::row::reply::{Refusal, Reply};
+use crate::row::reply::Reply;
 use crate::step::accounts::{Order, order};
 use crate::step::meters;
 
@@ -15,27 +16,28 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &SetMeter) -> ApplyResult {
     order.once(turn, |turn, entry| {
         let mut account = order.find(turn)?;
         let (MeterChange::Put(Meter { name, .. }) | MeterChange::Remove(name)) = &it.change;
-        let named = format!("{}#{name}", it.account);
         let is_named = |state: &MeterState| state.meter.name == *name;
         let earlier = account.meters().iter().find(|state| is_named(state));
         if order.is_tenants_own() && earlier.is_some_and(|state| state.by_provider) {
-            return Err(turn.permission_denied(&it.by, format!("{named}: the cluster's operators set it")));
+            let error = AccessError::MeterSetByClusterOperator(it.account.clone(), name.clone());
+            return Err(turn.permission_denied(&it.by, error));
         }
         let detail = match (&it.change, earlier) {
             (MeterChange::Put(meter), _) => {
-                // Counted apart: else a tenant could keep its provider's meters out.
+                // The meters of tenants and cluster operators are limited separately, so that a
+                // tenant cannot keep the cluster operator's meters out by filling the list.
                 let alike = account
                     .meters()
                     .iter()
                     .filter(|state| state.by_provider == by_provider && !is_named(state));
                 may_put(meter, earlier, alike.count())?;
-                format!("{named} {meter}")
+                format!("{}#{name} {meter}", it.account)
             }
             (MeterChange::Remove(_), Some(state)) => {
                 meters::words(&it.account, &state.meter, &state.at(turn.now())) + " removed"
             }
             (MeterChange::Remove(_), None) => {
-                return Err(Refusal::NotFound(format!("there is no meter {named}")).into());
+                return Err(NotFoundError::Meter(it.account.clone(), name.clone()).into());
             }
         };
         meters::turn_over(turn, &mut account)?;
@@ -62,22 +64,17 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &SetMeter) -> ApplyResult {
 }
 
 fn may_put(meter: &Meter, earlier: Option<&MeterState>, others: usize) -> Result<(), Refusal> {
-    meter
-        .check()
-        .map_err(|(field, why)| Refusal::Invalid(format!("meter.{field} {why}")))?;
+    meter.check().map_err(InvalidError::Meter)?;
     let measure = |it: &Meter| (it.unit, it.period, it.offset_minutes);
     match earlier {
-        _ if others >= METERS_MAX => Err(Refusal::Invalid(format!(
-            "meter: an account has at most {METERS_MAX}"
-        ))),
-        Some(earlier) if measure(&earlier.meter) != measure(meter) => Err(Refusal::Precondition(
-            "a meter keeps its unit, period and offset: set another, and remove this one".to_owned(),
-        )),
+        _ if others >= METERS_MAX => Err(InvalidError::TooManyMeters(METERS_MAX).into()),
+        Some(earlier) if measure(&earlier.meter) != measure(meter) => Err(PreconditionError::MeterChanged.into()),
         Some(_) | None => Ok(()),
     }
 }
 
-/// What was used stays. A higher amount arms again the thresholds that now lie above it.
+/// Carries a meter's usage over to its new settings. If the amount is raised, the alerts whose
+/// thresholds are no longer reached can fire again.
 fn kept(earlier: &MeterState, meter: &Meter) -> PeriodUsage {
     let mut figures = earlier.figures.clone();
     if meter.amount > earlier.meter.amount {

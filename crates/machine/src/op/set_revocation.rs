@@ -1,11 +1,13 @@
-//! Cuts a certificate off, or takes it back in. Like a halt it raises the halt epoch, by which nodes notice it.
+//! Revokes or reinstates an identity or certificate. Like a halt, this increments the halt epoch,
+//! which is how nodes notice the change.
 
 use audit::{Entry, Kind};
 use decision::OrganizationId;
 
 use crate::command::SetRevocation;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::reply::{Refusal, Reply};
+use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
+use crate::row::reply::Reply;
 use crate::row::{
     Key, MARK_BYTES_MAX, PendingRelease, REVOKED_MAX, REVOKED_OF_ONE_MAX, Read as _, Record, Requester,
     Revoked,
@@ -13,18 +15,17 @@ use crate::row::{
 use crate::step::credential::end_console;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult {
-    let what = || format!("identity {}", order.mark);
-    turn.reaches(&order.by, organization_of(&order.mark)?.as_ref(), what)?;
-    // INVARIANT: whoever revokes counts still, and cannot revoke itself: so somebody is left who can take it back.
+    let error = || AccessError::Identity(order.mark.clone());
+    turn.reaches(&order.by, organization_of(&order.mark)?.as_ref(), error)?;
+    // INVARIANT: the caller is not revoked and cannot revoke itself, so at least one admin remains
+    // who can undo the revocation.
     for own in order.own.iter().chain([&order.by.name]) {
         if turn.rows.get::<Revoked>(own)?.is_some() {
-            return Err(turn.permission_denied(&order.by, format!("{}: it is revoked itself", what())));
+            return Err(turn.permission_denied(&order.by, AccessError::CertificateRevoked));
         }
     }
     if order.mark == order.by.name || order.own.contains(&order.mark) {
-        return Err(
-            Refusal::Precondition("nobody revokes itself: let another admin do it".to_owned()).into(),
-        );
+        return Err(PreconditionError::SelfRevocation.into());
     }
     turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
         carry_out(turn, order)
@@ -37,31 +38,30 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
     let by_provider = there
         .as_ref()
         .is_some_and(|revoked| revoked.by.starts_with("cluster/"));
-    // INVARIANT: a revocation needs no signature, so none takes away that two people have to undo it.
-    let was_for_two = there
-        .as_ref()
-        .is_some_and(|revoked| revoked.two_person == Some(true));
-    let asks_for_two = order.two_person == Some(true) && !was_for_two && !(is_tenant && by_provider);
+    // INVARIANT: revoking again never removes the two-person rule, because a revocation needs no
+    // signature.
+    let was_for_two = there.as_ref().is_some_and(|revoked| revoked.two_person);
+    let asks_for_two = order.two_person && !was_for_two && !(is_tenant && by_provider);
     let kind = match (order.revoke, there.is_some()) {
-        // What a tenant has cut off, the provider may take over: then it is the provider's to restore.
+        // Revoking again has no effect, unless it adds the two-person rule or a cluster operator
+        // takes over a tenant's revocation. The tenant can then no longer undo it.
         (true, true) if (is_tenant || by_provider) && !asks_for_two => return Ok(Reply::Done(turn.place(0))),
         (false, true) if is_tenant && by_provider => {
-            let what = format!("identity {}: the cluster's operators revoked it", order.mark);
-            return Err(turn.permission_denied(&order.by, what));
+            let error = AccessError::RevokedByClusterOperator(order.mark.clone());
+            return Err(turn.permission_denied(&order.by, error));
         }
-        // INVARIANT: no two orders together cut off a quorum.
+        // INVARIANT: two concurrent node revocations never destroy the quorum together.
         (true, _)
             if order
                 .judged_at
                 .is_some_and(|at| turn.cluster.cut_off_at.is_some_and(|last| last > at)) =>
         {
-            let why = "another revocation came between: look which nodes are left, and ask again";
-            return Err(Refusal::Precondition(why.to_owned()).into());
+            return Err(PreconditionError::ConcurrentNodeRevocation.into());
         }
         (true, _) => {
             has_room(turn, order)?;
             let revoked = Revoked {
-                // What is the provider's to restore stays so.
+                // A cluster operator's revocation keeps its original owner.
                 by: there
                     .as_ref()
                     .filter(|_| by_provider)
@@ -69,16 +69,16 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
                     .clone(),
                 at: turn.now(),
                 reason: order.reason.clone(),
-                two_person: was_for_two.then_some(true).or(order.two_person),
+                two_person: was_for_two || order.two_person,
                 reinstate_requested: None,
             };
             turn.save(Record::new(order.mark.clone(), revoked));
             count(turn, u32::from(there.is_none()), 0);
-            // Taken back in, the person signs in anew.
+            // The user must log in again after being reinstated.
             end_console(turn, &order.mark, None)?;
             Kind::IdentityRevoked
         }
-        (false, false) => return Err(Refusal::NotFound(format!("{} is not revoked", order.mark)).into()),
+        (false, false) => return Err(NotFoundError::Revocation(order.mark.clone()).into()),
         (false, true)
             if there
                 .as_ref()
@@ -122,14 +122,14 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
     })
 }
 
-/// Says whether two people have to take it back, and this is the first.
+/// Returns whether reinstating requires two users and no other user has requested it recently.
 fn needs_second_approver(turn: &ApplyContext<'_>, order: &SetRevocation, revoked: &Revoked) -> bool {
     let by = &order.by.name;
     let is_answered = |asked: &PendingRelease| asked.is_answered_by(by, turn.now());
-    revoked.two_person == Some(true) && !revoked.reinstate_requested.as_ref().is_some_and(is_answered)
+    revoked.two_person && !revoked.reinstate_requested.as_ref().is_some_and(is_answered)
 }
 
-/// Keeps the number of those that are revoked.
+/// Updates the number of revocations in the cluster row.
 fn count(turn: &mut ApplyContext<'_>, more: u32, fewer: u32) {
     let now = turn
         .cluster
@@ -140,7 +140,8 @@ fn count(turn: &mut ApplyContext<'_>, more: u32, fewer: u32) {
     turn.cluster.revoked = Some(now).filter(|count| *count > 0);
 }
 
-/// All nodes keep all marks. One organization fills neither the others' room nor the cluster's.
+/// Checks the size of the revocation list, which every node stores in memory. An organization
+/// cannot use up the capacity of other organizations or of the cluster operator.
 fn has_room(turn: &ApplyContext<'_>, order: &SetRevocation) -> ApplyResult<()> {
     let found = |first: String, last: String| {
         let marks = turn.scan(&Key::Revoked(first), &Key::Revoked(last), REVOKED_MAX);
@@ -148,7 +149,7 @@ fn has_room(turn: &ApplyContext<'_>, order: &SetRevocation) -> ApplyResult<()> {
     };
     let all = found(String::new(), "\u{10ffff}".to_owned())?;
     let is_full = match &order.by.organization {
-        // What follows `/` is `0`.
+        // `0` is the character after `/`, so this range covers the prefix.
         Some(own) => {
             found(format!("org/{own}/"), format!("org/{own}0"))? >= REVOKED_OF_ONE_MAX
                 || all >= REVOKED_MAX.saturating_sub(REVOKED_OF_ONE_MAX)
@@ -156,30 +157,25 @@ fn has_room(turn: &ApplyContext<'_>, order: &SetRevocation) -> ApplyResult<()> {
         None => all >= REVOKED_MAX,
     };
     if is_full {
-        let full = "as many identities are revoked as may be: restore those whose certificates have ended";
-        return Err(Refusal::Precondition(full.to_owned()).into());
+        return Err(PreconditionError::TooManyRevocations.into());
     }
     Ok(())
 }
 
-/// Whose identity a mark names: an organization's, else the whole cluster's, as serial numbers and keys are.
-fn organization_of(mark: &str) -> Result<Option<OrganizationId>, Refusal> {
-    let invalid = || {
-        let forms =
-            "an identity is written org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX";
-        Refusal::Invalid(forms.to_owned())
-    };
+/// Validates a revocation key and returns its organization. Cluster-wide roles, nodes, serial
+/// numbers and public keys have none.
+fn organization_of(mark: &str) -> Result<Option<OrganizationId>, InvalidError> {
     let hex =
         |text: &str| !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let parts: Vec<&str> = mark.split('/').collect();
     match parts.as_slice() {
-        _ if mark.len() > MARK_BYTES_MAX => Err(invalid()),
+        _ if mark.len() > MARK_BYTES_MAX => Err(InvalidError::IdentityFormat),
         ["org", organization, _role, name] if !name.is_empty() => OrganizationId::parse(organization)
             .map(Some)
-            .map_err(|_| invalid()),
+            .map_err(|_| InvalidError::IdentityFormat),
         ["cluster", role, name] if !role.is_empty() && !name.is_empty() => Ok(None),
         ["node", id] if id.parse::<u32>().is_ok() => Ok(None),
         ["serial" | "spki", digits] if hex(digits) => Ok(None),
-        _ => Err(invalid()),
+        _ => Err(InvalidError::IdentityFormat),
     }
 }

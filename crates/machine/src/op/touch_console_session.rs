@@ -1,4 +1,4 @@
-//! A browser session goes on while it is used, up to its latest end.
+//! Extends the idle timeout of a console session, up to its absolute expiry time.
 
 use crate::command::ConsoleUsed;
 use crate::context::{ApplyContext, ApplyResult};
@@ -7,7 +7,7 @@ use crate::row::{CONSOLE_IDLE, Credential, Timer};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, used: &ConsoleUsed) -> ApplyResult {
     let found = turn.find::<Credential>(&used.id)?;
-    // One that has ended by now is not revived.
+    // An expired session is not revived.
     let Some(mut session) = found.filter(|found| turn.now() < found.expires_at) else {
         return Ok(Reply::Done(turn.place(0)));
     };

@@ -1,4 +1,4 @@
-//! What is asked of accounts, and of what is held on them.
+//! Queries over accounts and their holds.
 
 use std::ops::ControlFlow;
 
@@ -9,18 +9,19 @@ use crate::principal::Principal;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};
 
-/// Open holds that are counted before the count stops.
+/// The maximum number of holds that are examined when open holds are counted.
 const HOLDS_COUNTED_MAX: usize = 100_000;
 
-/// Which accounts are wanted.
+/// Selects the accounts to list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccountsWanted {
-    /// This one and those below it; none for all.
+    /// The account to list together with its descendants, or `None` for all accounts.
     pub below: Option<AccountId>,
+    /// The page to return.
     pub page: Page<ScopeCursor>,
 }
 
-/// Lists the accounts that a principal may see.
+/// Lists the accounts that the caller may access.
 pub fn accounts<R: Rows>(
     rows: &R,
     by: &Principal,
@@ -44,10 +45,10 @@ pub fn accounts<R: Rows>(
     of_scopes(rows, parts, wanted.page, key, item)
 }
 
-/// Says whether a principal may see an account.
+/// Returns whether the caller may access an account.
 pub fn reaches_account<R: Rows>(rows: &R, by: &Principal, id: &AccountId) -> Result<bool, Fault> {
     Ok(match id {
-        // A session that is gone is nobody's but the whole cluster's.
+        // The owner of a removed session is unknown, so only cluster-wide roles may access it.
         AccountId::Session(_) if by.organization.is_none() => true,
         AccountId::Session(id) => rows
             .session(id)?
@@ -56,7 +57,7 @@ pub fn reaches_account<R: Rows>(rows: &R, by: &Principal, id: &AccountId) -> Res
     })
 }
 
-/// Counts the open holds on an account, up to a bound.
+/// Counts the open holds on an account. The result is a lower bound if there are very many holds.
 pub fn open_holds<R: Rows>(rows: &R, id: &AccountId, account: &Account) -> Result<u64, Fault> {
     if account.held == NanoUsd::ZERO {
         return Ok(0);

@@ -1,4 +1,4 @@
-//! Keys of callers without a certificate, as whoever issues them sees them.
+//! Queries over API keys.
 
 use std::ops::ControlFlow;
 
@@ -8,23 +8,23 @@ use super::{List, Listed, Page, scan};
 use crate::principal::Principal;
 use crate::row::{Credential, Fault, Key, Read as _, Rows};
 
-/// A place in the list of keys, an organization's together.
+/// A position in the list of API keys, which is ordered by organization.
 pub type CredentialPlace = (OrganizationId, CredentialId);
 
-/// A key, while it holds.
+/// Returns a credential unless it has expired.
 ///
 /// # Errors
-/// The rows cannot be read.
+/// Fails if the rows cannot be read.
 pub fn credential<R: Rows>(rows: &R, id: &CredentialId) -> Result<Option<Credential>, Fault> {
     let now = rows.cluster()?.map(|cluster| cluster.now);
     let found = rows.get::<Credential>(id)?;
     Ok(found.filter(|found| now.is_some_and(|now| now < found.expires_at)))
 }
 
-/// Lists the keys in a principal's reach.
+/// Lists the API keys that the caller may access.
 ///
 /// # Errors
-/// The rows cannot be read.
+/// Fails if the rows cannot be read.
 pub fn credentials<R: Rows>(
     rows: &R,
     by: &Principal,
@@ -35,7 +35,7 @@ pub fn credentials<R: Rows>(
         (OrganizationId::above_all(), CredentialId::above_all()),
     ];
     let [first, last] = all.map(|(of, id)| (by.organization.clone().unwrap_or(of), id));
-    // A token from elsewhere does not widen what is seen.
+    // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
     let from = match &page.after {
         Some(after) => after.clone().clamp(first, last.clone()),
         None => first,

@@ -1,4 +1,4 @@
-//! An account: what it was given, what is spent, what is held.
+//! Budget accounts and allocations (section 11).
 
 use decision::{Limit, NanoUsd};
 
@@ -6,31 +6,40 @@ use crate::row::meter::MeterState;
 use crate::scope::AccountId;
 
 decision::stored! {
-    /// One account. Available is granted − spent − held, and may be below zero.
+    /// A budget account. The available amount is limit − spent − held, and can be negative.
     pub struct Account {
+        /// The total budget.
         0 limit: Limit,
+        /// The total that has been charged.
         1 spent: NanoUsd,
+        /// The total that is reserved for open holds and allocations.
         2 held: NanoUsd,
-        /// What of `spent` no agent reported; none for nothing, here and below.
+        /// The part of `spent` that was estimated rather than reported by an agent. `None` is zero.
         3 estimated: Option<NanoUsd>,
+        /// The account's meters, if it has any.
         4 meters: Option<Vec<MeterState>>,
-        /// What of `held` its slices have, their overdrafts included.
+        /// The part of `held` that is reserved for allocations, including their overdrafts. `None`
+        /// is zero.
         5 allocated: Option<NanoUsd>,
+        /// Set if this account is itself an allocation.
         6 allocation: Option<Box<Allocation>>,
     }
 
-    /// A guard's account that is held of another as a whole: the money of calls ends here.
+    /// A sub-budget of a named guard. Its whole amount is held on the source account, so calls are
+    /// charged to the allocation instead of the source.
     pub struct Allocation {
+        /// The source account.
         0 of: AccountId,
-        /// The sequence of the entry that carved it: a later slice of its guard is another one.
+        /// A unique ID, derived from the sequence number of the audit entry that created the
+        /// allocation. It distinguishes successive allocations of one guard.
         1 id: u64,
-        /// A cluster-wide role carved it.
+        /// Whether a cluster-wide role created the allocation.
         2 by_provider: bool,
     }
 }
 
 impl Account {
-    /// An account with a limit and nothing drawn on it.
+    /// Creates an account with the given limit and no spend.
     pub fn opened(limit: Limit) -> Self {
         Self {
             limit,
@@ -43,31 +52,33 @@ impl Account {
         }
     }
 
+    /// Returns the account's meters.
     pub fn meters(&self) -> &[MeterState] {
         self.meters.as_deref().unwrap_or_default()
     }
 
-    /// Adds to the estimated part, after `spent` has moved: it is never more than that.
+    /// Adds to the estimated spend, capped at the total spend. Update `spent` before calling this.
     pub(crate) fn add_estimated(&mut self, amount: NanoUsd) {
         let sum = self.estimated.unwrap_or_default().saturating_add(amount);
         self.estimated = Some(sum.min(self.spent)).filter(|sum| *sum > NanoUsd::ZERO);
     }
 
-    /// What its source holds for it, where it is a slice.
+    /// Returns the amount that the source account holds for this allocation.
     pub(crate) fn held_above(&self) -> NanoUsd {
         self.granted()
             .unwrap_or_default()
             .saturating_add(self.overdraft())
     }
 
-    /// Holds an amount for a slice; below zero, gives it back.
+    /// Reserves an amount for an allocation. A negative amount releases it.
     pub(crate) fn add_allocated(&mut self, amount: NanoUsd) {
         self.held = self.held.saturating_add(amount);
         let sum = self.allocated.unwrap_or_default().saturating_add(amount);
         self.allocated = Some(sum).filter(|sum| *sum > NanoUsd::ZERO);
     }
 
-    /// What it was given: none where it is unlimited, zero where it is suspended.
+    /// Returns the limit as an amount: `None` if the account is unlimited, and zero if it is
+    /// suspended.
     pub fn granted(&self) -> Option<NanoUsd> {
         match self.limit {
             Limit::Amount(amount) => Some(amount),
@@ -76,7 +87,8 @@ impl Account {
         }
     }
 
-    /// What may still be held; below zero in overdraft, none where it is unlimited.
+    /// Returns the amount that is available for new holds, or `None` if the account is unlimited.
+    /// It is negative if the account is overdrawn.
     pub fn available(&self) -> Option<NanoUsd> {
         let used = self.spent.saturating_add(self.held);
         match self.limit {
@@ -86,7 +98,7 @@ impl Account {
         }
     }
 
-    /// How far it is below zero.
+    /// Returns the amount by which the account is overdrawn, or zero.
     pub fn overdraft(&self) -> NanoUsd {
         match self.available() {
             Some(left) if left < NanoUsd::ZERO => NanoUsd::ZERO.saturating_sub(left),

@@ -1,4 +1,4 @@
-//! A question to people, and what they said.
+//! Approval requests and their decisions (section 15).
 
 use decision::labels::Findings;
 use decision::{
@@ -7,66 +7,87 @@ use decision::{
 };
 
 decision::stored! {
-    /// A question to people, and what they said. Kept for an hour after it is over.
+    /// A request to approve one pending call. It is retained for an hour after it has finished.
     pub struct Approval {
+        /// The session of the call.
         0 session: SessionId,
+        /// The session's organization.
         1 organization: OrganizationId,
+        /// The session's agent.
         2 agent: AgentId,
-        /// The identity that asked; it never decides.
+        /// The identity that made the call. It cannot decide on the approval.
         3 requested_by: String,
+        /// The number of the call.
         4 call_number: u64,
+        /// The tool that the call uses.
         5 tool: ToolName,
+        /// The digest of the call's parameters.
         6 digest: Option<Digest>,
+        /// The nonce of the call.
         7 nonce: u64,
-        /// What the call would hold.
+        /// The amount that the call would hold.
         8 estimate: NanoUsd,
-        /// Why a person was asked.
+        /// The reason why approval is required.
         9 why: Reason,
-        /// Of the guard that asked.
+        /// The digest of the guard path that required the approval.
         10 policy_digest: Digest,
+        /// The log time of the request.
         11 opened_at: Timestamp,
+        /// The log time at which the approval expires, unless it has finished.
         12 expires_at: Timestamp,
-        /// Digest of all that the approver is shown ([`Approval::shown`]).
+        /// The digest of the details that the approver reviews ([`Approval::review_bytes`]).
         14 info_digest: Digest,
+        /// The current status.
         15 status: ApprovalStatus,
+        /// The most recent decision.
         16 decided: Option<Decided>,
-        /// What may run in the original's place; its parameters are gone once it ran.
+        /// The edited call that may run instead of the original. Its parameters are stored outside
+        /// the state, and are deleted once it has run.
         17 successor: Option<Successor>,
-        /// The call's signals and its session's labels, where there are any.
+        /// The call's signals and the session's labels, if there are any.
         18 noticed: Option<Findings>,
+        /// What the call would add to meters.
         19 metering: Box<Metering>,
     }
 
-    /// What meters would count of a held call. Texts are empty where there is nothing to say.
+    /// What a pending call would add to meters.
     #[derive(Default)]
     pub struct Metering {
+        /// The model that the call uses, or an empty string.
         0 model: String,
+        /// The number of tokens that the call would hold.
         1 tokens: u64,
-        /// The meter for whose sake people are asked, with its figures.
+        /// A description of the meter whose limit made the approval necessary, or an empty string.
         2 exceeded_meter: String,
     }
 }
 
 decision::string_enum! {
+    /// The state of an approval.
     pub enum ApprovalStatus {
+        /// No approver has decided yet.
         0 Pending "pending",
-        /// Put off, or handed up: still open, its call still waits.
+        /// An approver postponed the decision. The call is still pending.
         1 Deferred "deferred",
+        /// An approver passed the decision on. The call is still pending.
         2 Escalated "escalated",
         /// The call may run once.
         3 Approved "approved",
-        /// Its successor may run once.
+        /// The successor may run once.
         4 Modified "modified",
+        /// An approver rejected the call.
         5 Rejected "rejected",
+        /// The approved call or its successor has been allowed.
         6 Consumed "consumed",
+        /// The approval was not decided or used in time.
         7 Expired "expired",
-        /// An operator resumed or ended the session.
+        /// The session was resumed or ended, or the pause that requested the approval was released.
         8 Cancelled "cancelled",
     }
 }
 
 impl ApprovalStatus {
-    /// Says whether nothing can become of it any more.
+    /// Returns whether the status is final.
     pub const fn is_over(self) -> bool {
         match self {
             Self::Pending | Self::Deferred | Self::Escalated | Self::Approved | Self::Modified => false,
@@ -74,28 +95,33 @@ impl ApprovalStatus {
         }
     }
 
-    /// Says whether a person may still decide.
+    /// Returns whether an approver can still decide.
     pub const fn is_open(self) -> bool {
         matches!(self, Self::Pending | Self::Deferred | Self::Escalated)
     }
 }
 
 decision::stored! {
-    /// Who decided, when, and what they said.
+    /// The record of an approver's decision.
     pub struct Decided {
+        /// The approver's identity.
         0 by: String,
+        /// The log time of the decision.
         1 at: Timestamp,
+        /// The approver's comment.
         2 note: String,
-        /// The digest of the decision's payload: an equal repetition is no conflict.
+        /// The digest of the decision, so that an identical repetition is not a conflict.
         3 payload: Digest,
     }
 }
 
-/// Calls of one session that may wait for people at once, where only the call pauses.
+/// The maximum number of pending calls in one session. Several can be pending only if the guard's
+/// `pause_scope` is the call.
 pub const OPEN_APPROVALS_MAX: usize = 64;
 
 impl Approval {
-    /// What the core decides by (docs/internals/specification.md 8.3). Its time is over at its end, whenever that is written down.
+    /// Returns the approval's state in the form that `decide` uses (section 8.3). An approval
+    /// counts as expired from `expires_at` on, even if its timer has not fired yet.
     pub fn transition(&self, now: Timestamp) -> Transition {
         let (decision, terminal) = match self.status {
             status if !status.is_over() && now >= self.expires_at => {
@@ -122,8 +148,11 @@ impl Approval {
         }
     }
 
-    /// The bytes that an approver is shown, of which `info_digest` is the SHA-256: a label, then each field
-    /// as its length in 4 bytes and its bytes, numbers in 8, all big-endian (docs/internals/specification.md 15.2).
+    /// Returns the encoding of the details that an approver reviews. `info_digest` is its SHA-256
+    /// digest (section 15.2).
+    ///
+    /// The encoding is a label followed by the fields, each with a 4-byte length prefix. Numbers
+    /// have 8 bytes. Lengths and numbers are big-endian.
     pub fn shown(&self, id: &ApprovalId) -> Vec<u8> {
         let number = |number: u64| number.to_be_bytes().to_vec();
         let fields = [
@@ -168,21 +197,25 @@ impl Approval {
         bytes
     }
 
-    /// Says whether a call is what was approved, tool, model and amounts included: the digest covers the arguments only.
+    /// Returns whether a call has the approved tool and model, and does not exceed the approved
+    /// amounts. The parameter digest does not cover these.
     pub fn is_about(&self, tool: &ToolName, hold: NanoUsd, model: &str, tokens: u64) -> bool {
         self.tool == *tool && hold <= self.estimate && self.metering.model == model && tokens <= self.metering.tokens
     }
 }
 
 decision::stored! {
-    /// The call that a person put in the place of a held one: same tool, other parameters.
+    /// The call that an approver substitutes for a pending call. It has the same tool and different
+    /// parameters.
     pub struct Successor {
-        /// Suggested to the agent, not bound; 0 = the next free one.
+        /// The call number that is suggested to the agent, but not enforced. In a command, 0
+        /// selects the next free number.
         0 call_number: u64,
-        /// 0 = drawn by the cluster.
+        /// The nonce that the successor must use. In a command, 0 lets the cluster generate one.
         1 nonce: u64,
+        /// The digest of the edited parameters.
         2 digest: Digest,
-        /// Suggested to the agent.
+        /// The request ID that is suggested to the agent.
         4 request: Option<RequestId>,
     }
 }

@@ -1,58 +1,74 @@
-//! A call that was decided, and what its number is still good for.
+//! The stored state of a call, which is used to answer retries and to settle it.
 
 use decision::{ApprovalId, Digest, NanoUsd, RequestId, ToolName};
 
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
 
-/// Calls further behind the highest number than this are forgotten, and their numbers refused.
+/// The size of the call number window. Calls that are further below a session's highest call number
+/// are deleted, and their numbers are refused.
 pub const CALL_WINDOW: u64 = 4_096;
-/// A call number may not jump further ahead than this.
+/// The furthest that a call number may be above the session's highest one.
 pub const CALL_JUMP_MAX: u64 = 1_000_000;
-/// Partial settlements of one call: they rest in its row, which each of them writes again.
+/// The maximum number of partial reports per call. Each one adds to the call's row and rewrites it.
 pub const PARTIALS_MAX: usize = 256;
 
 decision::stored! {
-    /// What is remembered of a call that was decided.
+    /// A call that has received a verdict.
     pub struct Call {
+        /// The request ID of its PreExec, if it had one.
         0 request: Option<RequestId>,
+        /// The call's nonce.
         1 nonce: u64,
+        /// The call's progress.
         2 phase: Phase,
-        /// The answer as it was given; given again to a retry.
+        /// The original reply, which a retry receives again.
         3 answer: VerdictReply,
+        /// The tool that the call uses.
         4 tool: ToolName,
+        /// The digest of the call's parameters.
         5 digest: Option<Digest>,
-        /// The requests of its settlements; forgotten with it. At most `PARTIALS_MAX` partial ones.
+        /// The request IDs of its reports, whose idempotency records are deleted with the call. At
+        /// most [`PARTIALS_MAX`] are partial.
         6 reports: Vec<RequestId>,
-        /// What people were asked about it.
+        /// The approval that was requested or used for the call.
         7 approval: Option<ApprovalId>,
+        /// The ticket that was issued with its ALLOW.
         8 ticket: Option<Ticket>,
-        /// Its rules have counted their labels: they do not again where it is decided anew.
-        9 is_labelled: Option<bool>,
+        /// Whether the labels of its matching rules have been added, so that evaluating the call
+        /// again does not count them twice.
+        9 labels_added: bool,
     }
 
+    /// The stage of a call's life cycle.
     #[derive(Copy)]
     pub enum Phase {
+        /// The call was denied, and the denial is final.
         0 Denied,
-        /// Waits for a human.
+        /// The call is pending approval.
         1 AwaitingApproval,
-        /// Waited, and never runs: rejected, expired, cancelled, or another ran in its place.
+        /// The call was pending and will never run, because its approval was rejected, expired or
+        /// was canceled, or because another call ran instead.
         2 Cancelled,
-        /// Allowed; its hold is open.
+        /// The call was allowed, and its hold is open.
         3 Allowed,
-        /// Closed by its agent: charged so much in all, on this last report (none: cost unknown).
+        /// The agent has sent its final report. The last three fields identify a retry of that
+        /// report.
         4 Settled {
+            /// The total charge for the call.
             0 charged: NanoUsd,
+            /// The cost in the final report, if it had one.
             1 reported: Option<NanoUsd>,
-            /// The tokens of that report, in and out.
+            /// The input and output tokens in the final report.
             2 tokens: u64,
-            /// The model and its tokens, as the first bytes of their digest.
+            /// A fingerprint of the final report's tokens, model and labels.
             3 named: u64,
         },
-        /// Closed by time or by the session's end, which charged so much on top of what partial reports
-        /// had; one late report may put its own amount in the place of that.
+        /// The hold was settled by its timer or by the end of the session, which charged this
+        /// amount in addition to any partial reports. One late report can replace the amount.
         5 Expired(NanoUsd),
-        /// Denied by what may pass: the same request is decided anew. Nothing ran, and nothing is held.
+        /// The call got a transient denial, so a retry is evaluated again. Nothing ran, and nothing
+        /// is held.
         6 DeniedRetryable,
     }
 }

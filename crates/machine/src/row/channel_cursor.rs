@@ -1,9 +1,10 @@
-//! What people were told outside of the console.
+//! The delivery progress of notification channels.
 
 decision::stored! {
-    /// An approval channel of the nodes' settings, by its name.
+    /// The position of one notification channel in the audit log. Its key is the channel's name in
+    /// the node configuration.
     pub struct Channel {
-        /// It was told of the audit entries up to this sequence.
+        /// The sequence number of the audit entry up to which notifications have been delivered.
         0 told_to: u64,
     }
 }

@@ -1,4 +1,4 @@
-//! What the whole cluster agrees on, and where its audit chain stands.
+//! The two singleton rows: the cluster-wide state and the head of the audit chain.
 
 use audit::{ChainHead, Frontier};
 use decision::{Digest, Timestamp};
@@ -7,76 +7,88 @@ use siphasher::sip128::SipHasher13;
 use crate::scope::GuardScope;
 
 decision::stored! {
-    /// What the whole cluster agrees on.
+    /// The cluster-wide settings and counters.
     #[derive(Default)]
     pub struct Cluster {
+        /// The ID of the cluster and its audit chain.
         0 chain_id: String,
-        /// The newest log time.
+        /// The current log time.
         1 now: Timestamp,
-        /// Counts engagements and releases.
+        /// The number of changes to halts and revocations so far.
         2 halt_epoch: u64,
+        /// Whether an organization without an account may spend without limit.
         3 allow_unbudgeted_organizations: bool,
-        /// The version of the rules that is active: the founder's, until another is activated.
+        /// The active state machine version.
         5 version: u32,
-        /// The leader at work and since when, from the first version that reads silence off the clock.
+        /// The current leader's term and its start. Session idle times are measured from no earlier
+        /// than this.
         6 led: Option<LeaderTerm>,
-        /// Identities that are revoked; none where nobody is, and nobody pays for looking.
+        /// The number of revocations. It is `None` if there are none, which saves a lookup for
+        /// every command.
         7 revoked: Option<u32>,
-        /// The halt epoch of the last revocation of a node: whatever was judged before that is judged again.
+        /// The halt epoch of the last node revocation. A quorum check that was made before it must
+        /// be repeated.
         8 cut_off_at: Option<u64>,
-        /// For a moment after an upgrade: the bodies of guards from this one on may not be in the chain yet.
+        /// Shortly after a restore, the first guard whose body has not yet been written to the new
+        /// audit chain.
         9 unrecorded_from: Option<GuardScope>,
-        /// Entries of the chains that this one was restored from.
+        /// The total number of entries in the audit chains that this cluster was restored from.
         10 entries_before: Option<u64>,
     }
 
-    /// One leader's time in office.
+    /// The term of a Raft leader.
     #[derive(Copy)]
     pub struct LeaderTerm {
+        /// The Raft term.
         0 term: u64,
-        /// Log time at its first command.
+        /// The log time of the first command in the term.
         1 since: Timestamp,
     }
 }
 
 impl Cluster {
-    /// Makes of an entry's sequence a number that no entry had before, whatever was restored: for rows that are told apart by it.
+    /// Converts an audit sequence number into an ID that stays unique across restores, which
+    /// restart the sequence numbers.
     pub(crate) fn lasting(&self, sequence: u64) -> u64 {
         sequence.saturating_add(self.entries_before.unwrap_or(0))
     }
 }
 
 decision::stored! {
-    /// Where the audit chain stands.
+    /// The head of the audit chain, and a digest of the state.
     pub struct Chain {
+        /// The sequence number and hash of the last entry.
         0 head: ChainHead,
-        /// The Merkle tree over the entries.
+        /// The right edge of the Merkle tree over the entries.
         1 frontier: Frontier,
-        /// Entries up to this sequence carry signatures.
+        /// The sequence number up to which entries are signed.
         2 sealed_to: u64,
-        /// Of all changes of rows that were ever made, in the order of batches and keys: two nodes that applied the
-        /// same log have the same one. A hash over changes instead of over rows finds the same difference, and needs no
-        /// row as it was before.
+        /// A running digest of all row changes, in batch and key order. Nodes that applied the same
+        /// log have the same digest. Hashing changes detects the same divergence as hashing all
+        /// rows, and does not need to read old values.
         3 state: Digest,
     }
 }
 
 impl Chain {
-    /// Takes in the changes of one batch. Nodes compare what they come to against slips, not against forgers: their sum is
-    /// SipHash-1-3 of 128 bits under the key 0, and SHA-256 chains the sums.
+    /// Adds the changes of one batch to the state digest.
+    ///
+    /// The digest detects accidental divergence rather than forgery, so the changes are hashed with
+    /// the fast 128-bit SipHash-1-3 under a zero key. The results are chained with SHA-256.
     pub(crate) fn state_moved(&mut self, changes: &[u8]) {
         let mut folded = self.state.as_bytes().to_vec();
         folded.extend(u128::from(SipHasher13::new().hash(changes)).to_be_bytes());
         self.state = Digest::sha256(&folded);
     }
 
-    /// One value for all that nodes compare at a place of the log: the chain's head, and the changes of the state.
+    /// Returns the value that nodes compare at a log position to detect divergence. It covers the
+    /// audit chain and the state digest.
     pub fn fingerprint(&self) -> [u8; 32] {
         let both = [self.head.hash, *self.state.as_bytes()].concat();
         *Digest::sha256(&both).as_bytes()
     }
 
-    /// A chain without an entry.
+    /// Creates a chain without entries.
     pub fn empty(chain_id: &str) -> Self {
         Self {
             head: ChainHead::empty(chain_id),

@@ -1,50 +1,58 @@
-//! Keys of callers that have no certificate.
+//! Credentials other than certificates: API keys, console links and console sessions.
 
 use decision::{Digest, DurationNs, Timestamp};
 
 use crate::principal::Principal;
 
-/// Keys of one organization at once: each is looked at when another is issued.
+/// The maximum number of API keys per organization. All of them are scanned when another is issued.
 pub const CREDENTIALS_MAX: usize = 4_096;
-/// How long a key may be valid: none is for ever.
+/// The shortest lifetime of an API key.
 pub const CREDENTIAL_LEAST: DurationNs = DurationNs::from_secs(3600);
+/// The longest lifetime of an API key. Every key expires.
 pub const CREDENTIAL_MOST: DurationNs = DurationNs::from_secs(400 * 24 * 3600);
 
-/// Browser sessions and links of one person at once: each is looked at when another is opened.
+/// The maximum number of console sessions and links per user. All of them are scanned when another
+/// is opened.
 pub const CONSOLE_SESSIONS_MAX: usize = 32;
-/// How long a link to the console waits to be opened: it is copied from a terminal into a browser.
+/// The lifetime of a console link, which only has to be copied from a terminal into a browser.
 pub const CONSOLE_LINK: DurationNs = DurationNs::from_secs(60);
-/// How long a browser session lasts that nobody uses: somebody left their desk.
+/// The time after which an unused console session expires.
 pub const CONSOLE_IDLE: DurationNs = DurationNs::from_secs(30 * 60);
-/// How long one lasts at most: a working day.
+/// The maximum lifetime of a console session: one working day.
 pub const CONSOLE_MOST: DurationNs = DurationNs::from_secs(8 * 3600);
-/// How much of its time may pass before a use is written down.
+/// The minimum interval between log writes that extend one console session.
 pub const CONSOLE_NOTED: DurationNs = DurationNs::from_secs(60);
 
 decision::stored! {
-    /// What names one identity beside certificates: a key, or a browser's session. Gone once it is revoked, or its time is
-    /// over.
+    /// An API key, console link or console session. The row is deleted when it expires or is
+    /// revoked.
     pub struct Credential {
-        /// An agent, or a sidecar with its agents; of a browser's session, a person.
+        /// The identity that it authenticates: an agent or sidecar for an API key, and a user for
+        /// the console.
         0 holder: Principal,
-        /// SHA-256 of its secret.
+        /// The SHA-256 digest of its secret.
         1 secret: Digest,
+        /// The identity that issued it.
         2 issued_by: String,
+        /// The log time at which it was issued.
         3 issued_at: Timestamp,
+        /// The log time at which it expires.
         4 expires_at: Timestamp,
-        /// A person uses it in a browser; none of a key.
+        /// The console details, or `None` for an API key.
         5 console: Option<ConsoleSession>,
     }
 
-    /// A person's way into the console: first a link, then the session of the browser that opened it.
+    /// A user's console login. It starts as a link and becomes the session of the browser that
+    /// opens the link.
     pub struct ConsoleSession {
-        /// By what else the certificate can be revoked that it was made with.
+        /// The revocation keys of the certificate that requested the link, besides its identity.
         0 marks: Vec<String>,
-        /// Its end, however much it is used.
+        /// The absolute expiry time, regardless of activity.
         1 until: Timestamp,
-        /// Nobody has opened it yet.
+        /// Whether this is a link that has not been opened yet.
         2 is_link: bool,
-        /// That its key is the person's ([`Proof`](audit::signed_command::Proof)); without one it signs nothing.
+        /// The [proof](audit::signed_command::Proof) that the session's signing key belongs to the
+        /// user. Without it, the session cannot sign commands.
         3 proof: Option<String>,
     }
 }

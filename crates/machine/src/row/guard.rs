@@ -1,4 +1,4 @@
-//! Guard configuration: the limits a session runs under.
+//! Guards, which are the limits and policy rules that a session runs under (section 9).
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -16,41 +16,48 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::encoding::Canonical;
 use crate::principal::AgentPattern;
+use crate::refusal::InvalidError;
 use crate::row::price::Prices;
 
-/// Entries of one list of a guard: it is read with every call.
+/// The maximum length of a list in a guard. Guards are read for every call.
 pub const LIST_MAX: usize = 64;
 
-/// Keys that may sign below one guard: every node tries each.
+/// The maximum number of policy keys in one guard. Every node tries each key on a signature.
 pub const POLICY_KEYS_MAX: usize = 4;
 
-/// Encoded bytes of one guard: some hundred ordinary rules.
+/// The maximum encoded size of a guard, which is enough for a few hundred typical rules.
 pub const GUARD_BYTES_MAX: usize = 16 << 10;
 
-/// What bounds a guard that does not say it, so that one agent or one wrong report has an end: sessions of one agent, of an
-/// organization, and what a report may cost beyond its hold.
+/// The limit on an agent's open sessions if its guard sets none.
 pub const AGENT_SESSIONS: u32 = 1_000;
+/// The limit on an organization's open sessions if the guard sets none.
 pub const ORGANIZATION_SESSIONS: u32 = 100_000;
+/// The most that a call is charged beyond its hold if the guard sets no limit (100 USD). It bounds
+/// the damage of one incorrect report.
 pub const OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
 
-/// Declares the guard. A row reads: number, the version of the rules that brought it where that is not the first, setting,
-/// type, what is shipped, how another guard on the same path tightens it, and its bound where it has one; the last two are
-/// functions below.
+/// Declares [`Guard`] from a table of settings. Each line has the form `number name: type =
+/// default, merge function[, validation function];`. The functions are defined at the end of this
+/// file.
 ///
-/// The number is that of the stored bytes and of the digest: it is never given twice. A setting that is added is an
-/// `Option`, unset as shipped: then rows and digests of guards that do not say it stay as they are. Nodes of the release
-/// before would drop it: no guard has it before its version is active.
+/// The number identifies the setting in the stored encoding and in the digest, and must never be
+/// reused. A new setting must be an `Option` that defaults to `None`, so that the rows and digests
+/// of existing guards do not change. It must be refused until its state machine version is active,
+/// because older binaries would drop it.
 macro_rules! guard {
     ($($(#[$doc:meta])* $number:literal $setting:ident: $type:ty = $shipped:expr,
         $tighten:ident $(, $bound:ident)?;)*) => {
-        /// The limits of SP/1.0 §5.2 and ours; `None` is "not limited". The wire's 0 became `None` at the edge.
+        /// A set of limits and policy rules: those of SP/1.0 §5.2, and Haltgate's extensions.
+        /// `None` means no limit unless a field says otherwise. The API layer converts the wire
+        /// value 0 to `None`.
         #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
         pub struct Guard {
             $($(#[$doc])* #[n($number)] pub $setting: $type,)*
         }
 
         impl Default for Guard {
-            /// The shipped default: stops an exact loop, prices what is unpriced, leaves the rest to budgets.
+            /// Returns the default guard. It stops loops, charges a default cost for unpriced
+            /// calls, and leaves everything else to budgets.
             fn default() -> Self {
                 Self { $($setting: $shipped,)* }
             }
@@ -61,18 +68,21 @@ macro_rules! guard {
                 Canonical::of("haltgate guard v1")$(.put($number, &self.$setting))*
             }
 
-            /// Reads a [`body`](Self::body) back; none where it is damaged, or says more than this release knows.
+            /// Decodes the result of [`body`](Self::body). Returns `None` if it is corrupt or has
+            /// settings that this binary does not know.
             pub fn from_body(body: &[u8]) -> Option<Self> {
                 let guard = Self { $($setting: Canonical::field(body, $number)?,)* };
                 (guard.body() == body).then_some(guard)
             }
 
-            /// Takes over whatever another guard on the same path limits more.
+            /// Merges another guard on the same path into this one, taking the stricter value of
+            /// each setting.
             pub fn tighten(&mut self, other: &Guard) {
                 $($tighten(&mut self.$setting, &other.$setting);)*
             }
 
-            /// Takes over what a ceiling limits more. Where it says what the shipped guard says, it says nothing.
+            /// Merges the ceiling into this guard. Settings that the ceiling leaves at their
+            /// defaults are ignored.
             pub fn stay_below(&mut self, ceiling: &Guard) {
                 let shipped = Guard::default();
                 $(if ceiling.$setting != shipped.$setting {
@@ -80,8 +90,9 @@ macro_rules! guard {
                 })*
             }
 
-            /// Says what no guard may say, wherever it is put. The edge refuses it; so does this.
-            pub(crate) fn check(&self) -> Result<(), String> {
+            /// Validates the settings that do not depend on the guard's scope. The API layer
+            /// performs the same checks.
+            pub(crate) fn check(&self) -> Result<(), InvalidError> {
                 $($($bound(stringify!($setting), &self.$setting)?;)?)*
                 Ok(())
             }
@@ -90,91 +101,112 @@ macro_rules! guard {
 }
 
 guard! {
-    /// Counts the writes of this guard; stamped when it is written.
+    /// The number of times that this guard has been written. The state machine sets it.
     0 version: u64 = 0, own;
-    /// What a session's account (or the scope's) is opened with at registration.
+    /// The limit with which the account for `budget_scope` is created at registration. A named
+    /// guard's own account is created with it when the guard is written.
     1 budget: Option<NanoUsd> = None, own, above_zero;
+    /// The account that `budget` applies to.
     2 budget_scope: BudgetScope = BudgetScope::Session, own;
-    /// Identical consecutive calls that may run.
+    /// The number of identical consecutive calls that may run.
     3 max_repeat_calls: Option<u32> = Some(3), least;
+    /// Whether repeating a call that just failed counts as a loop.
     4 error_amplification: bool = true, either;
-    /// Wall clock since the first call, by log time.
+    /// The maximum log time since the session's first call.
     5 timeout: Option<DurationNs> = None, least;
+    /// The limit on calls per tool in a fixed time window.
     6 window: Option<Window> = None, tighter;
+    /// The maximum number of calls in a session.
     7 max_total_calls: Option<u32> = None, least;
     /// The jitter ratio of probabilistic denial.
     8 probabilistic: Option<PerBillion> = None, larger;
+    /// When calls require approval.
     9 hitl: HitlRule = HitlRule::Never, stricter;
-    /// How long a hold waits for its settlement.
+    /// The time after which an unsettled hold expires.
     10 hold_ttl: DurationNs = DurationNs::from_secs(600), smaller;
+    /// What happens to a hold that expires.
     11 unsettled: Unsettled = Unsettled::Charge, smaller;
+    /// Which denials trip the circuit breaker.
     12 trip_policy: TripPolicy = TripPolicy::Behaviour, readier;
-    /// The price of a call that names none. Never zero by default: an unpriced call is not free. One cent: of the
-    /// order of one model call, so that forgetting prices shows within a hundred calls per dollar instead of never.
+    /// The cost of a call without an estimate or a listed price. The default is one cent, about the
+    /// cost of a model call, so that missing prices use up a budget instead of going unnoticed.
     13 default_cost: NanoUsd = NanoUsd::new(10_000_000), larger, not_negative;
+    /// Whether a call is charged at least its hold, even if it reports less.
     14 settle_at_least_hold: bool = false, either;
-    /// Whether a call must bring its parameters, not only their digest.
+    /// Whether a call must include its parameters rather than only their digest.
     15 require_params: bool = false, either;
-    /// How long an approval stays open.
+    /// The time after which an approval expires.
     16 approval_ttl: DurationNs = DurationNs::from_secs(300), smaller;
+    /// Whether a pending call blocks its whole session.
     17 pause_scope: PauseScope = PauseScope::Session, smaller;
-    /// The guard above it: of a named guard its place in the tree, of another the tree its sessions run in.
+    /// The parent guard. For a named guard, this is its position in the tree. For an agent's or
+    /// organization's guard, it is the tree in which the sessions run.
     18 parent: Option<GuardId> = None, own;
-    /// Who may register under it, where it is a named one; nobody by default.
+    /// The agents that may register under this named guard. By default, none may.
     19 agents: Vec<AgentPattern> = Vec::new(), own, short;
+    /// Whether the guard enforces its limits or only reports what it would deny.
     20 mode: Mode = Mode::Enforce, own;
-    /// Unset allows every tool; empty allows none.
+    /// The tools that may be called. `None` allows every tool, and an empty list allows none.
     21 allowed_tools: Option<Vec<ToolPattern>> = None, own, short_or_unset;
+    /// The limit on calls in a sliding time window.
     22 rate: Option<Rate> = None, slower, above_zero_rate;
+    /// The settings of the loop and error detectors.
     23 breakers: Breakers = Breakers::default(), tripping_at_either, sound_breakers;
-    /// Tokens of the whole session, in and out.
+    /// The maximum input and output tokens of a session.
     24 max_tokens: Option<u64> = None, least;
-    /// What the whole session may have cost.
+    /// The maximum total cost of a session.
     25 max_cost: Option<NanoUsd> = None, least, above_zero;
+    /// The prices of tools and models.
     26 prices: Prices = Prices::default(), own, sound_prices;
-    /// Limits of single tools; they only tighten the guard's own.
+    /// Limits for individual tools. They can only be stricter than the guard's own.
     27 tool_limits: Vec<ToolLimit> = Vec::new(), all, short;
-    /// Rules whose DENY `HitlRule::OnDeny` turns into a question, besides R5b.
+    /// The built-in rules, in addition to R5b, whose denials [`HitlRule::OnDeny`] turns into
+    /// approval requests.
     28 on_deny_rules: RuleSet = RuleSet::EMPTY, in_both;
+    /// Whether a trip also blocks the agent's new sessions.
     29 latch_scope: LatchScope = LatchScope::Session, larger;
-    /// Open sessions of one agent; unset is [`AGENT_SESSIONS`].
+    /// The maximum open sessions per agent. The default is [`DEFAULT_MAX_AGENT_SESSIONS`].
     30 max_agent_sessions: Option<u32> = None, least;
-    /// Open sessions of the whole organization; unset is [`ORGANIZATION_SESSIONS`].
+    /// The maximum open sessions per organization. The default is
+    /// [`DEFAULT_MAX_ORGANIZATION_SESSIONS`].
     31 max_organization_sessions: Option<u32> = None, least;
-    /// How long a single-use authorization lives; unset hands out none.
+    /// The lifetime of a ticket. If it is `None`, no tickets are issued.
     32 ticket_ttl: Option<DurationNs> = None, least;
-    /// From this part of a limit upwards an ALLOW carries a warning.
+    /// The fraction of a limit from which an ALLOW carries a warning.
     33 warn_at: Option<PerBillion> = None, least;
-    /// What one call may be charged beyond its hold; unset is [`OVERDRAFT`].
+    /// The most that a call is charged beyond its hold. The default is [`DEFAULT_MAX_OVERDRAFT`].
     34 max_overdraft: Option<NanoUsd> = None, least, not_negative_or_unset;
+    /// The policy rules.
     35 rules: Vec<Rule> = Vec::new(), own, sound_rules;
-    /// What one call may be expected to cost: a dearer one holds what all others need.
+    /// The maximum expected cost of one call, so that a single hold cannot block a shared budget.
     36 max_call: Option<NanoUsd> = None, least, above_zero;
-    /// Sessions have to name this guard, or one below it.
+    /// A named guard that must be on the guard path of every session.
     37 required_guard: Option<GuardId> = None, own;
-    /// Whether an approval may release a call that has other numbers than the one that people saw; unset says yes.
+    /// Whether an approval can be used by a call with another call number and nonce than the
+    /// approver reviewed. `None` means yes.
     38 follow_approvals: Option<bool> = None, least;
-    /// Whether a session may stand for many runs; unset says yes.
+    /// Whether a session may be shared by many runs. `None` means yes.
     39 shared_session: Option<bool> = None, least;
-    /// What tools are.
+    /// The tool catalog.
     40 tools: Option<Catalog> = None, own, short_catalogue;
-    /// What tools of each type may do; unset allows every operation.
+    /// The operations that each tool type may perform. `None` allows every operation.
     41 types: Option<Vec<DecisionType>> = None, own, short_or_unset;
-    /// Unset allows every type.
+    /// The tool types that may be called. `None` allows every type.
     42 allowed_types: Option<Vec<Keyword>> = None, own, short_or_unset;
-    /// How long an agent keeps the labels of its sessions.
+    /// How long an agent retains the labels of its sessions.
     43 label_hold: Option<DurationNs> = None, larger;
-    /// Ed25519 keys, of which one has to sign the guards below this one.
+    /// Ed25519 public keys, one of which must sign any change to this guard or its descendants.
     44 policy_keys: Option<Vec<[u8; 32]>> = None, own, short_or_unset;
-    /// What a call holds of meters in tokens where it names none.
+    /// The tokens that a call holds on token meters if it gives no estimate.
     45 default_tokens: Option<u64> = None, larger;
 }
 
-/// A guard as a row: whoever reads it shares it, and its digest is made once.
+/// A reference-counted guard that caches its digest. Guards are stored in this form.
 #[derive(Debug, Clone)]
 pub struct SharedGuard(Arc<(Guard, OnceLock<Digest>)>);
 
 impl SharedGuard {
+    /// Returns the guard's digest, which is computed on first use.
     pub fn digest(&self) -> Digest {
         *self.0.1.get_or_init(|| self.0.0.digest())
     }
@@ -219,80 +251,94 @@ impl<'b, C> Decode<'b, C> for SharedGuard {
 }
 
 decision::stored! {
-    /// What one kind of tool may do, beside what the guard says of all.
+    /// Additional limits for the tools that match a pattern.
     pub struct ToolLimit {
+        /// The tools that these limits apply to, ignoring ASCII case.
         0 tool: ToolPattern,
+        /// The number of identical consecutive calls that may run.
         1 max_repeat_calls: Option<u32>,
+        /// The limit on calls in a fixed time window.
         2 window: Option<Window>,
-        /// Every call of it is asked for.
+        /// Whether every call requires approval.
         3 ask: bool,
     }
 
-    /// What a tripped circuit stops.
+    /// What a tripped circuit breaker blocks.
     #[derive(Copy, PartialOrd, Ord)]
     #[cbor(index_only)]
     pub enum LatchScope {
+        /// Only the session that tripped.
         0 Session,
-        /// New sessions of its agent start tripped, too.
+        /// The session that tripped and all new sessions of its agent.
         1 Agent,
     }
 
-    /// Calls of one tool in one window (SP/1.0 layer 5).
+    /// A limit on the calls to one tool in a fixed time window (SP/1.0 layer 5).
     #[derive(Copy)]
     pub struct Window {
+        /// The length of the window.
         0 duration: DurationNs,
+        /// The number of calls that may run in one window.
         1 max_calls: u32,
     }
 
-    /// Whose account a session draws on first.
+    /// The account that is a session's own budget, which rule R5 checks.
     #[derive(Copy)]
     pub enum BudgetScope {
+        /// Each session has its own account.
         0 Session,
+        /// The sessions of an agent share an account.
         1 Agent,
+        /// The sessions of an organization share an account.
         2 Organization,
     }
 
-    /// What waits while a person is asked; the session goes before the call.
+    /// What is blocked while a call is pending approval. The stricter variant sorts first.
     #[derive(Copy, PartialOrd, Ord)]
     #[cbor(index_only)]
     pub enum PauseScope {
         /// The whole session.
         0 Session,
-        /// The one call.
+        /// Only the pending call.
         1 Call,
     }
 
-    /// What becomes of a hold that nobody settled.
+    /// What happens to a hold that expires without being settled. The stricter variant sorts first.
     #[derive(Copy, PartialOrd, Ord)]
     pub enum Unsettled {
+        /// The held amount is charged.
         0 Charge,
+        /// The held amount is released.
         1 Release,
     }
 
-    /// Which denials trip the session's circuit.
+    /// Which denials trip a session's circuit breaker.
     #[derive(Copy)]
     pub enum TripPolicy {
-        /// Those of behaviour: `Rule::trips_by_default`.
+        /// Denials that indicate misbehavior, as defined by `Rule::trips_by_default`.
         0 Behaviour,
-        /// Any denial, as SP/1.0 §5.3 has it (the kill switch and probabilistic denial excepted).
+        /// Every denial, as SP/1.0 §5.3 specifies, except those of the kill switch and
+        /// probabilistic denial.
         1 EveryDenial,
+        /// No denial.
         2 Never,
     }
 }
 
 impl Guard {
-    /// SHA-256 over what the guard says; in the audit entry of every verdict it took part in.
+    /// Returns the SHA-256 digest of the guard's settings. The audit entry of every verdict under
+    /// the guard refers to it.
     pub fn digest(&self) -> Digest {
         self.canonical().digest()
     }
 
-    /// The bytes that its digest is of; they stand in the audit chain.
+    /// Returns the canonical encoding that the digest covers. It is stored in the audit log.
     pub fn body(&self) -> Vec<u8> {
         self.canonical().into_bytes()
     }
 
-    /// The same guard over many runs that nobody tells apart: equal calls are no loop there, denials no misbehaviour of one, and a
-    /// question to people stops its call alone.
+    /// Adapts the guard to a session that many runs share. Identical calls are then not a loop,
+    /// denials do not trip the circuit breaker, and a pending call blocks only itself.
     pub(crate) fn for_shared_session(&self) -> Self {
         let off = Self::unlimited();
         let once = |limit: &ToolLimit| ToolLimit {
@@ -310,7 +356,7 @@ impl Guard {
         }
     }
 
-    /// A guard that limits nothing.
+    /// Returns a guard without limits.
     pub fn unlimited() -> Self {
         Self {
             max_repeat_calls: None,
@@ -319,58 +365,57 @@ impl Guard {
             breakers: Breakers::off(),
             max_agent_sessions: Some(u32::MAX),
             max_organization_sessions: Some(u32::MAX),
-            // Nine billion dollars, which the wire has exactly.
+            // Nine billion dollars, which the wire format can represent exactly.
             max_overdraft: Some(NanoUsd::new(9_000_000_000_000_000_000)),
             ..Self::default()
         }
     }
 
-    /// Refuses what would cost every call under it more than other tenants can spare: all guards of a path are read with
-    /// each of their calls.
-    pub(crate) fn is_small(&self) -> Result<(), String> {
+    /// Checks the encoded size. Every call reads all guards on its path, so a large guard would
+    /// slow down other tenants.
+    pub(crate) fn is_small(&self) -> Result<(), InvalidError> {
         let bytes = minicbor::to_vec(self).map_or(usize::MAX, |bytes| bytes.len());
         if bytes > GUARD_BYTES_MAX {
-            return Err(format!(
-                "the guard has {bytes} bytes, more than {GUARD_BYTES_MAX}: share its rules out over a tree"
-            ));
+            return Err(InvalidError::GuardTooLarge(bytes, GUARD_BYTES_MAX));
         }
         Ok(())
     }
 
-    /// Says whether sessions of an agent may run under this guard by its name.
+    /// Returns whether the agent may register under this named guard.
     pub fn is_for(&self, agent: &AgentId) -> bool {
         self.agents.iter().any(|pattern| pattern.matches(agent))
     }
 
-    /// Says whether calls under it are inspected.
+    /// Returns whether calls under this guard require content inspection.
     pub fn reads_content(&self) -> bool {
         self.tools.is_some() || !self.rules.iter().all(Rule::is_plain)
     }
 
+    /// Returns the entries of the tool catalog.
     pub fn catalogue(&self) -> &[ToolFact] {
         self.tools.as_ref().map_or(&[], |rows| &rows.0)
     }
 
-    /// The labels that its tools and rules give.
+    /// Iterates over the labels that the guard's tools and rules add.
     pub fn gives_labels(&self) -> impl Iterator<Item = &Keyword> {
         let of_rules = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
         self.catalogue().iter().flat_map(|row| &row.adds_labels).chain(of_rules)
     }
 
-    /// Those, and the ones that its rules ask for.
+    /// Iterates over the labels that the guard adds or that its rules test.
     pub fn names_labels(&self) -> impl Iterator<Item = &Keyword> {
         self.gives_labels()
             .chain(self.rules.iter().flat_map(Rule::required_labels))
     }
 
-    /// P2, of this guard alone.
+    /// Returns whether this guard allows the tool (rule P2).
     pub fn allows(&self, tool: &ToolName) -> bool {
         self.allowed_tools
             .as_ref()
             .is_none_or(|allowed| allowed.iter().any(|pattern| pattern.matches(tool)))
     }
 
-    /// This guard as it is for one tool: its own limits, tightened by those of the tool.
+    /// Returns the repeat limit for a tool, including its tool limits.
     pub fn max_repeats_of(&self, tool: &ToolName) -> Option<u32> {
         let mut most = self.max_repeat_calls;
         self.limits_of(tool)
@@ -378,7 +423,7 @@ impl Guard {
         most
     }
 
-    /// Q4: the window that one tool is counted in.
+    /// Returns the call window for a tool, including its tool limits (rule Q4).
     pub fn window_of(&self, tool: &ToolName) -> Option<Window> {
         let mut window = self.window;
         self.limits_of(tool)
@@ -386,7 +431,7 @@ impl Guard {
         window
     }
 
-    /// R7: when a person is asked for a call of this tool.
+    /// Returns when calls to a tool require approval, including its tool limits (rule R7).
     pub fn hitl_of(&self, tool: &ToolName) -> HitlRule {
         if self.limits_of(tool).any(|limit| limit.ask) {
             HitlRule::Always
@@ -402,12 +447,13 @@ impl Guard {
     }
 }
 
-// How a setting is tightened by another guard's.
+// Merge functions. Each one tightens a setting with the value from another guard.
 
-/// Not at all: it is said of one guard alone, or each guard's own applies beside the others'.
+/// Does not merge. The setting describes only its own guard, or each guard's value is applied
+/// separately.
 fn own<T>(_: &mut T, _: &T) {}
 
-/// The smaller of two limits; unset is none.
+/// Takes the smaller limit, where `None` is unlimited.
 fn least<T: Ord + Copy>(own: &mut Option<T>, other: &Option<T>) {
     both(own, other, T::min);
 }
@@ -431,7 +477,7 @@ fn larger<T: Ord + Copy>(own: &mut T, other: &T) {
     *own = (*own).max(*other);
 }
 
-/// At least as tight as both: fewer calls in a longer time.
+/// Takes fewer calls in a longer time, which is at least as strict as both windows.
 fn tighter(own: &mut Option<Window>, other: &Option<Window>) {
     both(own, other, |own, other| Window {
         duration: own.duration.max(other.duration),
@@ -439,7 +485,7 @@ fn tighter(own: &mut Option<Window>, other: &Option<Window>) {
     });
 }
 
-/// The same of rates.
+/// Takes fewer calls in a longer time, which is at least as strict as both rates.
 fn slower(own: &mut Option<Rate>, other: &Option<Rate>) {
     both(own, other, |own, other| Rate {
         calls: own.calls.min(other.calls),
@@ -447,8 +493,8 @@ fn slower(own: &mut Option<Rate>, other: &Option<Rate>) {
     });
 }
 
-/// Asking for everything goes before asking from a threshold, that before not asking; asking instead of denying
-/// loosens, so all must want it.
+/// `Always` is stricter than a threshold, which is stricter than `Never`. `OnDeny` is more
+/// permissive than `Never`, so it applies only if both guards have it.
 fn stricter(own: &mut HitlRule, other: &HitlRule) {
     *own = match (*own, *other) {
         (HitlRule::Always, _) | (_, HitlRule::Always) => HitlRule::Always,
@@ -459,7 +505,7 @@ fn stricter(own: &mut HitlRule, other: &HitlRule) {
     };
 }
 
-/// The one that trips more.
+/// Takes the policy that trips on more denials.
 fn readier(own: &mut TripPolicy, other: &TripPolicy) {
     *own = match (*own, *other) {
         (TripPolicy::EveryDenial, _) | (_, TripPolicy::EveryDenial) => TripPolicy::EveryDenial,
@@ -480,62 +526,60 @@ fn in_both(own: &mut RuleSet, other: &RuleSet) {
     *own = own.intersection(*other);
 }
 
-// Bounds: what is wrong with a setting, in words.
+// Validation functions. Each one receives the name of the setting for its error.
 
-fn above_zero(setting: &str, amount: &Option<NanoUsd>) -> Result<(), String> {
+fn above_zero(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError> {
     match amount {
-        Some(amount) if *amount <= NanoUsd::ZERO => Err(format!("{setting} is above zero, or unset")),
+        Some(amount) if *amount <= NanoUsd::ZERO => Err(InvalidError::NotPositive(setting.to_owned())),
         _ => Ok(()),
     }
 }
 
-fn not_negative(setting: &str, amount: &NanoUsd) -> Result<(), String> {
+fn not_negative(setting: &str, amount: &NanoUsd) -> Result<(), InvalidError> {
     if amount.is_negative() {
-        return Err(format!("{setting} must not be below zero"));
+        return Err(InvalidError::Negative(setting.to_owned()));
     }
     Ok(())
 }
 
-fn not_negative_or_unset(setting: &str, amount: &Option<NanoUsd>) -> Result<(), String> {
+fn not_negative_or_unset(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError> {
     amount.map_or(Ok(()), |amount| not_negative(setting, &amount))
 }
 
-fn short<T>(setting: &str, list: &[T]) -> Result<(), String> {
+fn short<T>(setting: &str, list: &[T]) -> Result<(), InvalidError> {
     if list.len() > LIST_MAX {
-        return Err(format!("{setting} has more than {LIST_MAX} entries"));
+        return Err(InvalidError::TooManyEntries(setting.to_owned(), LIST_MAX));
     }
     Ok(())
 }
 
-fn short_or_unset<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), String> {
+fn short_or_unset<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), InvalidError> {
     short(setting, list.as_deref().unwrap_or_default())
 }
 
-fn short_catalogue(setting: &str, rows: &Option<Catalog>) -> Result<(), String> {
+fn short_catalogue(setting: &str, rows: &Option<Catalog>) -> Result<(), InvalidError> {
     if rows.as_ref().is_some_and(|rows| rows.0.len() > TOOL_ROWS_MAX) {
-        return Err(format!("{setting} has more than {TOOL_ROWS_MAX} rows"));
+        return Err(InvalidError::TooManyEntries(setting.to_owned(), TOOL_ROWS_MAX));
     }
     Ok(())
 }
 
-fn above_zero_rate(setting: &str, rate: &Option<Rate>) -> Result<(), String> {
+fn above_zero_rate(setting: &str, rate: &Option<Rate>) -> Result<(), InvalidError> {
     if rate.is_some_and(|rate| rate.calls == 0 || rate.span.nanos() == 0) {
-        return Err(format!(
-            "{setting} needs calls and a span above zero, or is unset"
-        ));
+        return Err(InvalidError::NotPositive(format!("the calls and span of {setting}")));
     }
     Ok(())
 }
 
-fn sound_breakers(_: &str, breakers: &Breakers) -> Result<(), String> {
-    breakers.check().map_err(|error| error.to_string())
+fn sound_breakers(_: &str, breakers: &Breakers) -> Result<(), InvalidError> {
+    breakers.check().map_err(|error| InvalidError::Breakers(error.to_string()))
 }
 
-fn sound_rules(_: &str, rules: &[Rule]) -> Result<(), String> {
-    check_rules(rules).map_err(|error| error.to_string())
+fn sound_rules(_: &str, rules: &[Rule]) -> Result<(), InvalidError> {
+    check_rules(rules).map_err(|error| InvalidError::PolicyRules(error.to_string()))
 }
 
-fn sound_prices(_: &str, prices: &Prices) -> Result<(), String> {
+fn sound_prices(_: &str, prices: &Prices) -> Result<(), InvalidError> {
     short("tool_prices", &prices.tools)?;
     short("model_prices", &prices.models)?;
     for price in &prices.tools {

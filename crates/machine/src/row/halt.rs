@@ -1,41 +1,47 @@
-//! The kill switch at one scope.
+//! The state of the kill switch at one scope (section 13).
 
 use decision::{DurationNs, HaltMode, Timestamp};
 
-/// The first of two people has asked for the release: the second has an hour.
+/// The time within which a second user must confirm a release under the two-person rule.
 pub const RELEASE_ASKED_KEPT: DurationNs = DurationNs::from_secs(3600);
-/// Changes of a halt that its row keeps.
+/// The number of changes that are retained in a halt's row.
 pub const HALT_HISTORY_MAX: usize = 32;
 
 decision::stored! {
-    /// The kill switch at one scope, engaged or released.
+    /// The kill switch at one scope. The row remains after a release, for its history and epoch.
     pub struct Halt {
+        /// Whether the halt is in effect.
         0 engaged: bool,
-        /// The first engagement's; later ones join the history.
+        /// The reason of the first engagement. Later engagements only enter the history.
         1 reason: String,
+        /// The incident ID of the first engagement.
         2 incident_id: String,
+        /// The identity that first engaged the halt.
         3 by: String,
+        /// The log time of the first engagement.
         4 at: Timestamp,
-        /// The halt epoch of the newest change.
+        /// The halt epoch of the latest change.
         5 epoch: u64,
-        /// The newest `HALT_HISTORY_MAX` changes; the audit log has all.
+        /// The latest [`HALT_HISTORY_MAX`] changes. The audit log has all of them.
         6 history: Vec<HaltChange>,
+        /// The strictest mode that has been engaged.
         7 mode: HaltMode,
-        /// When a drain ends by itself.
+        /// The log time at which a drain expires.
         8 until: Option<Timestamp>,
-        /// Its release needs two people.
+        /// Whether a release requires two users.
         9 two_person: bool,
-        /// The first of the two.
+        /// The first user's release request.
         10 release_requested: Option<PendingRelease>,
-        /// A drain was engaged as well: below a pause it goes on.
+        /// Whether a drain has been engaged. It stays in effect if a stricter mode is added.
         11 drains: bool,
-        /// The cluster-wide role that engaged it, also where a tenant had: only such a role releases it.
+        /// The cluster operator who engaged the halt, even if a tenant did so first. If this is
+        /// set, only a cluster-wide role can release it.
         12 provider: Option<String>,
     }
 }
 
 impl Halt {
-    /// Whether it stood already when the change of this epoch was made.
+    /// Returns whether the halt was already engaged before the change with this epoch.
     pub fn stood_before(&self, epoch: u64) -> bool {
         let mut earlier = self
             .history
@@ -47,29 +53,41 @@ impl Halt {
 }
 
 impl PendingRelease {
-    /// Says whether another person asked first, and not too long ago.
+    /// Returns whether `name` completes this request: it is another user, and the request has not
+    /// expired.
     pub fn is_answered_by(&self, name: &str, now: Timestamp) -> bool {
         now < self.at.plus(RELEASE_ASKED_KEPT) && !person(&self.by).eq_ignore_ascii_case(person(name))
     }
 }
 
-/// Who it is, whatever role the certificate gives: two certificates of one person are one.
+/// Returns the user name in an identity, without the role. Two certificates with the same user name
+/// count as one user.
 pub(crate) fn person(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 
 decision::stored! {
+    /// The first of two requests under the two-person rule.
     pub struct PendingRelease {
+        /// The identity that made the request.
         0 by: String,
+        /// The log time of the request.
         1 at: Timestamp,
     }
 
+    /// One engagement or release in a halt's history.
     pub struct HaltChange {
+        /// Whether the halt was engaged after this change.
         0 engaged: bool,
+        /// The reason that was given.
         1 reason: String,
+        /// The identity that made the change, or an empty string if a drain expired.
         2 by: String,
+        /// The log time of the change.
         3 at: Timestamp,
+        /// The halt epoch of the change.
         4 epoch: u64,
+        /// The incident ID that was given.
         5 incident_id: String,
     }
 }

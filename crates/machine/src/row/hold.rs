@@ -1,4 +1,4 @@
-//! Money set aside for one call.
+//! Holds, which reserve budget for allowed calls (section 11).
 
 use decision::{NanoUsd, Timestamp};
 
@@ -7,42 +7,53 @@ use crate::row::guard::Unsettled;
 use crate::scope::AccountId;
 
 decision::stored! {
-    /// Money set aside for a call that runs. The row outlives its expiry, for a late settlement.
+    /// The budget that is reserved for one allowed call. The row remains after it expires, so that
+    /// a late report can still be settled.
     pub struct Hold {
-        /// What was held when the call was allowed.
+        /// The amount that was reserved when the call was allowed.
         0 amount: NanoUsd,
-        /// What of it is still in the accounts' `held`.
+        /// The part that is still reserved on the accounts.
         1 open: NanoUsd,
-        /// What the accounts' `spent` has of it.
+        /// The amount that has been charged to the accounts so far.
         6 charged: NanoUsd,
-        /// The accounts it was taken from, innermost first.
+        /// The accounts on which it is reserved, innermost first.
         2 accounts: Vec<AccountId>,
+        /// The log time at which the hold expires.
         3 expires_at: Timestamp,
+        /// What happens if it expires.
         4 unsettled: Unsettled,
+        /// Whether the call is charged at least `amount`.
         5 at_least: bool,
-        /// Where any meter on its path counts its tool.
+        /// The call's use of meters, if any meter on its path counts its tool.
         7 metered: Option<Box<Metered>>,
-        /// Those of its accounts that were slices.
+        /// The accounts that were allocations when the call was allowed.
         8 allocations: Option<Vec<(AccountId, Allocation)>>,
     }
 
-    /// What a call has of meters.
+    /// A call's use of meters.
     #[derive(Default)]
     pub struct Metered {
+        /// The tokens that were reserved when the call was allowed.
         0 tokens_held: i64,
+        /// The tokens that have been reported so far.
         1 tokens_reported: i64,
+        /// The charges on each meter, grouped by account.
         2 draws: Vec<(AccountId, Vec<MeterCharge>)>,
     }
 
-    /// What it has of one meter, in that meter's unit.
+    /// A call's use of one meter, in that meter's unit.
     pub struct MeterCharge {
-        /// [`MeterState::id`](crate::row::meter::MeterState::id)
+        /// The meter's [`id`](crate::row::meter::MeterState::id).
         0 meter: u64,
-        /// Of the period in which the call was allowed: all of it is booked there.
+        /// The start of the period in which the call was allowed. All of its use belongs to that
+        /// period.
         1 start: Timestamp,
-        /// Else the meter is of other models, unless a report names one of them.
+        /// Whether the meter counts the call. If the meter is for other models, this is false until
+        /// a report names one of them.
         2 counts: bool,
+        /// The amount that is still reserved.
         3 open: i64,
+        /// The amount that has been charged so far.
         4 charged: i64,
     }
 }
@@ -52,7 +63,8 @@ impl Hold {
         self.allocations.iter().flatten().any(|(_, own)| own == allocation)
     }
 
-    /// Who has taken over from one of its accounts, where that was a slice and has been returned.
+    /// If the account `id` was an allocation that has since been returned, returns the source
+    /// account that took over this hold.
     pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
         let (_, allocation) = self.allocations.as_ref()?.iter().find(|(of, _)| of == id)?;
         (account.allocation.as_deref() != Some(allocation)).then_some(&allocation.of)

@@ -1,22 +1,26 @@
-//! The retry memory: answers kept for requests that come again.
+//! Stored replies, which make commands safe to retry (section 10).
 
 use decision::{Digest, DurationNs};
 
 use crate::row::reply::Reply;
 
-/// An answer to a registration or an operator's write is kept this long for retries.
+/// How long the reply to a registration or an admin command is retained for retries.
 pub const REQUEST_KEPT: DurationNs = DurationNs::from_secs(24 * 3600);
 
 decision::stored! {
-    /// An answer kept for a retry.
+    /// The stored result of a request. Its key is the requester and the request ID.
     pub struct IdempotencyRecord {
+        /// The digest of the request's contents, which a retry must match.
         0 payload: Digest,
+        /// The reply for a retry.
         1 answer: Answer,
     }
 
+    /// The location of a stored reply.
     pub enum Answer {
-        /// The verdict stands in the call's row.
+        /// The verdict is stored in the row of the call with this number.
         0 Call(u64),
+        /// The reply itself.
         1 Reply(Box<Reply>),
     }
 }

@@ -1,4 +1,4 @@
-//! What names a row.
+//! Row keys, including timers.
 
 use decision::{
     AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp,
@@ -8,89 +8,114 @@ use crate::principal::Principal;
 use crate::scope::{AccountId, GuardScope, Scope};
 
 decision::stored! {
-    /// Names one row. The order of the variants and of their parts is the order of the bytes on disk (`store::keys`),
-    /// so that a scan gives the same rows from a map and from RocksDB. Its encoding here is hashed with the changes of
-    /// the state, and rests nowhere.
+    /// The key of one row.
+    ///
+    /// The derived ordering equals the byte ordering of the keys on disk (`store::keys`), so a scan
+    /// returns the same rows from an in-memory map and from RocksDB. The CBOR encoding is used only
+    /// for the digest of state changes, and is not stored.
     #[derive(PartialOrd, Ord)]
     pub enum Key {
+        /// The cluster-wide settings and counters.
         0 Cluster,
+        /// The head of the audit chain.
         1 Chain,
+        /// The guard of a scope.
         2 Guard(GuardScope),
+        /// The halt of a scope.
         3 Halt(Scope),
+        /// A budget account.
         4 Account(AccountId),
+        /// A session.
         5 Session(SessionId),
+        /// An index of sessions by organization and agent.
         6 SessionOf(OrganizationId, AgentId, SessionId),
+        /// A call, by its session and call number.
         7 Call(SessionId, u64),
+        /// A hold, by its session and call number.
         8 Hold(SessionId, u64),
-        /// A block of 256 nonces: `nonce >> 8`.
+        /// A block of 256 nonces of a session. The number is `nonce >> 8`.
         9 Nonces(SessionId, u64),
+        /// The idempotency record of a request.
         10 Request(Requester, RequestId),
+        /// A timer, ordered by the log time at which it is due.
         11 Due(Timestamp, Timer),
+        /// The audit signing keys.
         12 Keys,
-        /// Signatures over the entries up to this sequence.
+        /// The seal whose range ends at this sequence number.
         13 Seal(u64),
+        /// An approval.
         14 Approval(ApprovalId),
+        /// An index of approvals by organization.
         15 ApprovalOf(OrganizationId, ApprovalId),
-        /// Sessions of an organization, an agent, or directly under a guard.
+        /// The state of an organization, agent or named guard.
         16 Tally(AccountId),
-        /// A mark by which certificates are refused.
+        /// A revocation, by its revocation key.
         17 Revoked(String),
-        /// An agent's own name of a run.
+        /// An index of sessions by their session key.
         18 Run(OrganizationId, AgentId, SessionKey),
+        /// An API key, console link or console session.
         19 Credential(CredentialId),
+        /// An index of API keys by organization.
         20 CredentialOf(OrganizationId, CredentialId),
-        /// Browser sessions and links of a person, by the person's name.
+        /// An index of console sessions and links by the user's identity.
         21 ConsoleOf(String, CredentialId),
-        /// Of the nodes' settings, by its name.
+        /// The cursor of a notification channel, by the channel's name.
         22 Channel(String),
+        /// The command-signing CAs.
         23 Authorities,
     }
 }
 
 decision::stored! {
-    /// Whose request ids are told apart: tenants cannot collide.
+    /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
     #[derive(PartialOrd, Ord)]
     pub enum Requester {
+        /// The calls and reports of one session.
         0 Session(SessionId),
+        /// All other commands of one identity.
         1 Identity(String),
     }
 
-    /// What log time makes due.
+    /// Work that becomes due at a log time.
     #[derive(PartialOrd, Ord)]
     pub enum Timer {
+        /// Settles the hold of a call that was not reported in time.
         0 HoldExpiry(SessionId, u64),
-        /// Looks whether the session was heard from; re-arms itself when it was.
+        /// Ends the session if it has been idle for too long, and otherwise schedules itself again.
         1 SessionIdle(SessionId),
-        /// Settles what an ended session still holds.
+        /// Settles the remaining holds of an ended session.
         2 SessionEnd(SessionId),
-        /// Removes an ended session's rows.
+        /// Deletes the rows of an ended session.
         3 SessionRemoval(SessionId),
+        /// Deletes an idempotency record.
         4 RequestExpiry(Requester, RequestId),
+        /// Expires an approval.
         5 ApprovalExpiry(ApprovalId),
-        /// Forgets an approval that is over.
+        /// Deletes a finished approval.
         6 ApprovalRemoval(ApprovalId),
-        /// A drain is over by itself.
+        /// Releases a drain that has a TTL.
         7 DrainEnd(Scope),
-        /// A key's time is over.
+        /// Deletes an expired API key, console link or console session.
         8 CredentialExpiry(CredentialId),
-        /// Looks whether an agent still has labels held; re-arms itself where it has.
+        /// Deletes an agent's retained labels if all have expired, and otherwise schedules itself
+        /// again.
         9 LabelsExpiry(OrganizationId, AgentId),
-        /// Puts guards on record that are older than the version that records them.
+        /// Writes more guard bodies to the new audit chain after a restore.
         13 OlderGuards,
-        /// A period of one of its meters is over.
+        /// Closes the periods of the account's meters that have ended.
         14 PeriodEnd(AccountId),
     }
 }
 
 impl Requester {
-    /// The retry scope of an identity's writes.
+    /// Returns the namespace for the commands of an identity.
     pub fn identity(by: &Principal) -> Self {
         Self::Identity(by.name.clone())
     }
 }
 
 impl Timer {
-    /// The least of all works: where a scan of one instant begins.
+    /// Returns the smallest timer, for use as a scan bound.
     pub fn first() -> Self {
         Self::HoldExpiry(SessionId::below_all(), 0)
     }

@@ -1,70 +1,92 @@
-//! Meters: limits of an account in a unit and a period. They rest in its row, so that a call reads nothing more for them.
+//! Meters, which limit an account's cost, tokens or calls per calendar period (section 11.1).
+//!
+//! Meters are stored in their account's row, so checking them needs no additional read.
 
 use std::fmt;
 
 use decision::{MeterName, NanoUsd, Pattern, Period, Timestamp, ToolName};
+use crate::refusal::MeterError;
 
-/// Meters of one account.
+/// The maximum number of meters that tenants, and separately cluster operators, can set on an
+/// account.
 pub const METERS_MAX: usize = 8;
-/// Tools, models and alerts of one meter, each.
+/// The maximum length of each of a meter's lists: tools, models and alerts.
 pub const METER_LIST_MAX: usize = 16;
-/// Its tools together, and its models: the row is written with each call.
+/// The maximum total size of a meter's tool patterns, and of its model patterns. The account's row
+/// is rewritten for every call.
 pub const METER_LIST_BYTES_MAX: usize = 512;
-/// Tokens that one call holds and is charged: a wrong report leaves a figure that a higher amount can make up for.
+/// The most tokens that one call can hold or be charged. This keeps the effect of an incorrect
+/// report small enough that raising the meter's amount can offset it.
 pub const CALL_TOKENS_MAX: i64 = 100_000_000;
-/// How far clocks anywhere are from UTC.
+/// The largest offset of any time zone from UTC.
 pub const OFFSET_MINUTES_MAX: u16 = 840;
 
 decision::string_enum! {
+    /// The quantity that a meter counts.
     pub enum Unit {
-        /// Counted in nano-USD.
+        /// Cost, in billionths of a US dollar.
         0 Usd "usd",
-        /// In and out.
+        /// Input and output tokens.
         1 Tokens "tokens",
+        /// Allowed calls.
         2 Calls "calls",
     }
 }
 
 decision::stored! {
-    /// What an operator says of a meter.
+    /// The settings of a meter.
     pub struct Meter {
+        /// The name, which is unique within the account.
         0 name: MeterName,
+        /// The quantity that is counted.
         1 unit: Unit,
+        /// The calendar period after which the usage is reset.
         2 period: Period,
+        /// The offset from UTC of the time zone in which periods begin.
         3 offset_minutes: i16,
-        /// What it counts; none: all.
+        /// The tools whose calls are counted. An empty list counts all tools.
         4 tools: Vec<Pattern>,
+        /// The models whose calls are counted. An empty list counts all calls.
         5 models: Vec<Pattern>,
+        /// The limit per period, in `unit`.
         6 amount: i64,
-        /// Percentages of the amount, ascending.
+        /// The percentages of the amount at which an alert is recorded, in ascending order.
         7 alerts: Vec<u8>,
     }
 
-    /// A meter, and the last period in which it was touched.
+    /// A meter and its usage.
     pub struct MeterState {
+        /// The meter's settings.
         0 meter: Meter,
-        /// The sequence of the entry that made it: a later meter of its name is another one.
+        /// A unique ID, derived from the sequence number of the audit entry that created the meter.
+        /// It distinguishes successive meters with the same name.
         1 id: u64,
-        /// A cluster-wide role set it last.
+        /// Whether a cluster-wide role was the last to set it.
         2 by_provider: bool,
+        /// The usage in the last period in which the meter was written, which may have ended. See
+        /// [`MeterState::at`].
         3 figures: PeriodUsage,
     }
 
-    /// One period of a meter.
+    /// The usage of a meter in one period.
     #[derive(Default)]
     pub struct PeriodUsage {
+        /// The start of the period.
         0 start: Timestamp,
+        /// The amount that has been charged.
         1 spent: i64,
+        /// The amount that is reserved for open holds.
         2 held: i64,
-        /// Thresholds that were told.
+        /// The alert thresholds that have already fired.
         3 alerted: Vec<u8>,
-        /// A call was counted: the period's end is armed, and will be recorded.
+        /// Whether any call was counted. If so, a timer records the end of the period in the audit
+        /// log.
         4 is_used: bool,
     }
 }
 
 impl Unit {
-    /// An amount as people write it.
+    /// Formats an amount in this unit for display.
     pub fn written(self, amount: i64) -> String {
         match self {
             Self::Usd => NanoUsd::new(amount).to_string(),
@@ -74,41 +96,38 @@ impl Unit {
 }
 
 impl Meter {
-    /// The edge refuses what no meter may say; so does the machine.
+    /// Validates the settings. Both the API layer and the state machine call this.
     ///
     /// # Errors
-    /// The field, and what it must be.
-    pub fn check(&self) -> Result<(), (&'static str, String)> {
+    /// Returns the first invalid setting.
+    pub fn check(&self) -> Result<(), MeterError> {
         if self.amount <= 0 {
-            return Err(("amount", "must be above 0".to_owned()));
+            return Err(MeterError::Amount);
         }
         if self.offset_minutes.unsigned_abs() > OFFSET_MINUTES_MAX {
-            return Err(("offset_minutes", "must be within 14 hours of UTC".to_owned()));
+            return Err(MeterError::Offset);
         }
         for (field, list) in [("tools", &self.tools), ("models", &self.models)] {
             let bytes: usize = list.iter().map(|pattern| pattern.as_str().len()).sum();
             if list.len() > METER_LIST_MAX || bytes > METER_LIST_BYTES_MAX {
-                return Err((
-                    field,
-                    format!("must be at most {METER_LIST_MAX}, of {METER_LIST_BYTES_MAX} bytes together"),
-                ));
+                let (field, max, max_bytes) = (field.to_owned(), METER_LIST_MAX, METER_LIST_BYTES_MAX);
+                return Err(MeterError::Patterns { field, max, max_bytes });
             }
         }
         let are_percentages = self.alerts.iter().all(|percent| (1..=100).contains(percent));
         if self.alerts.len() > METER_LIST_MAX || !are_percentages || !self.alerts.is_sorted_by(|a, b| a < b) {
-            return Err((
-                "alerts",
-                format!("must be at most {METER_LIST_MAX} different percentages from 1 to 100"),
-            ));
+            return Err(MeterError::Alerts(METER_LIST_MAX));
         }
         Ok(())
     }
 
+    /// Returns whether the meter counts calls to this tool.
     pub fn counts_tool(&self, tool: &ToolName) -> bool {
         names(&self.tools, tool.as_str())
     }
 
-    /// Empty is no model: only meters of all calls count it.
+    /// Returns whether the meter counts calls that use this model. A call without a model is
+    /// counted only by meters that list no models.
     pub fn counts_model(&self, model: &str) -> bool {
         names(&self.models, model)
     }
@@ -118,7 +137,7 @@ fn names(patterns: &[Pattern], name: &str) -> bool {
     patterns.is_empty() || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_ignore_case(name))
 }
 
-/// All but its name.
+/// Formats all settings except the name. This text is signed and written to the audit log.
 impl fmt::Display for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -132,7 +151,7 @@ impl fmt::Display for Meter {
             write!(f, " offset_minutes {}", self.offset_minutes)?;
         }
         for (word, list) in [("tool", &self.tools), ("model", &self.models)] {
-            // A pattern may have blanks.
+            // Patterns are quoted because they may contain spaces.
             list.iter()
                 .try_for_each(|it| write!(f, " {word} \"{}\"", it.as_str().replace('"', "\"\"")))?;
         }
@@ -143,7 +162,8 @@ impl fmt::Display for Meter {
 }
 
 impl MeterState {
-    /// The figures of the period that `now` is in, whether or not anybody has written down that it began.
+    /// Returns the usage in the period that contains `now`. It is empty if that period has not been
+    /// written yet.
     pub fn at(&self, now: Timestamp) -> PeriodUsage {
         let (start, _) = self.meter.period.bounds(now, self.meter.offset_minutes);
         match start > self.figures.start {
@@ -157,16 +177,17 @@ impl MeterState {
 }
 
 impl PeriodUsage {
+    /// Returns the end of the period, or `None` if it never ends.
     pub fn end(&self, meter: &Meter) -> Option<Timestamp> {
         meter.period.bounds(self.start, meter.offset_minutes).1
     }
 
-    /// Below zero in overdraft.
+    /// Returns the amount that remains. It is negative if the meter is overdrawn.
     pub fn available(&self, meter: &Meter) -> i64 {
         meter.amount.saturating_sub(self.spent).saturating_sub(self.held)
     }
 
-    /// Says whether so many percent of the amount are spent or held.
+    /// Returns whether at least this percentage of the meter's amount is spent or held.
     pub fn reach(&self, meter: &Meter, percent: u8) -> bool {
         (i128::from(self.spent) + i128::from(self.held)) * 100
             >= i128::from(meter.amount) * i128::from(percent)

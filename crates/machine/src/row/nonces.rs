@@ -1,24 +1,27 @@
-//! Nonces that a session has seen, a bit each.
+//! The nonces that a session has used, stored as a sparse bitmap.
 
 decision::stored! {
-    /// 256 nonces, a bit each.
+    /// A block of 256 consecutive nonces.
     #[derive(Copy, Default)]
     pub struct Nonces {
+        /// One bit per nonce, which is set if the nonce has been used.
         0 bits: [u64; 4],
     }
 }
 
 impl Nonces {
-    /// The block of 256 that a nonce is in.
+    /// Returns the number of the block that contains a nonce.
     pub const fn block(nonce: u64) -> u64 {
         nonce >> 8
     }
 
+    /// Returns whether the nonce has been used. It must belong to this block.
     pub fn has(&self, nonce: u64) -> bool {
         let (word, bit) = place(nonce);
         self.bits.get(word).is_some_and(|bits| bits & bit != 0)
     }
 
+    /// Marks the nonce as used. It must belong to this block.
     pub fn add(&mut self, nonce: u64) {
         let (word, bit) = place(nonce);
         if let Some(bits) = self.bits.get_mut(word) {

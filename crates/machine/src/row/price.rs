@@ -1,51 +1,62 @@
-//! What calls and tokens cost where nobody says it. Nothing is free because it is not listed.
+//! Price tables for calls whose cost is not given. An unlisted tool or model has a default price,
+//! so it is never free by omission.
 
 use decision::{NanoUsd, Pattern, ToolName, ToolPattern};
 
 decision::stored! {
-    /// Price tables of a guard.
+    /// The price tables of a guard.
     pub struct Prices {
-        /// What a call of a tool is held at when it names no cost; the dearest that matches counts.
+        /// The amounts to hold for calls without an estimate. The highest matching price applies.
         0 tools: Vec<ToolPrice>,
+        /// The token prices of models. The highest matching price applies.
         1 models: Vec<ModelPrice>,
-        /// Of models that are not listed.
+        /// The token price of unlisted models.
         2 other_models: TokenPrice,
     }
 
+    /// The price of one call to a tool.
     pub struct ToolPrice {
+        /// The tools that the price applies to, ignoring ASCII case.
         0 tool: ToolPattern,
+        /// The cost of one call.
         1 cost: NanoUsd,
     }
 
+    /// The token price of a model.
     pub struct ModelPrice {
+        /// The models that the price applies to.
         0 model: Pattern,
+        /// The price per million tokens.
         1 price: TokenPrice,
     }
 
-    /// For a million tokens.
+    /// Prices per million tokens.
     #[derive(Copy)]
     pub struct TokenPrice {
+        /// The price of input tokens.
         0 input: NanoUsd,
+        /// The price of output tokens.
         1 output: NanoUsd,
-        /// Unset: as other input.
+        /// The price of cached input tokens. If it is `None`, `input` applies.
         2 cached_input: Option<NanoUsd>,
     }
 }
 
-/// What a report counts.
+/// The token counts of a report.
 #[derive(Clone, Copy)]
 pub(crate) struct Tokens {
     pub input: u64,
-    /// A part of the input.
+    /// The part of `input` that was served from a cache.
     pub cached: u64,
     pub output: u64,
 }
 
-/// Tokens that a price is for.
+/// The number of tokens that a price refers to.
 const PRICED_TOKENS: i128 = 1_000_000;
 
 impl Default for Prices {
-    /// Unlisted models are priced like the dearest in wide use: too dear shows at once, too cheap on the bill.
+    /// Prices unlisted models like the most expensive widely used ones. A price that is too high is
+    /// noticed immediately, whereas one that is too low is noticed only on the invoice.
     fn default() -> Self {
         Self {
             tools: Vec::new(),
@@ -60,20 +71,21 @@ impl Default for Prices {
 }
 
 impl Prices {
-    /// What a call of this tool costs by the table.
+    /// Returns the highest price that matches the tool.
     pub fn of_tool(&self, tool: &ToolName) -> Option<NanoUsd> {
         let matching = self.tools.iter().filter(|price| price.tool.matches_ignore_case(tool));
         matching.map(|price| price.cost).max()
     }
 
-    /// What tokens of this model cost by the table: the dearest row that matches.
+    /// Returns the cost of the tokens at the highest price that matches the model.
     fn of_tokens(&self, model: &str, tokens: Tokens) -> Option<NanoUsd> {
         let matching = self.models.iter().filter(|row| row.model.matches(model));
         matching.map(|row| row.price.of(tokens)).max()
     }
 }
 
-/// What tokens cost under several guards: the dearest that lists the model, else the dearest of other models.
+/// Returns the cost of tokens under several guards. The highest price that lists the model applies.
+/// If none does, the highest price for unlisted models applies.
 pub(crate) fn of_tokens<'g>(
     guards: impl Iterator<Item = &'g Prices> + Clone,
     model: &str,
@@ -87,7 +99,7 @@ pub(crate) fn of_tokens<'g>(
 }
 
 impl TokenPrice {
-    /// Rounded up: a token is never free where its price is not.
+    /// Returns the cost of the tokens, rounded up so that tokens with a price are never free.
     fn of(self, tokens: Tokens) -> NanoUsd {
         let cost = |price: NanoUsd, tokens: u64| i128::from(price.nanos()).saturating_mul(i128::from(tokens));
         let sum = cost(self.input, tokens.input.saturating_sub(tokens.cached))

@@ -1,10 +1,11 @@
-//! What `apply` answers.
+//! The replies to commands. They are among the row types because they are stored for retries.
 
 use decision::labels::Findings;
 use decision::{
     ApprovalId, CredentialId, Digest, DurationNs, HaltMode, NanoUsd, Reason, SessionId, Timestamp, Verdict,
 };
 
+use crate::refusal::Refusal;
 use crate::row::account::Account;
 use crate::row::approval::{ApprovalStatus, Successor};
 use crate::row::guard::Guard;
@@ -14,43 +15,54 @@ use crate::row::ticket::Authorization;
 use crate::scope::AccountId;
 
 decision::stored! {
-    /// The answer to one command.
+    /// The reply to one command.
     pub enum Reply {
-        /// The command was applied; nothing more to say.
+        /// The command was applied and has no further result.
         0 Done(CommitPosition),
+        /// A session was opened, resumed or found.
         1 Registered(Box<Registered>),
+        /// A call received a verdict.
         2 Verdict(VerdictReply),
+        /// A report was settled.
         3 Settled(Settled),
+        /// An account was changed. This is its new state.
         4 Account(Account, CommitPosition),
+        /// A guard was written. This is the stored guard, with its new version.
         5 Guard(Box<Guard>, CommitPosition),
-        /// The kill switch as it now stands: the epoch after which every node refuses, or no longer does.
+        /// A halt was engaged or released, or its release was requested.
         6 Halt(HaltReply),
+        /// A session was changed. This is its new status.
         7 Session(SessionStatus, CommitPosition),
-        /// Due work: whether some is left for another command.
+        /// Timers were fired. The value is true if more timers are due.
         8 Due(bool),
-        /// Nothing was decided; the command changed nothing but, where said so, the audit chain.
+        /// The command was refused. It changed nothing, except that an authorization failure is
+        /// audited.
         9 Refused(Refusal),
+        /// A decision on an approval was recorded.
         10 Approval(ApprovalReply),
-        /// Nothing was decided: rules newer than those that the facts came from are current as of this place.
+        /// The call's policy rules were evaluated against outdated guards, so it got no verdict.
+        /// The proposer must evaluate it again with the state as of this position.
         11 Reevaluate(CommitPosition),
+        /// A ticket was redeemed or rejected.
         12 Redeemed(Redeemed),
-        /// Nothing was decided: the batch was stamped with another version than the active one. It is to be proposed
-        /// again under this one, by the node that proposed it.
+        /// The batch was stamped with another version than this one, which is active, so the
+        /// command was not executed. The proposer must propose it again.
         13 OtherVersion(u32),
-        /// The first of two people has asked: that is recorded, and nothing else is done.
+        /// The first request under the two-person rule was recorded. Nothing else changed.
         14 NeedsSecondApprover(CommitPosition),
+        /// An API key, console link or console session was created.
         15 Issued(Issued),
-        /// The versions that the guards of a bundle have now.
+        /// A bundle was written. These are the new versions of its guards.
         16 Bundle(Vec<u64>, CommitPosition),
-        /// The source, and its slice.
+        /// An allocation was created. The accounts are the source and the allocation.
         20 Allocated(Account, Account, CommitPosition),
-        /// The source.
+        /// An allocation was returned. These are the ID and the new state of its source.
         21 Returned(AccountId, Account, CommitPosition),
     }
 }
 
 impl Reply {
-    /// The same answer given to a retry.
+    /// Marks a stored reply as the response to a retry.
     pub(crate) fn again(self) -> Self {
         match self {
             Self::Settled(settled) => Self::Settled(Settled {
@@ -63,130 +75,144 @@ impl Reply {
 }
 
 decision::stored! {
-    /// A ticket was used up, or what stood against it.
+    /// The result of redeeming a ticket.
     pub struct Redeemed {
+        /// The reason why the ticket was rejected, or `None` if it was redeemed.
         0 refused: Option<Reason>,
+        /// Where the command was applied.
         1 place: CommitPosition,
     }
 
-    /// Where in the log and in the chain an answer was made.
+    /// The point in the Raft log and the audit log at which a command was applied.
     #[derive(Copy, Default)]
     pub struct CommitPosition {
+        /// The index of the Raft log entry.
         0 log_index: u64,
-        /// The audit entry's sequence; 0 where the command makes none.
+        /// The sequence number of the command's audit entry, or 0 if it has none.
         1 sequence: u64,
+        /// The halt epoch after the command.
         2 halt_epoch: u64,
+        /// The log time of the command.
         3 time: Timestamp,
     }
 
+    /// The result of a registration.
     pub struct Registered {
+        /// The ID of the session.
         0 session: SessionId,
+        /// The session's effective guard.
         1 guard: Guard,
+        /// Where the command was applied.
         2 place: CommitPosition,
     }
 
-    /// A verdict, recorded.
+    /// The verdict for a call.
     pub struct VerdictReply {
+        /// The session of the call.
         0 session: SessionId,
+        /// The number of the call, which the cluster may have assigned.
         1 call_number: u64,
+        /// ALLOW, DENY or HITL.
         2 verdict: Verdict,
+        /// The reason for the verdict.
         3 reason: Reason,
-        /// Reasons further down the order that also held; for operators, not for agents.
+        /// The reasons of lower precedence that also applied. They are meant for operators, not
+        /// agents.
         4 also: Vec<Reason>,
-        /// What the session's account has left after this call's hold; none where it has no limit.
+        /// The amount that remains in the session's account after this call's hold, or `None` if
+        /// there is no limit.
         5 remaining: Option<NanoUsd>,
-        /// Identical consecutive calls, this one included where it was allowed.
+        /// The number of identical consecutive calls, including this one if it was allowed.
         6 repeats: u32,
+        /// The approval that the call is waiting for, used, or was denied by.
         7 approval_id: Option<ApprovalId>,
-        /// The scope that stopped it, as operators write it.
+        /// The scope or meter that blocked the call, in the notation of the CLI.
         8 blocked_by: Option<String>,
-        /// The answer was given before; nothing was written again.
+        /// Whether this is the stored reply to an earlier request.
         9 replayed: bool,
+        /// Where the command was applied.
         10 place: CommitPosition,
-        /// Limits that an allowed call brought near their end.
+        /// The limits that an allowed call has brought close to exhaustion.
         11 warnings: Vec<Warning>,
-        /// The single-use authorization that goes with an ALLOW, where the guard hands out any.
+        /// The ticket for an allowed call, if the guard issues tickets.
         12 authorization: Option<Box<Authorization>>,
-        /// When the same call may fare better, of a full rate, window or meter.
+        /// For an exhausted rate, window or meter, the time after which a retry may succeed.
         13 retry_after: Option<DurationNs>,
-        /// The signals and labels that the deciding rule asked for.
+        /// The signals and labels that the deciding policy rule tested.
         14 because: Option<Box<Findings>>,
     }
 }
 
 decision::string_enum! {
-    /// A limit that is used up beyond the guard's `warn_at`.
+    /// A limit whose use has reached the guard's `warn_at` fraction.
     pub enum Warning {
+        /// The budget of the session's account.
         0 Budget "budget",
+        /// The guard's `max_total_calls`.
         1 TotalCalls "total_calls",
+        /// The guard's `max_repeat_calls`.
         2 Repeats "repeats",
+        /// The guard's `max_tokens`.
         3 Tokens "tokens",
+        /// The guard's `max_cost`.
         4 Cost "cost",
+        /// The guard's `timeout`.
         5 Timeout "timeout",
     }
 }
 
 decision::stored! {
+    /// The result of a report.
     pub struct Settled {
-        /// What the account was charged in all for this call.
+        /// The total that has been charged for this call.
         0 charged: NanoUsd,
+        /// The amount that remains in the session's account, or `None` if there is no limit.
         1 remaining: Option<NanoUsd>,
+        /// Whether this is the stored reply to an earlier request.
         2 replayed: bool,
+        /// Where the command was applied.
         3 place: CommitPosition,
     }
 
+    /// The state of a halt after a command.
     pub struct HaltReply {
-        /// The reason that sticks: of the first engagement.
+        /// The reason of the halt's first engagement.
         0 reason: String,
+        /// Whether the halt is engaged.
         1 engaged: bool,
+        /// Where the command was applied. Nodes enforce the change once they have reached its halt
+        /// epoch.
         2 place: CommitPosition,
+        /// The mode of the halt.
         3 mode: HaltMode,
-        /// Another person has to ask for the release, too.
+        /// Whether a second user must still request the release.
         4 needs_second_approver: bool,
-        /// Of an engagement: the halt as it stands at this place of the log. The retry memory does not keep it, with
-        /// its history it is large: a retry gets it as it stands then.
+        /// For an engagement, the whole halt. It is too large for the idempotency record because of
+        /// its history, so a retry receives the halt's current state.
         5 halt: Option<Box<Halt>>,
     }
 
-    /// A key as it was made known.
+    /// A newly created API key, console link or console session.
     pub struct Issued {
+        /// The ID of the credential.
         0 id: CredentialId,
+        /// The log time at which it expires.
         1 expires_at: Timestamp,
+        /// Where the command was applied.
         2 place: CommitPosition,
     }
 
-    /// An approval as it now stands.
+    /// The state of an approval after a decision.
     pub struct ApprovalReply {
+        /// The ID of the approval.
         0 id: ApprovalId,
+        /// Its new status.
         1 status: ApprovalStatus,
+        /// The digest of the details that the approver reviewed.
         2 info_digest: Digest,
-        /// What may run in the original's place, without its parameters.
+        /// The call that may run instead of the original, without its parameters.
         3 successor: Option<Successor>,
+        /// Where the command was applied.
         4 place: CommitPosition,
-    }
-
-    /// Why a command was not carried out. A refusal is data: every replica comes to the same one.
-    #[derive(thiserror::Error)]
-    pub enum Refusal {
-        #[error("the cluster has not been initialised: run `haltgate init`")]
-        0 NotInitialized,
-        #[error("the cluster is initialised already")]
-        1 AlreadyInitialized,
-        #[error("no such session")]
-        2 SessionNotFound,
-        /// The certificate does not own the session, agent or organization.
-        #[error("this identity may not act on {0}")]
-        3 PermissionDenied(String),
-        /// The same request id with another payload, or a call number that another request used.
-        #[error("{0}")]
-        4 Conflict(String),
-        #[error("{0}")]
-        5 Invalid(String),
-        /// The named account, guard, halt or key does not exist.
-        #[error("{0}")]
-        6 NotFound(String),
-        /// The session's status forbids it.
-        #[error("{0}")]
-        7 Precondition(String),
     }
 }

@@ -1,26 +1,33 @@
-//! Certificates that no longer count, though their chain and their time are good.
+//! Revocations, which reject certificates that are otherwise valid.
 
 use decision::Timestamp;
 
 use crate::row::halt::PendingRelease;
 
-/// Marks of certificates that may be revoked at once: each node keeps them all in memory.
+/// The maximum number of revocations. Every node stores all of them in memory.
 pub const REVOKED_MAX: usize = 10_000;
-/// Of these, what one organization may revoke, and what is kept for cluster-wide roles.
+/// The maximum number of revocations per organization. The same number is reserved for cluster-wide
+/// roles.
 pub const REVOKED_OF_ONE_MAX: usize = 500;
-/// Longest mark, bytes: an identity's name, or a serial number or key digest in hexadecimal.
+/// The maximum length of a revocation key in bytes.
 pub const MARK_BYTES_MAX: usize = 256;
 
 decision::stored! {
-    /// One mark by which nodes refuse a certificate: the identity it names (`org/acme/admin/ann`), `serial/` and its
-    /// number, or `spki/` and the SHA-256 of its public key, in lower-case hexadecimal.
+    /// One revocation.
+    ///
+    /// Its revocation key is an identity (`org/acme/admin/ann`), `serial/` followed by a
+    /// certificate's serial number, or `spki/` followed by the SHA-256 digest of its public key.
+    /// The last two are in lowercase hexadecimal.
     pub struct Revoked {
+        /// The identity that made the revocation.
         0 by: String,
+        /// The log time of the revocation.
         1 at: Timestamp,
+        /// The reason that was given.
         2 reason: String,
-        /// Two people have to take it back.
-        3 two_person: Option<bool>,
-        /// The first of them.
+        /// Whether reinstating requires two users.
+        3 two_person: bool,
+        /// The first user's request to reinstate.
         4 reinstate_requested: Option<PendingRelease>,
     }
 }

@@ -1,4 +1,4 @@
-//! Counts of sessions: open and tripped, of an organization, an agent, a guard.
+//! The state that an organization, agent or named guard shares across its sessions.
 
 use std::collections::BTreeMap;
 
@@ -8,80 +8,93 @@ use crate::row::session::Session;
 use crate::scope::AccountId;
 
 decision::stored! {
-    /// Sessions of one organization, agent, or directly under one guard.
+    /// The session counts, latch and labels of an organization, agent or named guard. A guard
+    /// counts only the sessions that registered directly under it.
     #[derive(Default)]
     pub struct ScopeState {
+        /// The number of open sessions.
         0 open: u32,
-        /// With a tripped circuit, ended ones too as long as they are kept.
+        /// The number of tripped sessions, including ended ones until they are deleted.
         1 tripped: u32,
-        /// What a session that is gone has latched, until somebody resets it.
+        /// The trip of a session that has been deleted. It latches the scope until an operator
+        /// resets it.
         2 latch: Option<Latch>,
-        /// So many of the tripped sessions no longer latch what is above them: the scope was reset with them in it.
+        /// The number of tripped sessions that no longer latch the scope, because the scope was
+        /// reset after they tripped.
         3 lifted: Option<u32>,
-        /// Of an agent: the guards that its sessions named, and those above them. A halt of one of them goes with the
-        /// agent.
+        /// For an agent, the named guards that its sessions registered under, and their ancestors.
+        /// A halt of any of them applies to all of the agent's sessions.
         4 guards: Option<BTreeMap<GuardId, GuardMembership>>,
-        /// Of an agent: what counts for all its sessions. As long as this is set, its expiry is armed.
+        /// For an agent, the labels that apply to all of its sessions. An expiry timer exists
+        /// whenever this is set.
         5 labels: Option<HeldLabels>,
     }
 
-    /// Labels, each until a time.
+    /// The labels that are retained on an agent.
     #[derive(Default)]
     pub struct HeldLabels {
+        /// The labels and their counts.
         0 labels: Labels,
+        /// The log time at which each label expires.
         1 until: BTreeMap<Keyword, Timestamp>,
     }
 }
 
 impl HeldLabels {
-    /// Drops those whose time is over.
+    /// Removes the labels that have expired.
     pub fn expire(&mut self, now: Timestamp) {
         self.until.retain(|_, until| now < *until);
         self.labels.0.retain(|label, _| self.until.contains_key(label));
     }
 }
 
-/// Guards that one agent's sessions are under at once: each call looks whether one of them is halted.
+/// The maximum number of named guards that an agent's sessions can be under at once. Every call
+/// checks each of them for a halt.
 pub const STAYS_MAX: usize = 64;
 
 decision::stored! {
-    /// An agent's sessions under one guard.
+    /// The sessions of one agent under one named guard.
     #[derive(Copy, Default)]
     pub struct GuardMembership {
-        /// Sessions whose rows are there, ended ones too.
+        /// The number of sessions that have not been deleted, including ended ones.
         0 kept: u32,
+        /// The number of open sessions.
         1 open: u32,
-        /// When the last one ended.
+        /// The log time at which the last session ended.
         2 left_at: Option<Timestamp>,
     }
 }
 
 impl GuardMembership {
-    /// Says whether the agent was under the guard at a time, or has been since.
+    /// Returns whether the agent has been under the guard at any time since `at`.
     pub fn since(&self, at: Timestamp) -> bool {
         self.open > 0 || self.left_at.is_some_and(|left| left >= at)
     }
 }
 
 decision::stored! {
-    /// The first trip that a scope remembers.
+    /// The first trip that latched a scope.
     pub struct Latch {
+        /// The reason for the trip.
         0 reason: Reason,
+        /// The log time of the trip.
         1 at: Timestamp,
+        /// The session that tripped.
         2 session: SessionId,
     }
 }
 
 impl ScopeState {
-    /// Says whether a trip below this scope still stops what the scope stops by it.
+    /// Returns whether a trip in this scope has not been reset yet.
     pub fn is_latched(&self) -> bool {
         self.latch.is_some() || self.tripped > self.lifted.unwrap_or(0)
     }
 
-    /// One of the tripped sessions was reset: with the last one the scope goes on too.
+    /// Records that one tripped session was reset. Resetting the last one also clears the latch.
     pub fn reset_one(&mut self) {
         self.fewer_tripped();
-        // Whether it was one of those that a reset of the scope lifted is not known: another's trip must not be.
+        // It is unknown whether this session was one of the lifted ones. Assume that it was, so
+        // that another session's trip is never lifted by mistake.
         self.lifted = self
             .lifted
             .map(|lifted| lifted.saturating_sub(1))
@@ -91,7 +104,7 @@ impl ScopeState {
         }
     }
 
-    /// A tripped session's rows go; what it latched stays.
+    /// Records that a tripped session is deleted, and preserves its latch.
     pub fn lose_one(&mut self, latch: impl FnOnce() -> Latch) {
         if self.is_latched() && self.latch.is_none() {
             self.latch = Some(latch());
@@ -99,7 +112,7 @@ impl ScopeState {
         self.fewer_tripped();
     }
 
-    /// A session of the agent opens under a guard.
+    /// Records that a session of the agent was opened under a guard.
     pub fn enter(&mut self, guard: &GuardId) {
         let guards = self.guards.get_or_insert_default();
         let stay = guards.entry(guard.clone()).or_default();
@@ -107,7 +120,7 @@ impl ScopeState {
         stay.open = stay.open.saturating_add(1);
     }
 
-    /// It ends.
+    /// Records that a session under a guard ended.
     pub fn leave(&mut self, guard: &GuardId, now: Timestamp) {
         if let Some(stay) = self.guards.as_mut().and_then(|guards| guards.get_mut(guard)) {
             stay.open = stay.open.saturating_sub(1);
@@ -115,7 +128,7 @@ impl ScopeState {
         }
     }
 
-    /// Its rows go.
+    /// Records that a session under a guard was deleted.
     pub fn forget(&mut self, guard: &GuardId) {
         let Some(guards) = &mut self.guards else { return };
         if let Some(stay) = guards.get_mut(guard) {
@@ -127,13 +140,13 @@ impl ScopeState {
         }
     }
 
-    /// Lets the scope go on. Sessions that are tripped stay so, each for itself.
+    /// Clears the scope's latch. The sessions that have tripped stay tripped.
     pub fn reset(&mut self) {
         self.latch = None;
         self.lifted = Some(self.tripped).filter(|tripped| *tripped > 0);
     }
 
-    /// A tripped session's rows go, and it latched nothing above it.
+    /// Decrements the number of tripped sessions without changing the latch.
     pub fn fewer_tripped(&mut self) {
         self.tripped = self.tripped.saturating_sub(1);
         let lifted = self.lifted.map(|lifted| lifted.min(self.tripped));
@@ -142,7 +155,7 @@ impl ScopeState {
 }
 
 impl Session {
-    /// Whose tallies the session counts in.
+    /// Returns the scopes whose [`ScopeState`] counts this session.
     pub fn tallies(&self) -> Vec<AccountId> {
         let organization = self.organization.clone();
         let mut of = vec![

@@ -1,4 +1,4 @@
-//! A session: its counters, its latch, what it waits for.
+//! Sessions, with their counters, circuit breaker state and pending calls (section 14).
 
 use std::collections::BTreeMap;
 
@@ -13,86 +13,106 @@ use crate::row::cluster::Cluster;
 use crate::row::guard::BudgetScope;
 use crate::scope::AccountId;
 
-/// Sessions not heard from for three heartbeats of 30 s are stale (SP/1.0 §4.5).
+/// The time without activity after which a session is stale: three heartbeats of 30 seconds (SP/1.0
+/// §4.5).
 pub const SESSION_IDLE: DurationNs = DurationNs::from_secs(90);
-/// A stale session ends after this long.
+/// The time without activity after which a session ends.
 pub const SESSION_TTL: DurationNs = DurationNs::from_secs(24 * 3600);
-/// The same of one that its agent names: nobody ends those, and the name opens another one.
+/// The time without activity after which a session with a session key ends. It is shorter because
+/// clients rarely end such sessions, and the key simply opens a new one.
 pub const RUN_TTL: DurationNs = DurationNs::from_secs(3600);
-/// An ended session's rows are kept this long for late settlements and questions.
+/// How long an ended session is retained, for late reports and queries.
 pub const SESSION_KEPT: DurationNs = DurationNs::from_secs(3600);
-/// Those of one that an operator ended and its agent can name: a new run is no way around an operator.
+/// How long a session is retained if an operator ended it and it has a session key. During this
+/// time, the agent cannot evade the operator by registering with the key again.
 pub const RUN_KEPT: DurationNs = DurationNs::from_secs(24 * 3600);
-/// Rejected approvals that a session remembers: who asks the same once more is told, and no person.
+/// The number of rejected approvals that a session remembers, so that repeating a rejected call
+/// does not create a new approval request.
 pub const REJECTED_MAX: usize = 16;
-/// Tools whose windows are counted apart. An agent that invents names faster is counted as at its limit.
+/// The maximum number of tools with an open call window. A call to one more tool is treated as
+/// exceeding its window, so inventing tool names does not evade the limit.
 pub const WINDOW_TOOLS_MAX: usize = 256;
 
 decision::stored! {
+    /// One run of an agent.
     pub struct Session {
+        /// The agent's organization.
         0 organization: OrganizationId,
+        /// The agent that owns the session.
         1 agent: AgentId,
+        /// The status. See [`Session::at`] for how a session becomes stale.
         2 status: SessionStatus,
+        /// The log time of the registration.
         3 opened_at: Timestamp,
+        /// The log time of the last call, report or heartbeat.
         4 last_activity: Timestamp,
+        /// The metadata that the agent supplied at registration.
         5 metadata: BTreeMap<String, String>,
-        /// Calls that were allowed.
+        /// The number of allowed calls.
         6 total_calls: u64,
-        /// `total_calls` when a reset last cleared that limit.
+        /// The value of `total_calls` when a reset last cleared that limit.
         7 total_calls_base: u64,
-        /// When the first call since the session's start, or since a reset, was allowed.
+        /// The log time of the first allowed call, since the session was opened or its timeout was
+        /// reset.
         8 first_call_at: Option<Timestamp>,
+        /// The last allowed call.
         9 last_call: Option<LastCall>,
-        /// Calls a tool in its current window; at most `WINDOW_TOOLS_MAX` tools.
+        /// The calls in the current window of each tool, for at most [`WINDOW_TOOLS_MAX`] tools.
         10 windows: BTreeMap<ToolName, limits::Window>,
+        /// Set while the circuit breaker is tripped.
         11 trip: Option<Trip>,
-        /// The highest call number seen; 0 before the first.
+        /// The highest call number so far, or 0 before the first call.
         12 highest_call: u64,
-        /// The calls that wait for people: one where the session pauses, at most `OPEN_APPROVALS_MAX`.
+        /// The pending calls. There is one if the whole session pauses, and otherwise at most
+        /// `OPEN_APPROVALS_MAX`.
         13 waiting: Vec<Waiting>,
-        /// When it was ended; its rows go an hour later.
+        /// The log time at which the session ended. Its rows are deleted after
+        /// [`Session::retention`].
         14 ended_at: Option<Timestamp>,
-        /// Paused by an operator too: no approval's end lifts that.
+        /// Whether an operator paused the session. The end of an approval does not lift such a
+        /// pause.
         15 paused_by_operator: bool,
-        /// The named guard it runs under.
+        /// The named guard that the session registered under.
         16 guard: Option<GuardId>,
-        /// Its last allowed calls, as many as its guard's breakers look at.
+        /// The latest allowed calls, as many as the guard's breakers need.
         17 recent: Vec<RecentCall>,
-        /// Allowed calls within the sliding rate's span.
+        /// The allowed calls within the sliding rate window.
         18 rate: RateWindow,
+        /// The outcomes of the latest calls, for the error rate.
         19 outcomes: Outcomes,
-        /// Denials in a row.
+        /// The number of consecutive denials.
         20 denials: u32,
-        /// Tokens reported, in and out.
+        /// The input and output tokens that have been reported.
         21 tokens: u64,
-        /// What its settled calls cost in all.
+        /// The total cost of the settled calls.
         22 cost: NanoUsd,
-        /// The numbers of the calls in `recent`.
+        /// The call numbers of the calls in `recent`.
         23 recent_numbers: Vec<u64>,
-        /// Tickets that came with audit entries up to this sequence are void.
+        /// The audit sequence number up to which the session's tickets are void.
         24 tickets_void_to: u64,
-        /// The cluster-wide role that paused it: its organization does not resume it.
+        /// The cluster operator who paused the session. If this is set, a tenant cannot resume it.
         25 paused_by_provider: Option<String>,
-        /// What its loops are told by, where its guards look for any.
+        /// The state of loop detection, if a guard enables it.
         26 trail: Option<LoopState>,
-        /// Its agent's name for it, until the agent or its silence ends it.
+        /// The session key. It is cleared when the agent ends the session or the session times out.
         28 key: Option<SessionKey>,
-        /// The newest approvals that people rejected, at most `REJECTED_MAX`; none where there are none.
+        /// The latest rejected approvals, newest first, up to [`REJECTED_MAX`].
         29 rejected: Option<Vec<ApprovalId>>,
-        /// It stands for many runs that nobody tells apart: `Guard::for_many_runs`.
-        30 shared_session: Option<bool>,
-        /// What it has touched; none where that is nothing.
+        /// Whether many runs share this session, which disables loop detection and tripping.
+        30 shared_session: bool,
+        /// The session's labels, or `None` if it has none.
         31 labels: Option<Labels>,
     }
 
-    /// Which session an agent's own name stands for.
+    /// The index row that maps a session key to its session.
     pub struct Run {
+        /// The ID of the session.
         0 session: SessionId,
     }
 }
 
 impl Session {
-    /// A session with nothing done in it.
+    /// Creates a new, active session.
     pub fn opened(
         organization: OrganizationId,
         agent: AgentId,
@@ -124,7 +144,7 @@ impl Session {
             trail: None,
             key: None,
             rejected: None,
-            shared_session: None,
+            shared_session: false,
             labels: None,
             rate: RateWindow::default(),
             outcomes: Outcomes::default(),
@@ -133,11 +153,12 @@ impl Session {
             cost: NanoUsd::ZERO,
         }
     }
-}
-
-impl Session {
-    /// The session as the cluster's time shows it: an active one that was silent for too long is stale. Nobody has
-    /// written that down. Silence under an earlier leader does not count, nor while a call waits for people.
+    /// Returns the session as of the current log time, with the status `Stale` if it is active and
+    /// has been idle for too long.
+    ///
+    /// Staleness is computed on read, so it needs no write or audit entry. A session is not stale
+    /// while a call is pending. Idle time counts only from the start of the leader's term, so that
+    /// an outage does not make all sessions stale.
     #[must_use]
     pub fn at(self, cluster: &Cluster) -> Self {
         let Some(led) = cluster.led else {
@@ -154,7 +175,8 @@ impl Session {
         }
     }
 
-    /// How long it may be silent before it ends. What was paused waits for people.
+    /// Returns how long the session can be idle before it ends. A paused session always gets the
+    /// longer time, because it is waiting for a user.
     pub fn ttl(&self) -> DurationNs {
         match self.status {
             SessionStatus::Active | SessionStatus::Stale if self.key.is_some() => RUN_TTL,
@@ -162,7 +184,7 @@ impl Session {
         }
     }
 
-    /// How long its rows stay once it has ended.
+    /// Returns how long the session's rows are retained after it ends.
     pub fn kept(&self) -> DurationNs {
         match self.key {
             Some(_) => RUN_KEPT,
@@ -170,7 +192,7 @@ impl Session {
         }
     }
 
-    /// The account that a budget scope names for this session.
+    /// Returns the account that a budget scope selects for this session.
     pub fn account(&self, id: &SessionId, scope: BudgetScope) -> AccountId {
         match scope {
             BudgetScope::Session => AccountId::Session(id.clone()),
@@ -181,33 +203,48 @@ impl Session {
 }
 
 decision::stored! {
+    /// The state of a session.
     #[derive(Copy)]
     pub enum SessionStatus {
+        /// Calls are evaluated normally.
         0 Active,
+        /// An operator paused the session, or it is waiting for an approval.
         1 Paused,
+        /// The session has ended.
         2 Terminated,
+        /// The session missed its heartbeats. Its calls are denied until the agent registers again.
         3 Stale,
     }
 
-    /// The last call that was allowed, and how often it ran in a row.
+    /// The last allowed call of a session.
     pub struct LastCall {
+        /// The number of the call.
         0 call_number: u64,
+        /// The tool that it used.
         1 tool: ToolName,
+        /// The digest of its parameters.
         2 digest: Option<Digest>,
+        /// The number of times that it ran consecutively.
         3 repeats: u32,
-        /// It ended with `success = false`, or its error text held a known signal.
+        /// Whether it reported `success = false` or a known error signal.
         4 failed: bool,
     }
 
-    /// The circuit's latch: the first reason sticks.
+    /// The trip of a circuit breaker. Only the first trip is stored.
     pub struct Trip {
+        /// The reason for the trip.
         0 reason: Reason,
+        /// The log time of the trip.
         1 at: Timestamp,
+        /// The call that caused it, or 0 if the session was opened with its agent latched.
         2 call_number: u64,
     }
 
+    /// A call that is pending approval.
     pub struct Waiting {
+        /// The number of the call.
         0 call_number: u64,
+        /// The approval that it is waiting for.
         1 approval_id: ApprovalId,
     }
 }

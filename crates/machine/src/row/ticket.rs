@@ -1,30 +1,39 @@
-//! A ticket: a single-use authorization that goes with an ALLOW.
+//! Tickets, which are single-use authorizations that accompany an ALLOW (section 21).
 
 use decision::{Digest, SessionId, Timestamp, ToolName};
 
 decision::stored! {
-    /// What is kept of a ticket with its call.
+    /// A ticket, as it is stored with its call.
     pub struct Ticket {
-        /// Unguessable.
+        /// A random, unguessable ID.
         0 id: String,
+        /// The log time at which it was issued.
         1 issued_at: Timestamp,
+        /// The log time at which it expires.
         2 expires_at: Timestamp,
-        /// Of the guards that allowed the call; a change of any of them voids it.
+        /// The digest of the guards that allowed the call. Changing any of them voids the ticket.
         3 policy_digest: Digest,
-        /// Who used it.
+        /// The identity that redeemed the ticket.
         4 redeemed_by: Option<String>,
-        /// The halt epoch it was issued in; a halt above it since then voids it for good.
+        /// The halt epoch at issue. Any later halt that applies to the session voids the ticket
+        /// permanently.
         5 halt_epoch: u64,
-        /// The audit entry that it came with; a trip or a pause after that voids it for good.
+        /// The sequence number of the verdict's audit entry. A later trip or pause voids the ticket
+        /// permanently.
         6 sequence: u64,
     }
 
-    /// A ticket and what it is for: what is signed and handed to the agent.
+    /// A ticket and the call that it authorizes. The node signs this and sends it to the agent.
     pub struct Authorization {
+        /// The ticket.
         0 ticket: Ticket,
+        /// The session of the call.
         1 session: SessionId,
+        /// The number of the call.
         2 call_number: u64,
+        /// The tool that may run.
         3 tool: ToolName,
+        /// The digest of the parameters with which it may run.
         4 digest: Option<Digest>,
     }
 }

@@ -1,4 +1,7 @@
-//! Orders as the audit chain has them, checked again without a cluster: who signed, and that the entry says what was signed.
+//! Verifies the signed commands in an exported audit log, without a cluster.
+//!
+//! For each entry of an admin command, the verifier checks who signed the command and that the
+//! entry matches the signed text.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +14,10 @@ use decision::{Digest, Limit, hex};
 use crate::principal::PROBE_ORGANIZATION;
 use crate::row::Guard;
 
-/// What an entry says of the order that made it: some of the order's fields. None where no signed order makes such an entry.
+/// Reconstructs the fields of a signed command that its audit entry records. Returns `None` if no
+/// signed command produces such an entry.
+///
+/// This parses the entries' `detail` strings, so it must change together with them.
 pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
     let asked = |verb| {
         AdminCommand::new(verb)
@@ -40,7 +46,7 @@ pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
                 .with("meter", meter),
         },
         Kind::BudgetGranted => of_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
-        // What is left of an account without a limit does not show it.
+        // The entry of an unlimited account has no balances from which to derive the amount.
         Kind::Adjustment => match Detail::of(entry) {
             Ok(Detail::Limited {
                 limit: Limit::Unlimited,
@@ -85,40 +91,52 @@ pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
     })
 }
 
-/// A drill takes back its own halt, in an organization that nobody is of and under a name of that.
+/// Returns whether a release belongs to a drill, which releases its own halt without a signature.
+/// No certificate can have an identity in the drill's organization.
 pub(super) fn is_drill(name: &str, organization: &str) -> bool {
     organization == PROBE_ORGANIZATION && name.starts_with(&format!("org/{organization}/"))
 }
 
-/// The same in the order and in the entry, whose guard has the version that it got.
+/// Identifies a guard by its scope and digest. The version is left out, because it differs between
+/// the command and the stored guard.
 pub(super) fn named(scope: impl std::fmt::Display, guard: Guard) -> String {
     format!("{scope} {}", Guard { version: 0, ..guard }.digest())
 }
 
-/// Why an entry is not what a person ordered.
+/// The reason why an audit entry does not correspond to a valid signed command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignedCommandError {
-    #[error("nobody signed its order, which the cluster demanded then")]
+    /// The command has no signature, although one was required.
+    #[error("the command is not signed, although the cluster required signed commands at that time")]
     Unsigned,
-    #[error("its order cannot be read")]
-    Unreadable,
-    #[error("its order does not count: {0}")]
-    Unproven(#[from] SignatureError),
-    #[error("the order that was signed is another, or another person's, or for another cluster")]
-    Another,
-    #[error("its order is beyond the role or the organization of who gave it")]
-    NotTheirs,
-    #[error("who signed its order was revoked before")]
+    /// The signed command in the entry cannot be parsed.
+    #[error("the signed command is malformed")]
+    Malformed,
+    /// The signature or its certificate chain is invalid.
+    #[error("the command's signature is invalid: {0}")]
+    InvalidSignature(#[from] SignatureError),
+    /// The signature is valid, but does not cover this entry.
+    #[error("the signature is for a different command, user or cluster")]
+    Mismatch,
+    /// The user was not authorized to issue the command.
+    #[error("the user's role or organization does not permit the command")]
+    NotPermitted,
+    /// The signer was revoked earlier in the log.
+    #[error("the signer had been revoked")]
     Revoked,
-    #[error("its order was carried out before")]
-    Again,
+    /// The same signed command appears earlier in the log.
+    #[error("the signed command had already been executed")]
+    Replayed,
 }
 
-/// The orders of a chain, from its first entry on.
+/// Verifies the admin commands of an audit log. It must receive all entries in order, starting with
+/// the first.
 #[derive(Debug, Clone, Default)]
 pub struct SignedCommandVerifier {
-    /// Entries whose order its person signed, and those that stand on a node's word.
+    /// The number of entries whose command was signed by its user.
     pub signed: u64,
+    /// The number of entries whose command is unsigned, so that only a node attests to the user's
+    /// identity.
     pub vouched: u64,
     authorities: Option<TrustStore>,
     revoked: BTreeSet<String>,
@@ -126,17 +144,19 @@ pub struct SignedCommandVerifier {
 }
 
 impl SignedCommandVerifier {
+    /// Verifies the next entry.
+    ///
     /// # Errors
-    /// No node that follows the rules has made this entry.
+    /// Fails if a correct node could not have written this entry.
     pub fn push(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
         match (told(entry), &entry.signed_command) {
             (Some(told), Some(proof)) => self.signed(entry, &told, proof)?,
             (Some(told), None) => self.vouched(entry, &told)?,
             (None, Some(first)) if entry.kind == Kind::Genesis => {
                 let named = AdminCommand::parse(first).and_then(|order| TrustStore::of(&order));
-                self.authorities = Some(named.ok_or(SignedCommandError::Unreadable)?);
+                self.authorities = Some(named.ok_or(SignedCommandError::Malformed)?);
             }
-            (None, Some(_)) => return Err(SignedCommandError::Another),
+            (None, Some(_)) => return Err(SignedCommandError::Mismatch),
             (None, None) => {}
         }
         match entry.kind {
@@ -153,24 +173,24 @@ impl SignedCommandVerifier {
             return Err(SignedCommandError::Unsigned);
         }
         if self.authorities.is_some() && !is_theirs(entry, told) {
-            return Err(SignedCommandError::NotTheirs);
+            return Err(SignedCommandError::NotPermitted);
         }
         self.vouched = self.vouched.saturating_add(1);
         Ok(())
     }
 
     fn signed(&mut self, entry: &Entry, told: &AdminCommand, proof: &str) -> Result<(), SignedCommandError> {
-        let proof = Proof::parse(proof).ok_or(SignedCommandError::Unreadable)?;
-        let (last, _) = proof.signed.last().ok_or(SignedCommandError::Unreadable)?;
+        let proof = Proof::parse(proof).ok_or(SignedCommandError::Malformed)?;
+        let (last, _) = proof.signed.last().ok_or(SignedCommandError::Malformed)?;
         let next = TrustStore::of(&last.order);
         let judges = TrustStore::judges(self.authorities.as_ref(), next.as_ref());
         let marks = judges.map(|judge| judge.check(&proof)).reduce(Result::and);
         let marks = marks.ok_or(SignatureError::Untrusted)??;
         if !is_of(entry, told, last) {
-            return Err(SignedCommandError::Another);
+            return Err(SignedCommandError::Mismatch);
         }
         if !is_theirs(entry, told) {
-            return Err(SignedCommandError::NotTheirs);
+            return Err(SignedCommandError::NotPermitted);
         }
         if marks
             .iter()
@@ -182,7 +202,7 @@ impl SignedCommandVerifier {
         // What has no request id is recorded again where its answer was lost.
         let once = Digest::sha256(format!("{last}{told}").as_bytes());
         if !entry.request_id.is_empty() && !self.carried_out.insert(once) {
-            return Err(SignedCommandError::Again);
+            return Err(SignedCommandError::Replayed);
         }
         self.authorities = next.or(self.authorities.take());
         self.signed = self.signed.saturating_add(1);

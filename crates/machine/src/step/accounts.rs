@@ -1,5 +1,8 @@
-//! Money: an account is granted, held, settled and released along the whole path at once, or not at all.
-//! Available is granted − spent − held; nothing is derived twice.
+//! Budget checks, holds and settlement (section 11).
+//!
+//! A call is charged to every account on its path: those of its session, its named guards, its
+//! agent and its organization. A hold or settlement changes all of them or none. The available
+//! amount is never stored; it is always computed as limit − spent − held.
 
 use audit::{Detail, Entry, Kind};
 use decision::facts::{Mode, Shortfall};
@@ -8,28 +11,31 @@ use decision::{GuardId, Limit, NanoUsd, Reason, Timestamp};
 use crate::command::{PreExec, Principal, Request};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::path::GuardPath;
+use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::hold::Metered;
 use crate::row::meter::CALL_TOKENS_MAX;
-use crate::row::reply::{Refusal, Reply};
+use crate::row::reply::Reply;
 use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled};
 use crate::scope::AccountId;
 use crate::step::meters::MeterShortfall;
 
-/// The accounts a call draws on, innermost first, and which of them would not bear it.
+/// The accounts that a call is charged to, innermost first, and the result of checking whether they
+/// cover it.
 pub(crate) struct Accounts {
     accounts: Vec<Record<Account>>,
-    /// The place in `accounts` of the one that the guard's budget scope names, or of its slice.
+    /// The index in `accounts` of the session's own account (selected by the guard's budget scope),
+    /// or of the allocation that pays for it.
     own: Option<usize>,
     own_id: AccountId,
     denied: Option<String>,
     observed: Option<String>,
     pub organization_exceeded: bool,
-    /// What the call holds where it is allowed.
+    /// The amount that the call holds if it is allowed.
     pub hold: NanoUsd,
     metered: Metered,
-    /// The meters that do not bear it, and whether that is enforced.
+    /// The meters that do not cover the call, each with the mode in which it applies.
     short: Vec<(MeterShortfall, Mode)>,
-    /// What the meters of the own account lack.
+    /// The largest shortfall among the meters of the session's own account.
     pub own_meter: Option<Shortfall>,
 }
 
@@ -61,7 +67,8 @@ impl Accounts {
         for (id, mode) in accounts_above(session, path, &own_id) {
             accounts.draw(turn, call, id, mode)?;
         }
-        // A trip in a session stops what runs below its guard, and not what runs beside it.
+        // A trip blocks the sessions under the descendants of its guard, but not the other sessions
+        // under the same guard.
         let own_guard = session.guard.as_ref();
         for (guard, by) in path.named().rev().filter(|(guard, _)| Some(*guard) != own_guard) {
             let of = AccountId::Guard(session.organization.clone(), guard.clone());
@@ -69,14 +76,14 @@ impl Accounts {
                 accounts.stop(guard.as_str().to_owned(), by.mode);
             }
         }
-        // A guard named by the caller that is not on the path is refused like one that is used up.
+        // A claimed guard that is not on the path is treated like an exhausted one.
         if let Some(claimed) = call.parent_guard.as_ref().filter(|claimed| !path.has(claimed)) {
             accounts.stop(claimed.clone(), Mode::Enforce);
         }
         Ok(accounts)
     }
 
-    /// Takes one account onto the path, where it is there.
+    /// Adds an account to the path if it exists, and checks its limit and meters.
     fn draw(
         &mut self,
         turn: &ApplyContext<'_>,
@@ -90,20 +97,23 @@ impl Accounts {
             return Ok(());
         };
         let is_own = id == self.own_id;
-        // R5 and R5b ask whether the session's own account bears it, and a person may lift them; an account that
-        // others share answers for itself, whosever own it is.
+        // Rules R5 and R5b check a session account, and an approver can override them. A shared
+        // account is always checked here, even if it is the session's own.
         let left_to_r5 = is_own && matches!(id, AccountId::Session(_));
         let payer = self.slice_that_pays(&account);
         let is_suspended = account.limit == Limit::Suspended;
         let is_short = match payer {
-            // Naming a guard never loosens.
+            // A second allocation from the same source must cover the call too, so that registering
+            // under a guard never loosens a limit.
             Some(_) if account.allocation.is_some() => !bears(&account, self.hold),
-            // What it gave its slices it no longer has: its limit was lowered, or a report went beyond it.
+            // The source no longer covers its allocations if its limit was lowered or a report
+            // overdrew it.
             Some(_) => is_suspended || account.overdraft() > NanoUsd::ZERO,
             None => !fits(&account, self.hold) || !(left_to_r5 || bears(&account, self.hold)),
         };
         if is_short {
-            // Nothing behind a slice would stop the call.
+            // An allocation is enforced even in observe mode, because no account behind it would
+            // stop the call.
             let is_firm = is_suspended || account.allocation.is_some();
             self.refuse(&id, shown(&id), if is_firm { Mode::Enforce } else { mode });
         }
@@ -126,14 +136,15 @@ impl Accounts {
         Ok(())
     }
 
-    /// The place of the slice that stands in for an account, and for that account's other slices: each nano is counted once.
+    /// Returns the index of the allocation that pays in place of this account. It also pays in
+    /// place of other allocations from the same source, so that nothing is charged twice.
     fn slice_that_pays(&self, account: &Record<Account>) -> Option<usize> {
         let source = account.allocation.as_ref().map_or(&account.id, |allocation| &allocation.of);
         let pays = |drawn: &Record<Account>| drawn.allocation.as_ref().is_some_and(|allocation| allocation.of == *source);
         self.accounts.iter().position(pays)
     }
 
-    /// Q1, Q2: an account does not bear the call.
+    /// Records that an account does not cover the call (rules Q1 and Q2).
     fn refuse(&mut self, id: &AccountId, name: String, mode: Mode) {
         match id {
             AccountId::Organization(_) => self.organization_exceeded = true,
@@ -141,7 +152,8 @@ impl Accounts {
         }
     }
 
-    /// The meter that a reason is about; none where its account's own limit would deny the call in any period.
+    /// Returns the meter that caused a denial. It is `None` if the account's total limit would deny
+    /// the call in any period.
     pub fn meter_behind(&self, reason: &Reason) -> Option<&MeterShortfall> {
         let short = self.enforced_short().find(|short| match reason {
             Reason::BudgetExhausted | Reason::BudgetOverrun => short.account == self.own_id,
@@ -155,18 +167,18 @@ impl Accounts {
             .then_some(short)
     }
 
-    /// The tokens that the call holds where it is allowed.
+    /// Returns the tokens that the call holds if it is allowed.
     pub fn tokens(&self) -> u64 {
         self.metered.tokens_held.unsigned_abs()
     }
 
-    /// When every meter will bear the call; none where one never does.
+    /// Returns the time from which all meters will cover the call, or `None` if one never will.
     pub fn meters_bear_at(&self) -> Option<Timestamp> {
         self.enforced_short()
             .try_fold(Timestamp::ZERO, |latest, short| Some(latest.max(short.until?)))
     }
 
-    /// The first meter that does not bear the call, in words; one that is enforced goes first.
+    /// Describes the first meter that does not cover the call, preferring enforced ones.
     pub fn exceeded_meter(&self) -> Option<&str> {
         let (short, _) = self.short.iter().min_by_key(|(_, mode)| *mode)?;
         Some(&short.words)
@@ -178,7 +190,7 @@ impl Accounts {
             .filter_map(|(short, mode)| (*mode == Mode::Enforce).then_some(short))
     }
 
-    /// Q1: the first that stops the call, of those that enforce and of those that observe.
+    /// Records the first guard or account that blocks the call, separately for each mode (rule Q1).
     fn stop(&mut self, name: String, mode: Mode) {
         match mode {
             Mode::Enforce => self.denied.get_or_insert(name),
@@ -186,26 +198,29 @@ impl Accounts {
         };
     }
 
-    /// Says whether open holds are all that the own account lacks.
+    /// Returns whether the session's own account would cover the call if all open holds were
+    /// released.
     pub fn own_waits_for_holds(&self) -> bool {
         self.own()
             .is_some_and(|own| is_borne_without_holds(own, self.hold))
     }
 
-    /// Says whether nothing would be left of the own account where every open hold came back.
+    /// Returns whether the session's own account would be empty even if all open holds were
+    /// released.
     pub fn own_is_spent(&self) -> bool {
         let left = self.own().map(without_holds).and_then(|own| own.available());
         left.is_some_and(|left| left <= NanoUsd::ZERO)
     }
 
-    /// The same of every account on the path, where none is suspended or missing.
+    /// Returns whether some account does not cover the call, and each such account would if all
+    /// open holds were released.
     pub fn shared_wait_for_holds(&self) -> bool {
         let short = |account: &&Record<Account>| !bears(account, self.hold);
         let mut short = self.accounts.iter().filter(short).peekable();
         short.peek().is_some() && short.all(|account| is_borne_without_holds(account, self.hold))
     }
 
-    /// The account R5 is about.
+    /// Returns the session's own account, which rule R5 checks.
     pub fn own(&self) -> Option<&Account> {
         self.own
             .and_then(|place| self.accounts.get(place))
@@ -216,17 +231,18 @@ impl Accounts {
         self.own().and_then(Account::available)
     }
 
-    /// Q1: the first account above the session and below the organization that would not bear the hold.
+    /// Returns the first enforced guard or account below the organization that blocks the call
+    /// (rule Q1).
     pub fn denied_ancestor(&self) -> Option<&str> {
         self.denied.as_deref()
     }
 
-    /// Q1: the same among those whose guard only observes.
+    /// Returns the first guard or account in observe mode that would block the call (rule Q1).
     pub fn observed_ancestor(&self) -> Option<&str> {
         self.observed.as_deref()
     }
 
-    /// Takes an allowed call's hold from every account on its path.
+    /// Reserves an allowed call's hold on every account on its path.
     pub fn hold(
         &mut self,
         turn: &mut ApplyContext<'_>,
@@ -268,7 +284,8 @@ impl Accounts {
     }
 }
 
-/// Whose accounts a session draws on, innermost first, and whether what they say is enforced.
+/// Iterates over the accounts that a session is charged to, innermost first, with the mode in which
+/// each applies.
 fn accounts_above<'p>(
     session: &'p Record<Session>,
     path: &'p GuardPath,
@@ -277,7 +294,8 @@ fn accounts_above<'p>(
     let organization = &session.organization;
     let of_guard =
         |(guard, by): (&GuardId, &Guard)| (AccountId::Guard(organization.clone(), guard.clone()), by.mode);
-    // A guard that only observes does so with the account it has; an organization's is nobody's own.
+    // Observe mode extends to the session's own account, but an organization's account is always
+    // enforced.
     let whole = |id: AccountId| match &id {
         AccountId::Organization(_) => (id, Mode::Enforce),
         _ if id == *own && !path.enforces_own_account() => (id, Mode::Observe),
@@ -289,7 +307,7 @@ fn accounts_above<'p>(
         .chain([whole(agent), whole(AccountId::Organization(organization.clone()))])
 }
 
-/// Guards go by their id, other accounts by their scope.
+/// Returns an account's name in a denial reason: the ID for a guard, and the full scope otherwise.
 fn shown(id: &AccountId) -> String {
     match id {
         AccountId::Guard(_, guard) => guard.as_str().to_owned(),
@@ -301,12 +319,12 @@ fn shown_meter(short: &MeterShortfall) -> String {
     format!("{}#{}", shown(&short.account), short.name)
 }
 
-/// The account that the guard's budget scope names.
+/// Returns the session's own account, which the guard's budget scope selects.
 pub(crate) fn own_account(guard: &Guard, session: &Record<Session>) -> AccountId {
     session.account(&session.id, guard.budget_scope)
 }
 
-/// What is left in a session's own account; none where it has no limit.
+/// Returns the available amount of the session's own account, or `None` if there is no limit.
 pub(crate) fn own_available(
     turn: &ApplyContext<'_>,
     path: &GuardPath,
@@ -316,29 +334,29 @@ pub(crate) fn own_available(
     Ok(account.as_ref().and_then(Account::available))
 }
 
-/// An amount below zero would lift every limit it meets. The edge refuses it; so does this.
-pub(crate) fn not_negative(field: &str, amount: Option<NanoUsd>) -> Result<(), Refusal> {
+/// Rejects a negative amount, which would offset any limit. The API layer performs the same check.
+pub(crate) fn not_negative(field: &str, amount: Option<NanoUsd>) -> Result<(), InvalidError> {
     match amount {
-        Some(amount) if amount.is_negative() => {
-            Err(Refusal::Invalid(format!("{field} must not be below zero")))
-        }
+        Some(amount) if amount.is_negative() => Err(InvalidError::Negative(field.to_owned())),
         Some(_) | None => Ok(()),
     }
 }
 
-/// An exact fit passes; an account with nothing left bears nothing, not even a free call.
+/// Returns whether the account covers a hold. An exact fit is enough, but an empty account does not
+/// cover even a free call.
 pub(crate) fn bears(account: &Account, hold: NanoUsd) -> bool {
     account
         .available()
         .is_none_or(|left| Shortfall::check(left.nanos(), hold.nanos()).is_none())
 }
 
-/// The same where every open hold came back.
+/// Returns whether a limited account would cover a hold if all open holds were released.
 fn is_borne_without_holds(account: &Account, hold: NanoUsd) -> bool {
     account.granted().is_some() && bears(&without_holds(account), hold)
 }
 
-/// What its slices have, no settlement brings back.
+/// Returns the account as it would be without open holds. Allocations stay reserved, because no
+/// settlement releases them.
 fn without_holds(account: &Account) -> Account {
     Account {
         spent: account.spent,
@@ -347,23 +365,24 @@ fn without_holds(account: &Account) -> Account {
     }
 }
 
-/// What would not fit into the account's sums is denied, whatever its limit.
+/// Returns whether the account's sums can take the hold without overflowing. If not, the call is
+/// denied regardless of the limit.
 pub(crate) fn fits(account: &Account, hold: NanoUsd) -> bool {
     let used = account.spent.checked_add(account.held);
     used.and_then(|used| used.checked_add(hold)).is_some()
 }
 
-/// What closing or part-settling a hold does to it.
+/// A charge against a hold.
 #[derive(Clone, Copy)]
 pub(crate) enum Settle {
-    /// Charges a part; the rest stays held.
+    /// Charges part of the cost. The rest stays held.
     Part(NanoUsd),
-    /// Charges this much on top of what was charged, and frees the rest.
+    /// Charges this amount in addition to earlier charges, and releases the rest.
     Close(NanoUsd),
 }
 
-/// Moves a settlement along the hold's whole path; false where a sum would not fit, and nothing is moved.
-/// `estimated` is what it adds to the part that no agent reported.
+/// Applies a settlement to all accounts of a hold. `estimated` is added to their estimated spend.
+/// Returns false, and changes nothing, if a sum would be out of range.
 pub(crate) fn settle(
     turn: &mut ApplyContext<'_>,
     hold: &mut Hold,
@@ -380,12 +399,14 @@ pub(crate) fn settle(
         if let Some(source) = hold.returned_to(id, &account) {
             account = turn.require(source)?;
         }
-        // It became a slice while the call held nothing of it: its source is charged, and must not be again at the return.
+        // The account became an allocation after this hold was taken. Its source is charged
+        // directly, and would be charged again when the allocation is returned.
         if account.allocation.as_deref().is_some_and(|allocation| !hold.is_of(allocation)) {
             continue;
         }
         let overdraft = account.overdraft();
-        // A late report may give back what time has charged, but not what a correction gave back already.
+        // A late report can refund the charge made at expiry, but must not make the spend negative
+        // if an adjustment has already refunded it.
         let spent = account.spent.checked_add(charge);
         let Some(spent) = spent.filter(|spent| !spent.is_negative()) else {
             return Ok(false);
@@ -398,7 +419,8 @@ pub(crate) fn settle(
             .as_ref()
             .filter(|_| account.overdraft() != overdraft)
         {
-            // Nobody has to return a slice: its source holds its overdraft from now on.
+            // An allocation may never be returned, so its overdraft is held on the source
+            // immediately.
             let mut source = turn.require::<Account>(&allocation.of)?;
             let more = account.overdraft().saturating_sub(overdraft);
             if source.held.checked_add(more).is_none() {
@@ -418,7 +440,7 @@ pub(crate) fn settle(
     Ok(true)
 }
 
-/// What the unsettled policy charges for a hold that nobody closed.
+/// Returns the amount to charge for a hold that expires.
 pub(crate) fn unsettled_charge(hold: &Hold) -> NanoUsd {
     match hold.unsettled {
         Unsettled::Charge => hold.open,
@@ -426,7 +448,7 @@ pub(crate) fn unsettled_charge(hold: &Hold) -> NanoUsd {
     }
 }
 
-/// Opens an account with a guard's budget, where there is a budget and no account yet.
+/// Creates an account with a guard's budget, unless there is no budget or the account exists.
 pub(crate) fn open(turn: &mut ApplyContext<'_>, id: AccountId, budget: Option<NanoUsd>) -> Result<(), Fault> {
     if let Some(budget) = budget
         && turn.rows.account(&id)?.is_none()
@@ -436,7 +458,8 @@ pub(crate) fn open(turn: &mut ApplyContext<'_>, id: AccountId, budget: Option<Na
     Ok(())
 }
 
-/// Says whether an account has more to give than before; one that was not there had nothing, or no limit.
+/// Returns whether a change makes more money available. A missing account counts as empty, or as
+/// unlimited if `was_unlimited` is set.
 fn is_raised(before: Option<&Account>, after: &Account, was_unlimited: bool) -> bool {
     let before = before.map(|before| before.available());
     match (before.or(was_unlimited.then_some(None)), after.available()) {
@@ -447,12 +470,12 @@ fn is_raised(before: Option<&Account>, after: &Account, was_unlimited: bool) -> 
     }
 }
 
-/// What an entry says is left of an account.
+/// Returns the balance to record in an audit entry, which is zero for an unlimited account.
 pub(crate) fn left(account: &Account) -> NanoUsd {
     account.available().unwrap_or(NanoUsd::ZERO)
 }
 
-/// An operator's word about an account.
+/// The fields that all admin commands on an account have in common.
 pub(crate) struct Order<'o> {
     pub by: &'o Principal,
     pub account: &'o AccountId,
@@ -461,7 +484,7 @@ pub(crate) struct Order<'o> {
     pub kind: Kind,
 }
 
-/// The order of a command about money: they all have these fields.
+/// Builds an [`AccountCommand`] from a command that has these fields.
 macro_rules! order {
     ($command:ident, $kind:expr) => {
         Order {
@@ -476,7 +499,8 @@ macro_rules! order {
 pub(crate) use order;
 
 impl Order<'_> {
-    /// What every order about money is: in reach, and carried out once. `act` gets its entry, to fill in and record.
+    /// Checks that the caller may access the account, and then runs `act` at most once per request
+    /// ID. `act` receives the audit entry to complete and record.
     pub fn once(
         &self,
         turn: &mut ApplyContext<'_>,
@@ -486,7 +510,7 @@ impl Order<'_> {
             AccountId::Session(session) => turn.session_in_reach(self.by, session)?.organization.clone(),
             AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => of.clone(),
         };
-        turn.reaches(self.by, Some(&organization), || self.account.to_string())?;
+        turn.reaches(self.by, Some(&organization), || AccessError::Scope(self.account.clone().into()))?;
         let entry = Entry {
             organization_id: organization.as_str().to_owned(),
             ..turn.order(self.kind, self.by, self.request, self.justification)
@@ -496,25 +520,18 @@ impl Order<'_> {
         })
     }
 
-    /// The account, where the order needs one.
+    /// Loads the account, which must exist.
     pub fn find(&self, turn: &ApplyContext<'_>) -> ApplyResult<Record<Account>> {
-        let none = || {
-            format!(
-                "{} has no account: set its budget first, to an amount or to unlimited",
-                self.account
-            )
-        };
-        Ok(turn
-            .find(self.account)?
-            .ok_or_else(|| Refusal::NotFound(none()))?)
+        let account = turn.find(self.account)?;
+        Ok(account.ok_or_else(|| NotFoundError::Account(self.account.clone()))?)
     }
 
-    /// Says whether a tenant speaks of its organization's own account.
+    /// Returns whether a tenant is changing its own organization's account.
     pub fn is_tenants_own(&self) -> bool {
         matches!(self.account, AccountId::Organization(_)) && self.by.organization.is_some()
     }
 
-    /// The one way for an operator to change an account's limit, or what it has spent.
+    /// Changes an account's limit or spend. All admin commands that do so go through this function.
     pub fn carry_out(
         self,
         turn: &mut ApplyContext<'_>,
@@ -522,19 +539,17 @@ impl Order<'_> {
     ) -> ApplyResult {
         self.once(turn, |turn, entry| {
             let before = turn.rows.account(self.account)?;
-            // It would be money that its source never gave, or never gets back.
+            // Changing an allocation would create money that its source never gave, or destroy
+            // money that it should get back.
             if before.as_ref().is_some_and(|account| account.allocation.is_some()) {
-                return Err(
-                    Refusal::Precondition(format!("{} is an allocation: return it first", self.account)).into(),
-                );
+                return Err(PreconditionError::IsAllocation(self.account.clone()).into());
             }
             let mut after = change(before.clone())?;
             after.add_estimated(NanoUsd::ZERO);
             let own = self.is_tenants_own();
             let was_unlimited = turn.cluster.allow_unbudgeted_organizations;
             if own && is_raised(before.as_ref(), &after, was_unlimited) {
-                let what = format!("{}: only the cluster's operators raise it", self.account);
-                return Err(turn.permission_denied(self.by, what));
+                return Err(turn.permission_denied(self.by, AccessError::RaisesBudget(self.account.clone())));
             }
             let entry = Entry {
                 budget_before: before.as_ref().map_or(NanoUsd::ZERO, left),

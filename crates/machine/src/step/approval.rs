@@ -1,4 +1,6 @@
-//! Approvals: a HITL verdict asks people; their decision releases exactly one call, once, or never.
+//! The life cycle of approvals (section 15).
+//!
+//! A HITL verdict opens an approval. An approval allows at most one call, at most once.
 
 use audit::{Entry, Kind};
 use decision::labels::Findings;
@@ -9,8 +11,9 @@ use crate::command::PreExec;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
+use crate::refusal::NotFoundError;
 use crate::row::approval::Metering;
-use crate::row::reply::{ApprovalReply, Refusal};
+use crate::row::reply::ApprovalReply;
 use crate::row::{
     Approval, ApprovalStatus, Call, Fault, Key, PauseScope, Phase, Record, SESSION_KEPT, Session,
     SessionStatus, Timer, Waiting,
@@ -18,17 +21,13 @@ use crate::row::{
 use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, see_nonce};
 
-/// Reads an approval that an order names.
+/// Loads the approval that a command refers to.
 pub(crate) fn named(turn: &ApplyContext<'_>, id: &ApprovalId) -> ApplyResult<Record<Approval>> {
     let found = turn.find(id)?;
-    Ok(found.ok_or_else(|| absent(id))?)
+    Ok(found.ok_or_else(|| NotFoundError::Approval(id.clone()))?)
 }
 
-pub(crate) fn absent(id: &ApprovalId) -> Refusal {
-    Refusal::NotFound(format!("no approval {id}"))
-}
-
-/// Opens the approval of a call that was answered with HITL; the session or only the call waits for it.
+/// Opens an approval for a call that got HITL, and pauses the session if its guard requires that.
 pub(crate) fn open(
     turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -81,7 +80,7 @@ pub(crate) fn open(
     Some(id)
 }
 
-/// Writes an approval, and tells whoever follows it.
+/// Saves an approval and notifies the streams that watch it.
 pub(crate) fn save(turn: &mut ApplyContext<'_>, approval: Record<Approval>) {
     turn.emit(Event::Approval {
         session: approval.session.clone(),
@@ -90,7 +89,7 @@ pub(crate) fn save(turn: &mut ApplyContext<'_>, approval: Record<Approval>) {
     turn.save(approval);
 }
 
-/// Ends an approval: its timer gives way to that of its removal.
+/// Gives an approval a final status, and replaces its expiry timer with one for its removal.
 pub(crate) fn finish(turn: &mut ApplyContext<'_>, mut approval: Record<Approval>, status: ApprovalStatus) {
     let id = approval.id.clone();
     turn.disarm(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
@@ -99,8 +98,8 @@ pub(crate) fn finish(turn: &mut ApplyContext<'_>, mut approval: Record<Approval>
     save(turn, approval);
 }
 
-/// The session no longer waits for this call; it goes on unless something else holds it. Its silence counts from here:
-/// it had been told to wait.
+/// Removes a call from the session's pending calls, and resumes the session unless something else
+/// pauses it. Its idle time restarts, because the agent was told to wait.
 fn stop_waiting(turn: &ApplyContext<'_>, session: &mut Session, call_number: u64) {
     session
         .waiting
@@ -113,7 +112,7 @@ fn stop_waiting(turn: &ApplyContext<'_>, session: &mut Session, call_number: u64
     }
 }
 
-/// The held call never runs: its nonce, and its successor's, are spent.
+/// Cancels a pending call permanently, and marks its nonce and its successor's as used.
 pub(crate) fn cancel_call(
     turn: &mut ApplyContext<'_>,
     session: &mut Session,
@@ -133,7 +132,8 @@ pub(crate) fn cancel_call(
     Ok(())
 }
 
-/// The call runs on this approval: the approval is used up with the ALLOW it made.
+/// Uses up an approval for an allowed call. If that is not the original call, the original is
+/// canceled.
 pub(crate) fn consume(
     turn: &mut ApplyContext<'_>,
     session: &mut Session,
@@ -149,7 +149,7 @@ pub(crate) fn consume(
     Ok(())
 }
 
-/// The questions that a pause asked and nobody answered, where it is released: nothing stands behind them any more.
+/// Returns the undecided approvals that a pause requested, if no pause or halt applies any longer.
 pub(crate) fn passed(
     turn: &ApplyContext<'_>,
     session: &Record<Session>,
@@ -171,7 +171,7 @@ pub(crate) fn passed(
     Ok(passed)
 }
 
-/// Takes such questions back: their calls are decided anew.
+/// Withdraws approvals from a released pause, so that their calls are evaluated again.
 pub(crate) fn withdraw(
     turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -185,7 +185,8 @@ pub(crate) fn withdraw(
     Ok(())
 }
 
-/// The call was denied for the time being: no nonce is spent, and the same request is decided anew.
+/// Turns a pending call into a transient denial. Its nonce stays unused, so the same request can be
+/// evaluated again.
 fn take_back(turn: &mut ApplyContext<'_>, session: &mut Session, approval: &Approval) -> Result<(), Fault> {
     stop_waiting(turn, session, approval.call_number);
     let mut call = turn.require::<Call>(&(approval.session.clone(), approval.call_number))?;
@@ -194,7 +195,7 @@ fn take_back(turn: &mut ApplyContext<'_>, session: &mut Session, approval: &Appr
     Ok(())
 }
 
-/// Every call of the session that waits never runs: an operator resumed or ended the session.
+/// Cancels all pending calls of a session, when it is resumed by an operator or ends.
 pub(crate) fn cancel_all(turn: &mut ApplyContext<'_>, session: &mut Session) -> Result<(), Fault> {
     for waiting in session.waiting.clone() {
         let approval = turn.require::<Approval>(&waiting.approval_id)?;
@@ -204,7 +205,7 @@ pub(crate) fn cancel_all(turn: &mut ApplyContext<'_>, session: &mut Session) -> 
     Ok(())
 }
 
-/// Log time has reached its end: a decision of its own, with an entry of its own.
+/// Expires an approval and records that in the audit log.
 pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), Fault> {
     let found = turn.find::<Approval>(id)?;
     let Some(approval) = found.filter(|approval| !approval.status.is_over()) else {
@@ -223,7 +224,7 @@ pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(),
     Ok(())
 }
 
-/// Forgets an approval that has been over for long enough.
+/// Deletes a finished approval at the end of its retention period.
 pub(crate) fn forget(turn: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), Fault> {
     if let Some(approval) = turn.find::<Approval>(&id)? {
         turn.unmark(Key::ApprovalOf(approval.organization.clone(), id.clone()));
@@ -232,7 +233,7 @@ pub(crate) fn forget(turn: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), 
     Ok(())
 }
 
-/// An approval as it now stands.
+/// Returns the reply that describes an approval's current state.
 pub(crate) fn reply(turn: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> ApprovalReply {
     ApprovalReply {
         id: approval.id.clone(),
@@ -243,7 +244,7 @@ pub(crate) fn reply(turn: &ApplyContext<'_>, approval: &Record<Approval>, sequen
     }
 }
 
-/// An entry about an approval.
+/// Returns an audit entry for an approval.
 pub(crate) fn entry(turn: &ApplyContext<'_>, kind: Kind, approval: &Record<Approval>) -> Entry {
     let digest = approval.digest.map(|digest| digest.as_bytes().to_vec());
     Entry {

@@ -1,5 +1,7 @@
-//! What a session's calls are counted by: what an allowed call moves, how near that brings the session to its
-//! limits, and the latch of its circuit.
+//! A session's counters and its circuit breaker (section 12).
+//!
+//! Allowed calls and reports update the counters. The counters determine the warnings on an ALLOW
+//! and whether the circuit breaker trips.
 
 use audit::{Entry, Kind};
 use decision::breaker::loops::CurrentCall;
@@ -16,7 +18,7 @@ use crate::row::{
 };
 use crate::scope::AccountId;
 
-/// What the breakers compare a call by.
+/// Returns the view of a call that the pattern detectors compare.
 pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
     Candidate {
         tool: &call.tool,
@@ -25,7 +27,7 @@ pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
     }
 }
 
-/// The same for what tells a loop by its results.
+/// Returns the view of a call that result-aware loop detection uses.
 pub(crate) fn asking(session: &Session, call: &PreExec, breakers: &Breakers) -> CurrentCall {
     let same_tool = session
         .last_call
@@ -39,13 +41,13 @@ pub(crate) fn asking(session: &Session, call: &PreExec, breakers: &Breakers) -> 
     )
 }
 
-/// The last allowed call, where this one is identical with it.
+/// Returns the last allowed call if it has the same tool and parameters as this one.
 pub(crate) fn identical<'s>(session: &'s Session, call: &PreExec) -> Option<&'s LastCall> {
     let last = session.last_call.as_ref();
     last.filter(|last| last.tool == call.tool && last.digest == call.digest)
 }
 
-/// The counters an allowed call moves.
+/// Updates the counters for an allowed call.
 pub(crate) fn count(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
     session.total_calls = session.total_calls.saturating_add(1);
     session.first_call_at = session.first_call_at.or(Some(now));
@@ -89,7 +91,7 @@ fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Ti
     *counted = counted.at(now, window.duration).counted();
 }
 
-/// Keeps as many of the last calls as the breakers look at.
+/// Appends a call to the recent calls, and retains only the last `needed`.
 fn remember_recent(session: &mut Session, call: &PreExec, needed: usize) {
     session.recent.push(RecentCall {
         tool: call.tool.clone(),
@@ -104,7 +106,8 @@ fn remember_recent(session: &mut Session, call: &PreExec, needed: usize) {
     session.recent_numbers.drain(..over);
 }
 
-/// Q4: the tool's window is full, or there is no room to count one more tool apart.
+/// Returns whether the tool's window is full, or too many tools already have open windows (rule
+/// Q4).
 pub(crate) fn window_exceeded(session: &Session, call: &PreExec, window: Window, now: Timestamp) -> bool {
     let open = |session: &Session| {
         let windows = session.windows.values();
@@ -118,7 +121,7 @@ pub(crate) fn window_exceeded(session: &Session, call: &PreExec, window: Window,
     }
 }
 
-/// How long a full rate or window stays full.
+/// Returns the time until a full rate or window accepts another call.
 pub(crate) fn retry_after(
     guard: &Guard,
     session: &Session,
@@ -136,7 +139,7 @@ pub(crate) fn retry_after(
     }
 }
 
-/// The limits that are used up beyond the guard's `warn_at`.
+/// Returns the limits whose use has reached the guard's `warn_at` fraction.
 pub(crate) fn warnings(
     guard: &Guard,
     session: &Session,
@@ -183,7 +186,7 @@ pub(crate) fn warnings(
         .collect()
 }
 
-/// What later calls are judged by: how this one ended, and with what.
+/// Records a call's outcome and result, which the breakers use for later calls.
 pub(crate) fn note_outcome(session: &mut Session, report: &PostExec) {
     let failed = !report.success || report.error_signal;
     let outcome = if failed {
@@ -207,7 +210,8 @@ pub(crate) fn note_outcome(session: &mut Session, report: &PostExec) {
     }
 }
 
-/// Trips the session where what its calls used and came to is at its end: the next call finds the circuit open.
+/// Trips the session if it has reached its token, cost or error rate limit, so that its next call
+/// is denied.
 pub(crate) fn trip_if_outgrown(
     turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -236,12 +240,12 @@ fn outgrown(guard: &Guard, session: &Session) -> Option<Reason> {
         .then_some(Reason::ErrorRateExceeded)
 }
 
-/// Q6 has denied a call: a heuristic warns first.
+/// Records a warning after rule Q6 denied a call. The heuristics warn before they trip.
 pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
     let asking = asking(session, call, &guard.breakers);
     if let Some(trail) = &mut session.trail {
         trail.record_denial(asking, *reason == Reason::LoopDetected);
-        // All counts begin anew with a warning.
+        // A warning resets all counts.
         if guard.breakers.has_pattern_detectors() {
             session.recent.clear();
             session.recent_numbers.clear();
@@ -249,13 +253,13 @@ pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason:
     }
 }
 
-/// Says whether Q6 has warned as often as a guard says: then its denials trip.
+/// Returns whether rule Q6 has used up its warnings, so that its denials now trip.
 pub(crate) fn is_warned(session: &Session, guard: &Guard) -> bool {
     let warned = session.trail.as_ref().map_or(u32::MAX, |trail| trail.denials);
     warned > guard.breakers.warnings()
 }
 
-/// Latches the circuit with its first reason.
+/// Trips the circuit breaker. If it is already tripped, the first reason is retained.
 pub(crate) fn trip(
     turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -285,7 +289,7 @@ pub(crate) fn trip(
     Ok(())
 }
 
-/// Changes the tallies that a session counts in.
+/// Applies a change to the state of each scope that counts the session.
 pub(crate) fn tally(
     turn: &mut ApplyContext<'_>,
     session: &Session,
@@ -299,7 +303,8 @@ pub(crate) fn tally(
     Ok(())
 }
 
-/// Notes a sign of life. Only a registration brings a stale session back, and nothing an ended one.
+/// Records activity in a session. A stale session needs a registration instead, and an ended one is
+/// never revived.
 pub(crate) fn heard_from(session: &mut Session, now: Timestamp) {
     match session.status {
         SessionStatus::Active | SessionStatus::Paused => {

@@ -1,4 +1,4 @@
-//! Keys of callers without a certificate, and browsers' sessions: whether one holds, and its end.
+//! Validation and removal of API keys, console links and console sessions.
 
 use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
@@ -8,10 +8,10 @@ use crate::context::ApplyContext;
 use crate::principal::Principal;
 use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Record, Timer};
 
-/// Says whether what somebody showed holds for an order.
+/// Returns whether the credential that a caller presented is valid for a command.
 ///
-/// INVARIANT: no order is carried out under a key that was revoked before it in the log, nor after its time, whatever the node
-/// knew that let it in; and a link opens the console, once, and does nothing else.
+/// INVARIANT: no command runs with a credential that has expired or was revoked earlier in the log,
+/// whatever the receiving node believed. A link can open one console session and do nothing else.
 pub(crate) fn holds(
     turn: &ApplyContext<'_>,
     id: &CredentialId,
@@ -26,7 +26,7 @@ pub(crate) fn holds(
     }))
 }
 
-/// Its time is over.
+/// Deletes an expired credential. The end of a console session is audited.
 pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
     let Some(credential) = turn.find::<Credential>(id)? else {
         return Ok(());
@@ -39,7 +39,7 @@ pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(
         let holder = &credential.holder;
         let entry = Entry {
             detail: format!("{id} of {}", holder.name),
-            reason: "its time was over".to_owned(),
+            reason: "expired".to_owned(),
             organization_id: named(holder.organization.as_ref()),
             ..turn.entry(Kind::ConsoleEnded)
         };
@@ -60,7 +60,7 @@ pub(crate) fn remove(turn: &mut ApplyContext<'_>, credential: Record<Credential>
     turn.remove::<Credential>(&id);
 }
 
-/// The browser sessions and links of a person.
+/// Returns the IDs of a user's console sessions and links.
 pub(crate) fn console_of(turn: &ApplyContext<'_>, person: &str) -> Result<Vec<CredentialId>, Fault> {
     let all = [CredentialId::below_all(), CredentialId::above_all()];
     let [first, last] = all.map(|id| Key::ConsoleOf(person.to_owned(), id));
@@ -72,7 +72,7 @@ pub(crate) fn console_of(turn: &ApplyContext<'_>, person: &str) -> Result<Vec<Cr
     Ok(ids.collect())
 }
 
-/// Ends them, or the one that is named; says which there were.
+/// Deletes a user's console sessions and links, or only the given one, and returns their IDs.
 pub(crate) fn end_console(
     turn: &mut ApplyContext<'_>,
     person: &str,

@@ -1,4 +1,8 @@
-//! What a session's calls leave behind: their answers for retries, their nonces, the window of their numbers.
+//! Deduplication of calls by request ID, call number and nonce (section 10).
+//!
+//! A request ID identifies a retry, which gets the stored reply. A call number identifies a call
+//! within its session, and only a sliding window of numbers is remembered. A nonce can be used by
+//! only one allowed call, and is remembered for the whole session.
 
 use std::borrow::Cow;
 
@@ -6,21 +10,21 @@ use decision::{Digest, RequestId, SessionId};
 
 use crate::command::PreExec;
 use crate::context::{ApplyContext, ApplyResult, used_for_another};
-use crate::row::reply::Refusal;
+use crate::refusal::{ConflictError, InvalidError};
 use crate::row::{
     Answer, CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record,
     Requester, Row, Session, Table as _,
 };
 
-/// What is known of a call that comes in.
+/// The result of looking up an incoming call.
 pub(crate) enum Arrival {
-    /// It came before.
+    /// The call is a retry of this stored call.
     Again(Record<Call>),
-    /// It is new; another call may have its number.
+    /// The call must be evaluated. The value is the stored call with the same number, if any.
     New(Option<Record<Call>>),
 }
 
-/// Looks a call up by its request id, or by its number where it has none.
+/// Looks up a call by its request ID, or else by its number.
 pub(crate) fn arrival(turn: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arrival> {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
@@ -35,39 +39,39 @@ pub(crate) fn arrival(turn: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Ar
         return Ok(Arrival::New(None));
     };
     let alike = earlier.tool == call.tool && earlier.digest == call.digest;
-    // Frameworks send a call that people were asked about again as a new request: it is the same call still.
+    // Frameworks resend a call that required approval with a new request ID. It is still the same
+    // call.
     let put_to_people = match earlier.phase {
         Phase::AwaitingApproval | Phase::Cancelled | Phase::DeniedRetryable => earlier.approval.is_some(),
-        // A final answer is kept for whoever has retry service; rule 3 tells the others.
+        // A final denial is replayed only to clients that use request IDs. Rule R3 denies the
+        // others.
         Phase::Denied => earlier.approval.is_some() && earlier.request.is_some(),
         Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => false,
     };
     if put_to_people && earlier.nonce == call.nonce && alike {
         return Ok(known(earlier));
     }
-    let taken = Refusal::Conflict(format!(
-        "call_number {} was used by another request of this session",
-        call.call_number
-    ));
+    let taken = ConflictError::CallNumberReused(call.call_number);
     if call.request.is_some() || earlier.nonce != call.nonce {
         return Err(taken.into());
     }
-    // INVARIANT: a call that came with a request id, and spent no nonce, is only ever reached by that id. A
-    // plain call under its number would put its own answer in the place of what the retry must be told.
+    // INVARIANT: a call that has a request ID and an unused nonce can be reached only through that
+    // ID. Otherwise a call without an ID could reuse its number and overwrite the reply that a
+    // retry must get.
     let same = earlier.request.is_none() && alike;
     match earlier.phase {
-        // No retry service without a request id; only a call that waits for a human is known again.
+        // Without a request ID, only a call that required approval is recognized as a retry.
         Phase::Cancelled if same => Ok(Arrival::Again(earlier)),
         Phase::Denied | Phase::DeniedRetryable if same => Ok(Arrival::New(Some(earlier))),
         Phase::AwaitingApproval | Phase::Denied | Phase::DeniedRetryable => Err(taken.into()),
-        // Its nonce is spent: rule 3 says so.
+        // The nonce is used, so rule R3 denies the call.
         Phase::Cancelled | Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => {
             Ok(Arrival::New(Some(earlier)))
         }
     }
 }
 
-/// What was denied for the time being is decided anew.
+/// Classifies a retry. After a transient denial, the call is evaluated again.
 fn known(earlier: Record<Call>) -> Arrival {
     match earlier.phase {
         Phase::DeniedRetryable => Arrival::New(Some(earlier)),
@@ -75,7 +79,8 @@ fn known(earlier: Record<Call>) -> Arrival {
     }
 }
 
-/// A call whose number or nonce are the cluster's to give: those that its request came with before, else new ones.
+/// Assigns a call number and nonce if they are 0. A retry gets the same ones as the original
+/// request.
 pub(crate) fn numbered<'c>(
     turn: &mut ApplyContext<'_>,
     session: &Session,
@@ -84,7 +89,7 @@ pub(crate) fn numbered<'c>(
     if call.call_number > 0 && call.nonce > 0 {
         return Ok(Cow::Borrowed(call));
     }
-    // By nothing else could they be found again: where there is no request, the edge lets no 0 in.
+    // Only a request ID could recover assigned values, so the API layer rejects 0 without one.
     let Some(request) = &call.request else {
         return Ok(Cow::Borrowed(call));
     };
@@ -103,14 +108,15 @@ pub(crate) fn numbered<'c>(
     Ok(Cow::Owned(numbered))
 }
 
-/// The nonce of a call that names none. The same request has the same one, also once all else of it is forgotten: it runs once.
+/// Derives a nonce from a request ID. A request keeps its nonce even after its idempotency record
+/// is deleted, so it still runs only once.
 fn nonce_of(request: &RequestId) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *Digest::sha256(request.as_str().as_bytes()).as_bytes();
-    // As many bits as a number of JSON keeps in every language, and never 0.
+    // Use 53 bits, which a JSON number represents exactly in every language. Zero is reserved.
     (u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11).max(1)
 }
 
-/// The call that a request brought.
+/// Returns the call that was made with this request ID.
 pub(crate) fn call_of(
     turn: &ApplyContext<'_>,
     session: &SessionId,
@@ -126,28 +132,25 @@ pub(crate) fn call_of(
     }
 }
 
-/// Numbers are unique, not ordered; the window bounds what must be remembered of them.
-pub(crate) fn number_in_window(session: &Session, number: u64) -> Result<(), Refusal> {
+/// Checks that a call number is within the window. Numbers must be unique but can arrive in any
+/// order, and the window bounds how many are stored.
+pub(crate) fn number_in_window(session: &Session, number: u64) -> Result<(), InvalidError> {
     let highest = session.highest_call;
     if number > highest.saturating_add(CALL_JUMP_MAX) {
-        return Err(Refusal::Invalid(format!(
-            "call_number {number} is more than {CALL_JUMP_MAX} beyond the highest so far, {highest}"
-        )));
+        return Err(InvalidError::CallNumberTooHigh { number, highest, max: CALL_JUMP_MAX });
     }
     if behind_window(highest, number) {
-        return Err(Refusal::Invalid(format!(
-            "call_number {number} is more than {CALL_WINDOW} behind the highest so far, {highest}"
-        )));
+        return Err(InvalidError::CallNumberTooLow { number, highest, max: CALL_WINDOW });
     }
     Ok(())
 }
 
-/// Says whether a call with this number is forgotten, or would be at once.
+/// Returns whether a call number is below the window.
 fn behind_window(highest: u64, number: u64) -> bool {
     number.saturating_add(CALL_WINDOW) < highest
 }
 
-/// Remembers a call and its answer.
+/// Stores a call and the idempotency record of its request.
 pub(crate) fn remember(turn: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
@@ -156,10 +159,11 @@ pub(crate) fn remember(turn: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
     turn.save(Record::new((call.session.clone(), call.call_number), row));
 }
 
-/// Calls that are forgotten one by one: numbers mostly count up, and a scan costs as much as several look-ups.
+/// The most calls that are deleted with individual lookups instead of a scan. Call numbers usually
+/// increase by one, and a scan costs as much as several lookups.
 const POINTS_MAX: u64 = 4;
 
-/// Notes that a number was used; forgets the calls that the window has left behind.
+/// Advances the window to include a call number, and deletes the calls that fall below it.
 pub(crate) fn move_window(
     turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -183,7 +187,7 @@ pub(crate) fn move_window(
         }
         return Ok(());
     }
-    // What is there is read, not every number there could be: numbers may jump.
+    // Call numbers can jump, so scan the rows that exist instead of trying each number.
     let (from, below) = (Key::Call(id.clone(), oldest), Key::Call(id.clone(), kept));
     for (key, row) in turn.scan(&from, &below, usize::MAX)? {
         let (Key::Call(_, number), Row::Call(_)) = (&key, &row) else {
@@ -196,7 +200,8 @@ pub(crate) fn move_window(
     Ok(())
 }
 
-/// Drops a call's row and its requests, unless it is open: then its end drops it.
+/// Deletes a call and its idempotency records. An open or pending call is deleted when it closes
+/// instead.
 fn forget_call(turn: &mut ApplyContext<'_>, call: Record<Call>) {
     if matches!(call.phase, Phase::Allowed | Phase::AwaitingApproval) {
         return;
@@ -213,7 +218,7 @@ pub(crate) fn forget_request(turn: &mut ApplyContext<'_>, session: &SessionId, r
     turn.remove::<IdempotencyRecord>(&(Requester::Session(session.clone()), request));
 }
 
-/// Writes a call's last phase, or forgets the call where its number has fallen behind the window.
+/// Saves a call that has closed, or deletes it if it has fallen below the window.
 pub(crate) fn close_call(turn: &mut ApplyContext<'_>, session: &Session, call: Record<Call>) {
     if behind_window(session.highest_call, call.id.1) {
         forget_call(turn, call);
@@ -222,7 +227,7 @@ pub(crate) fn close_call(turn: &mut ApplyContext<'_>, session: &Session, call: R
     }
 }
 
-/// The block of the session's seen nonces that a nonce is in.
+/// Loads the block of the session's used nonces that contains `nonce`.
 pub(crate) fn nonces(
     turn: &ApplyContext<'_>,
     session: &SessionId,
@@ -235,7 +240,7 @@ pub(crate) fn nonce_seen(turn: &ApplyContext<'_>, session: &SessionId, nonce: u6
     Ok(nonces(turn, session, nonce)?.has(nonce))
 }
 
-/// A nonce that the session has not seen, drawn alike on every replica.
+/// Generates a nonce that the session has not used and that differs from `except`.
 pub(crate) fn fresh_nonce(
     turn: &mut ApplyContext<'_>,
     session: &SessionId,
@@ -243,7 +248,7 @@ pub(crate) fn fresh_nonce(
 ) -> Result<u64, Fault> {
     loop {
         let [a, b, c, d, e, f, g, h, ..] = turn.random();
-        // As many bits as a number of JSON keeps in every language.
+        // Use 53 bits, which a JSON number represents exactly in every language.
         let nonce = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11;
         if nonce != 0 && nonce != besides && !nonce_seen(turn, session, nonce)? {
             return Ok(nonce);
@@ -251,7 +256,7 @@ pub(crate) fn fresh_nonce(
     }
 }
 
-/// Adds a nonce to the session's seen set.
+/// Marks a nonce as used in the session.
 pub(crate) fn see_nonce(turn: &mut ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<(), Fault> {
     let mut nonces = nonces(turn, session, nonce)?;
     nonces.add(nonce);

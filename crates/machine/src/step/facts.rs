@@ -1,4 +1,4 @@
-//! What is looked up for one call: the facts of every rule, by the guards above it and the approval it comes after.
+//! Collects the facts from which `decision::decide` computes the verdict for a call.
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::limits::{timed_out, total_calls_reached};
@@ -20,27 +20,33 @@ use crate::row::{
 use crate::step::accounts::Accounts;
 use crate::step::counters::{asking, candidate, identical, window_exceeded};
 
-/// What the call is held at: never less than a rule says.
+/// Returns the amount to hold for a call: its expected cost, but at least the cost that any
+/// matching rule sets.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
     let least = matched.iter().filter_map(|found| found.cost).max();
     path.price(&call.tool, call.estimate)
         .max(least.unwrap_or(NanoUsd::ZERO))
 }
 
-/// What rule 4 looks at: the approval that a call comes after, and the held call where this is it.
+/// The approval that applies to a call, which is the input of rule R4.
 pub(crate) struct CallApproval {
     pub approval: Option<Record<Approval>>,
+    /// The approval's state for rule R4, if it has been decided or does not belong to the session.
     pub transition: Option<Transition>,
+    /// The stored row of this call, if it was pending.
     pub held: Option<Record<Call>>,
-    /// The session waits for other calls alone, and people have decided about all of them: nobody is asked any more.
+    /// Whether the session is paused only for other calls that have all been decided, so that this
+    /// call can proceed.
     pub goes_on: bool,
-    /// It stands for the call that people were asked about, which has this number.
+    /// The number of the pending call that this call replaces, if it follows an approval under
+    /// another number.
     pub stands_for: Option<u64>,
 }
 
 impl CallApproval {
-    /// The approval of the held call, else the one that is named, else the one that the session waits for, else that
-    /// of an earlier arrival of the same number.
+    /// Finds the approval for a call. In order of preference, this is the approval of the stored
+    /// pending call, the one that the call presents, the one that the session is paused for, or
+    /// that of an earlier call with the same number.
     pub fn of(
         turn: &ApplyContext<'_>,
         session: &Session,
@@ -53,13 +59,13 @@ impl CallApproval {
         let awaited = session.waiting.first().filter(|_| paused);
         if held.is_none()
             && call.approval.is_none()
-            && call.follows == Some(true)
+            && call.follows
             && guard.follow_approvals != Some(false)
             && let Some(approval) = asked_before(turn, session, call)?
         {
             return Ok(Self::following(turn, call, approval));
         }
-        // A question that was taken back decides nothing, also where it is named.
+        // A withdrawn approval has no effect, even if the call presents it.
         let taken_back = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
         let taken_back = taken_back.and_then(|earlier| earlier.approval.as_ref());
         let named = call.approval.as_ref();
@@ -97,7 +103,8 @@ impl CallApproval {
         let transition = match &approval {
             Some(approval) if approval.status.is_open() => None,
             Some(approval) => Some(approval.transition(turn.now())),
-            // The approval that was named is none of this session's: it releases nothing.
+            // The presented approval does not belong to this session. Use a transition that matches
+            // no call, so that it allows nothing.
             None => Some(Transition {
                 decision: HumanDecision::Approve,
                 original_nonce: None,
@@ -117,8 +124,8 @@ impl CallApproval {
         })
     }
 
-    /// The approval of a call with other numbers that this one comes in the place of: what people decided binds tool,
-    /// arguments and money alone.
+    /// Applies an approval to a call with another number and nonce. Only the tool, the parameters
+    /// and the amounts must match.
     fn following(turn: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
         let successor = approval.successor.as_ref();
         let is_successor = successor.is_some_and(|successor| Some(successor.digest) == call.digest);
@@ -136,12 +143,13 @@ impl CallApproval {
         }
     }
 
-    /// The number under which people were asked about this call.
+    /// Returns the call number under which approval was requested.
     pub fn asked_as(&self, call: &PreExec) -> u64 {
         self.stands_for.unwrap_or(call.call_number)
     }
 
-    /// The digest that rule 4 compares: of another tool or model, or for more, the same arguments are another call.
+    /// Returns the digest that rule R4 compares. It is `None`, which never matches, if the call has
+    /// another tool or model or a higher amount than was approved.
     fn digest(&self, call: &PreExec, accounts: &Accounts) -> Option<Digest> {
         let model = call.model.as_deref().unwrap_or_default();
         match &self.approval {
@@ -150,14 +158,15 @@ impl CallApproval {
         }
     }
 
-    /// The approval that people gave and no call has used up: what stops its call now does not take it back.
+    /// Returns the approval if it has been granted but not used. It stays valid while something
+    /// else blocks the call.
     pub fn given(&self) -> Option<&ApprovalId> {
         let approval = self.approval.as_ref()?;
         let given = !approval.status.is_open() && !approval.status.is_over();
         given.then_some(&approval.id)
     }
 
-    /// The approval that still waits for this very call.
+    /// Returns the approval if this call is already pending on it.
     pub fn waits_for(&self, session: &Session, call: &PreExec) -> Option<&ApprovalId> {
         let id = &self.approval.as_ref()?.id;
         session
@@ -168,8 +177,8 @@ impl CallApproval {
     }
 }
 
-/// What people were asked last about the same tool and arguments in this session: what they gave goes before what is open, and
-/// that before what they refused.
+/// Finds an approval in this session for the same tool and parameters. A granted approval takes
+/// precedence over an open one, and an open one over a rejected one.
 fn asked_before(
     turn: &ApplyContext<'_>,
     session: &Session,
@@ -196,7 +205,7 @@ fn asked_before(
     Ok(open)
 }
 
-/// Says whether this is the call that people were asked about, or what runs in its place.
+/// Returns whether this is the call that the approval was requested for, or its successor.
 fn is_about(approval: &Approval, call: &PreExec) -> bool {
     let successor = approval.successor.as_ref();
     approval.call_number == call.call_number
@@ -204,7 +213,7 @@ fn is_about(approval: &Approval, call: &PreExec) -> bool {
         || successor.is_some_and(|successor| successor.nonce == call.nonce)
 }
 
-/// Says whether people have decided about every call that a session waits for. What an operator paused stays so.
+/// Returns whether all pending calls of a session have been decided and no operator has paused it.
 fn are_decided(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
     for waiting in &session.waiting {
         let approval = turn.find::<Approval>(&waiting.approval_id)?;
@@ -215,7 +224,7 @@ fn are_decided(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault
     Ok(!session.paused_by_operator)
 }
 
-/// One call with all that was looked up for it.
+/// A call and all state that has been loaded to decide it.
 pub(crate) struct CallFacts<'a> {
     pub call: &'a PreExec,
     pub session: &'a Record<Session>,
@@ -226,13 +235,15 @@ pub(crate) struct CallFacts<'a> {
     pub stops: ActiveHalts,
     pub nonces: &'a Nonces,
     pub now: Timestamp,
+    /// A random value for probabilistic denial.
     pub drawn: u32,
-    /// People have as many questions of the session as they may: another one is refused.
+    /// Whether the session has the maximum number of pending calls, so that the call is denied
+    /// instead of requiring approval.
     pub asks_no_more: bool,
 }
 
 impl CallFacts<'_> {
-    /// Decides; gives the facts of the entry, too.
+    /// Returns the decision and the encoded facts for its audit entry.
     pub fn decide(&self) -> (Decision, Bytes) {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
@@ -320,7 +331,7 @@ impl CallFacts<'_> {
 
     fn params_missing(&self, guard: &Guard, enforcing: bool) -> bool {
         let needed = || self.matched(enforcing).any(|found| found.params_needed);
-        // A rule that denies without them goes first.
+        // A rule that denies without looking at the parameters takes precedence.
         let denied = || first_denied(self.matched(enforcing)).is_some();
         self.call.params == Params::HashOnly && (guard.require_params || needed()) && !denied()
     }
@@ -354,12 +365,13 @@ impl CallFacts<'_> {
             .is_some_and(|max| total_calls_reached(calls, max))
     }
 
-    /// What the rules of the guards found, outermost first; of those that enforce where the others only observe.
+    /// Iterates over the guards' rule results, outermost first. If `enforcing` is set, guards in
+    /// observe mode are skipped.
     fn matched(&self, enforcing: bool) -> impl Iterator<Item = &Matched> {
         found_by(self.path, &self.weighed.matched, enforcing)
     }
 
-    /// P1: the guard that the session runs under is no longer for its agent.
+    /// Checks that the session's named guard still permits its agent (rule P1).
     fn delegation_failed(&self) -> Option<&'static str> {
         let named = self.session.guard.as_ref()?;
         let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
@@ -367,13 +379,16 @@ impl CallFacts<'_> {
     }
 }
 
-/// INVARIANT: what is recorded is what was decided on (I16).
+/// Computes a decision and encodes its inputs.
+///
+/// INVARIANT: the recorded facts are exactly those that the decision was computed from (property
+/// I16).
 pub(crate) fn decide_on(grounds: &DecisionInputs<'_>, call: &PreExec) -> (Decision, Bytes) {
     let facts = grounds.bytes(Some(call.nonce), call.digest);
     (grounds.decide(), facts)
 }
 
-/// What every verdict's entry says of its call and its guards.
+/// Returns the metadata that every verdict's audit entry has about its call and guards.
 pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c> {
     CallMetadata {
         guards: match path.guards() {
@@ -386,7 +401,7 @@ pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c>
     }
 }
 
-/// What a session's last calls say of this one (R6, Q6), and nothing else.
+/// Returns only the facts that depend on the session's recent calls (rules R6 and Q6).
 pub(crate) fn behaviour<'f>(session: &Session, guard: &Guard, call: &PreExec) -> Facts<'f> {
     let breakers = &guard.breakers;
     let recent = session.recent.as_slice();
@@ -413,7 +428,8 @@ pub(crate) fn behaviour<'f>(session: &Session, guard: &Guard, call: &PreExec) ->
     }
 }
 
-/// What the rules of the guards on a path found: of all, or of those that enforce.
+/// Iterates over the rule results of the guards on a path. If `enforcing` is set, guards in observe
+/// mode are skipped.
 pub(crate) fn found_by<'m>(
     path: &'m GuardPath,
     matched: &'m [Matched],
@@ -426,7 +442,7 @@ pub(crate) fn found_by<'m>(
         .map(|(_, found)| found)
 }
 
-/// P3: of several guards' denials the first that trips, else the first.
+/// Selects among the guards' policy denials: the first that trips, or else the first (rule P3).
 pub(crate) fn first_denied<'m>(matched: impl Iterator<Item = &'m Matched>) -> Option<&'m Denied> {
     let mut first = None;
     for denied in matched.filter_map(|found| found.denied.as_ref()) {
@@ -438,25 +454,25 @@ pub(crate) fn first_denied<'m>(matched: impl Iterator<Item = &'m Matched>) -> Op
     first
 }
 
-/// Says whether people have as many questions of the session as they may.
+/// Returns whether the session has the maximum number of pending calls.
 pub(crate) fn is_full(session: &Session) -> bool {
     session.waiting.len() >= OPEN_APPROVALS_MAX
 }
 
-/// Where the session stands, as far as this call is concerned.
+/// Returns the session's status as it applies to one call.
 pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Status {
     let held = session
         .waiting
         .iter()
         .any(|waiting| waiting.call_number == call_number);
     match session.status {
-        // One call waits while the others go on, until too many do.
+        // If only calls pause, other calls continue until too many are pending.
         SessionStatus::Active if held => Status::Paused { is_pending_call: held, decided },
-        SessionStatus::Active if !decided && is_full(session) && session.shared_session != Some(true) => {
+        SessionStatus::Active if !decided && is_full(session) && !session.shared_session => {
             Status::Paused { is_pending_call: held, decided }
         }
         SessionStatus::Active => Status::Active,
-        // What an operator paused, no approval releases.
+        // An approval cannot override an operator's pause.
         SessionStatus::Paused => Status::Paused {
             is_pending_call: held,
             decided: decided && !session.paused_by_operator,

@@ -1,4 +1,8 @@
-//! Guards on record: the body of each stands in the chain, under the digest that verdicts cite.
+//! Writes guard bodies to the audit log.
+//!
+//! Verdicts refer to guards by digest, so an auditor needs each guard's body. A body is normally
+//! recorded when the guard is written. A restore starts a new audit chain, so it records all
+//! existing guards again, in batches.
 
 use audit::{Detail, Entry, Kind};
 
@@ -6,10 +10,10 @@ use crate::context::ApplyContext;
 use crate::row::{Fault, Guard, Key, Read as _, Row, Timer};
 use crate::scope::GuardScope;
 
-/// Guards from before the upgrade that one command puts on record.
+/// The number of restored guards that one command records.
 const KEPT_AT_ONCE: usize = 64;
 
-/// Records an entry about a guard; gives its sequence.
+/// Records an audit entry with a guard's body, and returns its sequence number.
 pub(crate) fn record(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard, entry: Entry) -> u64 {
     let detail = Detail::Version {
         guard: scope.to_string(),
@@ -24,12 +28,13 @@ pub(crate) fn record(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Gu
     })
 }
 
-/// Records some of the guards that were put before entries had bodies, and leaves the rest to due work; gives how many.
+/// Records the next batch of restored guards, and schedules a timer for the rest. Returns the
+/// number of rows that it read.
 pub(crate) fn keep_older(turn: &mut ApplyContext<'_>) -> Result<usize, Fault> {
     let Some(from) = turn.cluster.unrecorded_from.take() else {
         return Ok(0);
     };
-    // The ceiling is the last of all, and a scan ends before its bound.
+    // The ceiling is the last key, and a scan excludes its upper bound, so read it separately.
     let last = Key::Guard(GuardScope::Ceiling);
     let mut found = match from {
         GuardScope::Ceiling => Vec::new(),
@@ -51,7 +56,8 @@ pub(crate) fn keep_older(turn: &mut ApplyContext<'_>) -> Result<usize, Fault> {
     Ok(found.len())
 }
 
-/// Records a guard that is replaced before its turn came: a verdict may have cited it meanwhile.
+/// Records a restored guard that is replaced before its batch is reached. A verdict may already
+/// refer to it.
 pub(crate) fn keep_replaced(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard) {
     if turn
         .cluster

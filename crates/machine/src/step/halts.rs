@@ -1,4 +1,4 @@
-//! The kill switch: engaged at a scope, it stops everything below until it is released.
+//! Changes to the kill switch that several commands and timers share (section 13).
 
 use audit::Detail;
 use decision::OrganizationId;
@@ -6,12 +6,13 @@ use decision::OrganizationId;
 use crate::command::Principal;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
-use crate::row::reply::Refusal;
+use crate::refusal::{AccessError, NotFoundError};
 use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, Read as _, Record, Timer};
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{GuardScope, Scope};
 
-/// Lets an order about a scope through: a cluster-wide role reaches every scope, an organization's role its own, its
-/// agents, guards and sessions. Gives the organization that the scope is of; none for all.
+/// Checks that the caller may change the halt of a scope, and returns the scope's organization, or
+/// `None` for the global scope. A cluster-wide role may access every scope. A tenant may access its
+/// own organization and its agents, guards and sessions.
 pub(crate) fn reach(
     turn: &mut ApplyContext<'_>,
     by: &Principal,
@@ -23,17 +24,16 @@ pub(crate) fn reach(
     };
     if let Scope::Guard(organization, guard) = scope {
         let place = GuardScope::Named(organization.clone(), guard.clone());
-        // Of a foreign organization nobody learns which guards it has.
+        // Check access first, so that a caller cannot learn which guards another organization has.
         if by.reaches(organization) && turn.rows.guard(&place)?.is_none() {
-            let guard = AccountId::Guard(organization.clone(), guard.clone());
-            return Err(Refusal::NotFound(format!("no guard {guard}")).into());
+            return Err(NotFoundError::Guard(place).into());
         }
     }
-    turn.reaches(by, organization.as_ref(), || scope.to_string())?;
+    turn.reaches(by, organization.as_ref(), || AccessError::Scope(scope.clone()))?;
     Ok(organization)
 }
 
-/// Why a halt was changed, and by whom.
+/// The author of a change to a halt, and the reason for it.
 #[derive(Clone, Copy)]
 pub(crate) struct ChangeReason<'w> {
     pub reason: &'w str,
@@ -41,7 +41,7 @@ pub(crate) struct ChangeReason<'w> {
     pub by: &'w str,
 }
 
-/// Counts one more change of the kill switch, and keeps it with the halt.
+/// Increments the halt epoch and appends the change to the halt's history.
 pub(crate) fn change(turn: &mut ApplyContext<'_>, halt: &mut Halt, word: ChangeReason<'_>) {
     turn.cluster.halt_epoch = turn.cluster.halt_epoch.saturating_add(1);
     halt.epoch = turn.cluster.halt_epoch;
@@ -58,7 +58,7 @@ pub(crate) fn change(turn: &mut ApplyContext<'_>, halt: &mut Halt, word: ChangeR
     });
 }
 
-/// Opens the scope again.
+/// Releases a halt.
 pub(crate) fn lift(turn: &mut ApplyContext<'_>, halt: &mut Record<Halt>, word: ChangeReason<'_>) {
     disarm(turn, halt);
     halt.engaged = false;
@@ -74,7 +74,7 @@ pub(crate) fn lift(turn: &mut ApplyContext<'_>, halt: &mut Record<Halt>, word: C
     });
 }
 
-/// A drain's time is over.
+/// Releases a drain whose TTL has expired.
 pub(crate) fn end_drain(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
     let now = turn.now();
     let over = |halt: &Record<Halt>| halt.engaged && halt.until.is_some_and(|until| until <= now);
@@ -82,7 +82,7 @@ pub(crate) fn end_drain(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<()
         return Ok(());
     };
     let word = ChangeReason {
-        reason: "its time was over",
+        reason: "expired",
         incident_id: "",
         by: "",
     };
@@ -100,7 +100,7 @@ pub(crate) fn end_drain(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<()
     Ok(())
 }
 
-/// The scope is gone: its halt goes too, with the timer of a drain.
+/// Deletes the halt of a scope that no longer exists, together with its timer.
 pub(crate) fn forget(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
     if let Some(halt) = turn.find::<Halt>(scope)? {
         disarm(turn, &halt);
@@ -109,7 +109,7 @@ pub(crate) fn forget(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), F
     Ok(())
 }
 
-/// A drain that ends by itself no longer does.
+/// Cancels the expiry timer of a drain, if it has one.
 pub(crate) fn disarm(turn: &mut ApplyContext<'_>, halt: &Record<Halt>) {
     if let Some(until) = halt.until {
         turn.disarm(until, Timer::DrainEnd(halt.id.clone()));

@@ -1,4 +1,4 @@
-//! A hold that nobody settled is settled by time, or by its session's end.
+//! Settles holds that were not reported before they expired or their session ended.
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
@@ -13,7 +13,7 @@ use crate::step::counters::trip_if_outgrown;
 use crate::step::dedup::close_call;
 use crate::step::meters;
 
-/// Settles a hold that nobody settled; says whether it was open.
+/// Settles a hold according to its `unsettled` policy. Returns whether it was still open.
 pub(crate) fn expire_hold(
     turn: &mut ApplyContext<'_>,
     session: &SessionId,
@@ -34,7 +34,8 @@ pub(crate) fn expire_hold(
     let in_parts = hold.charged;
     let charge = accounts::unsettled_charge(&hold);
     if !settle(turn, &mut hold, Settle::Close(charge), charge)? {
-        // An account that full can book nothing more: the money is freed instead, and the entry says so.
+        // The charge would overflow an account. Release the hold instead; the audit entry shows
+        // what was charged.
         settle(turn, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
     }
     let after = own_available(turn, &path, &session)?;
@@ -61,18 +62,18 @@ pub(crate) fn expire_hold(
     turn.emit(Event::HoldExpired);
     disarm(turn, &hold);
     let charged = hold.charged.saturating_sub(in_parts);
-    // Silence is no way around a ceiling.
+    // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
     call.phase = Phase::Expired(charged);
-    // The hold stays for a late report, and goes with its call.
+    // The hold stays for a late report, and is deleted with its call.
     turn.save(hold);
     close_call(turn, &session, call);
     turn.save(session);
     Ok(true)
 }
 
-/// The hold is closed: its timer goes.
+/// Cancels the expiry timer of a hold.
 pub(crate) fn disarm(turn: &mut ApplyContext<'_>, hold: &Record<Hold>) {
     let (session, number) = hold.id.clone();
     turn.disarm(hold.expires_at, Timer::HoldExpiry(session, number));

@@ -1,6 +1,6 @@
-//! Labels are gained by a session, and held on its agent where its guards say so.
+//! Adds labels to sessions, and retains them on the agent if a guard sets `label_hold`.
 //!
-//! INVARIANT: nothing here takes a label from a session (I13).
+//! INVARIANT: nothing in this module removes a label from a session (property I13).
 
 use decision::{AgentId, DurationNs, Labels, OrganizationId, Keyword};
 
@@ -9,7 +9,8 @@ use crate::guard::path::GuardPath;
 use crate::row::{Fault, ScopeState, Session, Timer};
 use crate::scope::AccountId;
 
-/// Counts each label once more. The agent has it from now on, not from the session's end: that it could put off.
+/// Increments the count of each label. The agent gets the labels immediately rather than when the
+/// session ends, which the agent could postpone.
 pub(crate) fn gain<'l>(
     turn: &mut ApplyContext<'_>,
     session: &mut Session,
@@ -24,7 +25,7 @@ pub(crate) fn gain<'l>(
     hold(turn, session, path.effective().label_hold, add)
 }
 
-/// The labels of a session that ends are held for the whole time once more.
+/// Restarts the retention period of a session's labels on its agent, when the session ends.
 pub(crate) fn leave(turn: &mut ApplyContext<'_>, session: &Session) -> Result<(), Fault> {
     let Some(Labels(own)) = &session.labels else {
         return Ok(());
@@ -37,7 +38,7 @@ pub(crate) fn leave(turn: &mut ApplyContext<'_>, session: &Session) -> Result<()
     })
 }
 
-/// Changes the agent's labels, and holds those that the change names.
+/// Applies a change to the agent's labels, and retains the labels that `change` returns for `span`.
 fn hold(
     turn: &mut ApplyContext<'_>,
     session: &Session,
@@ -61,7 +62,7 @@ fn hold(
     Ok(())
 }
 
-/// Forgets what is held no longer; an agent has one timer for as long as it has any.
+/// Deletes an agent's labels if all have expired, and otherwise schedules its single timer again.
 pub(crate) fn expire(
     turn: &mut ApplyContext<'_>,
     organization: OrganizationId,

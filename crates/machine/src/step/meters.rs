@@ -1,4 +1,5 @@
-//! Meters along a call's path: whether they bear it, what it takes of them, their alerts and the ends of their periods.
+//! Checks and charges the meters on a call's path, and records their alerts and the ends of their
+//! periods (section 11.1).
 
 use audit::{Entry, Kind};
 use decision::facts::Shortfall;
@@ -11,21 +12,23 @@ use crate::row::meter::{CALL_TOKENS_MAX, METERS_MAX, Meter, MeterState, PeriodUs
 use crate::row::{Account, Fault, Hold, Record, Session, Timer, Unsettled};
 use crate::scope::AccountId;
 
-/// A meter that does not bear a call.
+/// A meter that does not cover a call.
 pub(crate) struct MeterShortfall {
     pub account: AccountId,
     pub name: MeterName,
     pub lack: Shortfall,
-    /// The hold fits into its sums: else no guard and no person lets the call pass.
+    /// Whether the meter's sums can take the hold without overflowing. If not, neither observe mode
+    /// nor an approval can allow the call.
     pub fits: bool,
-    /// When it will bear the call; none where no period does.
+    /// The time from which the meter will cover the call, or `None` if it never will.
     pub until: Option<Timestamp>,
-    /// Its figures, for the record.
+    /// A description of the meter's usage, for the audit log.
     pub words: String,
 }
 
 impl Metered {
-    /// Notes what a call would take of an account's meters; gives those that do not bear it.
+    /// Computes the call's charges on an account's meters without applying them, and returns the
+    /// meters that do not cover the call.
     pub(crate) fn draw(
         &mut self,
         account: &Record<Account>,
@@ -71,14 +74,15 @@ impl Metered {
         short
     }
 
-    /// Holds what was noted.
+    /// Reserves the computed charges on their meters.
     pub(crate) fn hold(&mut self, turn: &mut ApplyContext<'_>) -> Result<(), Fault> {
         self.each(turn, "", |_, state, draw| {
             state.figures.held = state.figures.held.saturating_add(draw.open);
         })
     }
 
-    /// Changes each meter that counts the call, also by the model that it reports. One that was removed is passed over.
+    /// Applies a change to each meter that counts the call, including those that match the reported
+    /// `model`. Meters that have been removed are skipped.
     fn each(
         &mut self,
         turn: &mut ApplyContext<'_>,
@@ -108,17 +112,21 @@ impl Metered {
     }
 }
 
-/// What is settled.
+/// The kind of a settlement.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Settled {
+    /// A partial report.
     Part,
+    /// A final report.
     Whole,
-    /// Whole, of a call that failed and cost nothing.
+    /// A final report of a call that failed and cost nothing.
     Free,
+    /// The expiry of the hold.
     ByTime,
 }
 
-/// Brings the meters up to what a hold has been charged by now; gives in words what of it belongs to periods that are over.
+/// Updates the meters to match what a hold has been charged so far. Returns descriptions of the
+/// charges that belong to periods that have already ended.
 pub(crate) fn settle(
     turn: &mut ApplyContext<'_>,
     hold: &mut Hold,
@@ -135,7 +143,7 @@ pub(crate) fn settle(
         .saturating_add_unsigned(tokens)
         .min(CALL_TOKENS_MAX);
     let (held, reported) = (metered.tokens_held, metered.tokens_reported);
-    // Tokens that nobody reported are charged as money is: at the hold.
+    // As with money, unreported tokens are charged at the amount that was held.
     let tokens = match settled {
         Settled::Whole if reported == 0 || hold.at_least => held.max(reported),
         Settled::Free if hold.at_least => held.max(reported),
@@ -170,7 +178,7 @@ pub(crate) fn settle(
     Ok(closed)
 }
 
-/// A period in which nothing was counted needs no timer, and leaves no entry.
+/// Marks the period as used and schedules its end. An unused period needs no timer or audit entry.
 fn mark_used(turn: &mut ApplyContext<'_>, id: &AccountId, state: &mut MeterState) {
     if !std::mem::replace(&mut state.figures.is_used, true)
         && let Some(end) = state.figures.end(&state.meter)
@@ -179,7 +187,8 @@ fn mark_used(turn: &mut ApplyContext<'_>, id: &AccountId, state: &mut MeterState
     }
 }
 
-/// Tells of a threshold that is reached, once a period; of several at a stroke, of the highest.
+/// Records an alert for a newly reached threshold, once per period. If several are reached at once,
+/// only the highest is recorded.
 pub(crate) fn alert(
     turn: &mut ApplyContext<'_>,
     id: &AccountId,
@@ -201,7 +210,8 @@ pub(crate) fn alert(
     Ok(())
 }
 
-/// Closes the periods that are over. Whoever writes a meter does this first, and so does due work: once, whichever is first.
+/// Closes the periods that have ended. This runs before every change to a meter and from a timer;
+/// whichever comes first records the period.
 pub(crate) fn turn_over(turn: &mut ApplyContext<'_>, account: &mut Record<Account>) -> Result<(), Fault> {
     for state in account.row.meters.iter_mut().flatten() {
         let present = state.at(turn.now());
@@ -213,9 +223,9 @@ pub(crate) fn turn_over(turn: &mut ApplyContext<'_>, account: &mut Record<Accoun
     Ok(())
 }
 
-/// A period's end is due; gives how many meters were looked at.
+/// Handles the timer for the end of a period, and returns the number of meters that it checked.
 pub(crate) fn end_periods(turn: &mut ApplyContext<'_>, id: &AccountId) -> Result<usize, Fault> {
-    // A session's account goes with the session.
+    // A session's account is deleted with the session.
     let Some(mut account) = turn.find::<Account>(id)? else {
         return Ok(0);
     };
@@ -240,7 +250,7 @@ fn entry(turn: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState
 pub(crate) fn words(id: &AccountId, meter: &Meter, figures: &PeriodUsage) -> String {
     let (name, unit) = (&meter.name, meter.unit);
     let span = match meter.period {
-        Period::Total => "in all".to_owned(),
+        Period::Total => "in total".to_owned(),
         _ => format!("since {}", figures.start.utc()),
     };
     let [spent, held, amount] = [figures.spent, figures.held, meter.amount].map(|it| unit.written(it));

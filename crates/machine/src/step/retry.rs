@@ -1,4 +1,4 @@
-//! A call that was decided before gets what was said then, unless that no longer holds.
+//! Answers the retry of a call that already has a verdict (section 10).
 
 use audit::facts::DecisionInputs;
 use decision::{Facts, HumanDecision, Rule, Status, Terminal, Transition, Verdict};
@@ -13,8 +13,9 @@ use crate::step::accounts::own_available;
 use crate::step::facts::{about, decide_on, status};
 use crate::step::verdict::{self, Recorded, blocked_by};
 
-/// Answers a call that was decided before. Whatever no longer holds becomes a denial with an entry of its own, which
-/// trips nothing and moves no counter.
+/// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
+/// gets a denial with its own audit entry. That denial does not trip the circuit breaker or change
+/// any counter.
 pub(crate) fn answer_retry(
     turn: &mut ApplyContext<'_>,
     session: &Record<Session>,
@@ -54,7 +55,7 @@ pub(crate) fn answer_retry(
         facts,
     };
     let sequence = verdict::record(turn, session, call, &decision, with);
-    // What rule 4 says of a cancelled call is final; a halt above it is not.
+    // A denial of a canceled call by rule R4 is final. A denial by a halt is not.
     let is_final = earlier.phase == Phase::Cancelled && decision.rule == Rule::R4;
     let names_it = decision.rule == Rule::R4;
     let answer = VerdictReply {
@@ -80,11 +81,11 @@ pub(crate) fn answer_retry(
     Ok(Reply::Verdict(answer))
 }
 
-/// What people have said of the call so far.
+/// The state of the approval of a retried call.
 struct ApprovalState {
-    /// They put it off, or handed it up.
+    /// The transition of a deferred or escalated approval.
     put_off: Option<Transition>,
-    /// What rule 4 looks at where the call never runs.
+    /// The transition for rule R4 if the call was canceled.
     over: Transition,
 }
 
@@ -101,7 +102,7 @@ impl ApprovalState {
                 ApprovalStatus::Deferred | ApprovalStatus::Escalated
             )
         };
-        // An approval that is forgotten was over.
+        // An approval is deleted only after it has finished.
         let forgotten = Transition {
             decision: HumanDecision::Approve,
             original_nonce: Some(earlier.nonce),
@@ -138,7 +139,7 @@ fn facts(
         ..Facts::default()
     };
     match earlier.phase {
-        // An ALLOW is not given again under a pause: it would be a question now.
+        // An ALLOW is not replayed under a pause, because the call would now require approval.
         Phase::Allowed => Facts {
             halt: stops.any_call().cloned(),
             ..facts

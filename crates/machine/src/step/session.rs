@@ -1,4 +1,4 @@
-//! Sessions: opened, silent, ended, removed.
+//! The life cycle of sessions: creation, idle timeout, termination and deletion (section 14).
 
 use audit::{Entry, Kind};
 use decision::{GuardId, RequestId, SessionId};
@@ -16,17 +16,17 @@ use crate::step::counters::tally;
 use crate::step::hold_expiry::expire_hold;
 use crate::step::{approval, halts, labels};
 
-/// Works done and rows gone through by one command, about: what is left waits for the next, so that no
-/// entry takes long to apply.
+/// The approximate number of timers and rows that one command processes. The rest is left to the
+/// next command, so that no log entry takes long to apply.
 pub(crate) const DUE_MAX: usize = 256;
-// INVARIANT: what a work arms anew is of a later instant, so that no command does it twice.
+// INVARIANT: a timer schedules its successor strictly later, so one command never fires both.
 
 /// Schedules the first check of whether the session has been idle for too long.
 pub(crate) fn arm_idle(turn: &mut ApplyContext<'_>, session: &Session, id: &SessionId) {
     turn.schedule(turn.now().plus(session.ttl()), Timer::SessionIdle(id.clone()));
 }
 
-/// Writes a new session, its index, and counts it.
+/// Saves a new session with its indexes, and adds it to the counts of its scopes.
 pub(crate) fn insert(turn: &mut ApplyContext<'_>, session: Record<Session>) -> Result<(), Fault> {
     tally(turn, &session, |_, tally| {
         tally.open = tally.open.saturating_add(1);
@@ -34,7 +34,7 @@ pub(crate) fn insert(turn: &mut ApplyContext<'_>, session: Record<Session>) -> R
     of_guards(turn, &session, ScopeState::enter)?;
     turn.mark(index(&session));
     if let Some(id) = run_of(&session) {
-        // Whoever has the name still is past its time, and its rows are being removed.
+        // A session that still has this key is past its retention period and is being deleted.
         if let Some(before) = turn.find::<Run>(&id)? {
             let mut before = turn.require::<Session>(&before.session)?;
             before.key = None;
@@ -49,13 +49,14 @@ pub(crate) fn insert(turn: &mut ApplyContext<'_>, session: Record<Session>) -> R
     Ok(())
 }
 
-/// What the session's agent finds it by.
+/// Returns the ID of the session's row in the session key index, if it has a key.
 fn run_of(session: &Session) -> Option<<Run as Table>::Id> {
     let key = session.key.clone()?;
     Some((session.organization.clone(), session.agent.clone(), key))
 }
 
-/// Its agent, or nobody, ends the session: whoever names the run again opens another one.
+/// Frees the session's key, so that registering with it opens a new session. This is not done when
+/// an operator terminates the session.
 pub(crate) fn forget_run(turn: &mut ApplyContext<'_>, session: &mut Session) {
     if let Some(id) = run_of(session) {
         turn.remove::<Run>(&id);
@@ -63,7 +64,7 @@ pub(crate) fn forget_run(turn: &mut ApplyContext<'_>, session: &mut Session) {
     }
 }
 
-/// Changes what an agent's tally says of the guards that a session is under.
+/// Applies a change to the agent's membership in each named guard on the session's branch.
 fn of_guards(
     turn: &mut ApplyContext<'_>,
     session: &Session,
@@ -91,14 +92,14 @@ fn index(session: &Record<Session>) -> Key {
     )
 }
 
-/// A session's end: its entry, and how many holds were settled with it.
+/// The result of ending a session: its audit entry and the number of holds that were settled.
 pub(crate) struct Ended {
     pub sequence: u64,
     pub settled: usize,
 }
 
-/// Ends a session: what waits is cancelled, what is held is settled (so many at once), the rows stay for a
-/// while.
+/// Ends a session. This cancels its pending calls, settles up to `limit` holds, and schedules
+/// timers for the remaining holds and for its deletion.
 pub(crate) fn terminate(
     turn: &mut ApplyContext<'_>,
     mut session: Record<Session>,
@@ -128,13 +129,14 @@ pub(crate) fn terminate(
     Ok(Ended { sequence, settled })
 }
 
-/// Looks whether a session was heard from; arms the next look. Gives how many rows that took.
+/// Ends the session if it has been idle for too long, and otherwise schedules the next check.
+/// Returns the number of rows that it processed.
 pub(crate) fn idle(turn: &mut ApplyContext<'_>, id: SessionId, left: usize) -> Result<usize, Fault> {
     let Some(mut session) = turn.find::<Session>(&id)? else {
         return Ok(1);
     };
     let now = turn.now();
-    // Nobody was heard while there was no leader.
+    // Heartbeats could not be recorded while there was no leader, so that time does not count.
     let led = turn.cluster.led;
     let heard = session
         .last_activity
@@ -144,17 +146,18 @@ pub(crate) fn idle(turn: &mut ApplyContext<'_>, id: SessionId, left: usize) -> R
         SessionStatus::Terminated => return Ok(1),
         SessionStatus::Stale | SessionStatus::Paused if now >= end => {
             forget_run(turn, &mut session);
-            return Ok(terminate(turn, session, "", "silent for too long", left)?.settled);
+            return Ok(terminate(turn, session, "", "idle timeout", left)?.settled);
         }
         SessionStatus::Stale => end,
-        // Heard from meanwhile, or waiting for people, or granted a new leader's period.
+        // The session was active in the meantime, has a pending call, or is within a new leader's
+        // grace period.
         SessionStatus::Active | SessionStatus::Paused => end.max(now.plus(SESSION_IDLE)),
     };
     turn.schedule(again.max(now.just_after()), Timer::SessionIdle(id));
     Ok(1)
 }
 
-/// Settles what an ended session holds, so many holds at a time; gives how many it did.
+/// Settles up to `limit` holds of an ended session, and returns how many it settled.
 pub(crate) fn settle_ended(
     turn: &mut ApplyContext<'_>,
     id: &SessionId,
@@ -166,7 +169,7 @@ pub(crate) fn settle_ended(
     let mut settled = 0_usize;
     let mut from = 0_u64;
     loop {
-        // Holds that time has closed are among them, at most as many as the window has calls.
+        // The scan also returns expired holds, but no more than fit in the call window.
         let until = Key::Hold(id.clone(), u64::MAX);
         let most = DUE_MAX.min(limit.saturating_add(1));
         let page = turn.scan(&Key::Hold(id.clone(), from), &until, most)?;
@@ -190,7 +193,8 @@ pub(crate) fn settle_ended(
     }
 }
 
-/// Removes an ended session's rows, so many at a time, its own row last; gives how many it did.
+/// Deletes up to `limit` rows of an ended session, and returns how many it processed. The session's
+/// own row is deleted last.
 pub(crate) fn remove(turn: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
     let Some(session) = turn.find::<Session>(&id)? else {
         return Ok(1);
@@ -199,7 +203,8 @@ pub(crate) fn remove(turn: &mut ApplyContext<'_>, id: SessionId, limit: usize) -
         turn.schedule(turn.now().plus(SESSION_KEPT), Timer::SessionRemoval(id));
         return Ok(1);
     }
-    // After a long outage its holds may be open still: their money goes back to the accounts first.
+    // After a long outage, holds may still be open. They must be settled before their rows are
+    // deleted.
     let settled = settle_ended(turn, &id, limit)?;
     let mut left = limit.saturating_sub(settled);
     for (from, until) in &ranges(&id) {
@@ -220,7 +225,7 @@ pub(crate) fn remove(turn: &mut ApplyContext<'_>, id: SessionId, limit: usize) -
     }
     of_guards(turn, &session, ScopeState::forget)?;
     turn.remove::<Account>(&AccountId::Session(id.clone()));
-    // A halt of what is gone could never be released: its id comes to nobody again.
+    // The halt of a deleted session could never be released, and its ID is never reused.
     halts::forget(turn, &Scope::Session(id.clone()))?;
     turn.unmark(index(&session));
     if let Some(run) = run_of(&session) {
@@ -230,7 +235,8 @@ pub(crate) fn remove(turn: &mut ApplyContext<'_>, id: SessionId, limit: usize) -
     Ok(limit.saturating_sub(left))
 }
 
-/// Says whether an ended session is why its agent's others are stopped: its rows stay until that halt is released.
+/// Returns whether this ended session ties its agent to a halted guard. Its rows must then stay
+/// until the halt is released.
 fn follows_a_halt(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
     let stay = GuardMembership {
         left_at: session.ended_at,
@@ -246,7 +252,8 @@ fn follows_a_halt(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fa
     Ok(false)
 }
 
-/// The latches above a tripped session outlive it: a guard's, and an agent's where its guards say so.
+/// Updates the scopes of a tripped session that is being deleted. The latch of its guard remains,
+/// and so does that of its agent if `latch_scope` is the agent.
 fn lose_tripped(turn: &mut ApplyContext<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
     let of_agent = GuardPath::of(&*turn.rows, session)?.effective().latch_scope == LatchScope::Agent;
     tally(turn, session, |of, tally| {
@@ -267,7 +274,8 @@ fn lose_tripped(turn: &mut ApplyContext<'_>, session: &Record<Session>, trip: &T
     })
 }
 
-/// A session's rows; what names another row goes before the row that it names.
+/// Returns the key ranges of a session's rows in the order in which they are deleted. A row is
+/// deleted before the rows that it refers to.
 fn ranges(id: &SessionId) -> [(Key, Key); 4] {
     let by = Requester::Session(id.clone());
     [

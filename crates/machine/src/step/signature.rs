@@ -1,19 +1,26 @@
-//! Whether a person gave an order, or a node only says so.
+//! Verifies that an admin command was signed by its user (section 23).
+//!
+//! Without a signature, the state machine has to trust the node that authenticated the user. With
+//! `require_signed_commands`, a compromised node cannot issue commands in a user's name.
 
 use audit::signed_command::{AdminCommand, CommandKind, Proof, Signature, Statement, TrustStore, person};
 use decision::{DurationNs, OrganizationId};
 
 use crate::command::{Command, Principal};
 use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::{AccessError, ProofError};
 use crate::row::{Credential, Fault, Read as _, Revoked};
 use crate::signed_command;
 
-/// How far the signer's clock may be from the cluster's. So long a node can keep an order to itself, and bring it out later.
+/// The maximum difference between a signature's timestamp and the cluster's time. It also bounds
+/// how long a node can delay a signed command.
 pub const ORDER_GOOD: DurationNs = DurationNs::from_secs(300);
 
-/// Refuses an order that has to be signed and is not; a proof that holds goes into the order's entries.
+/// Refuses a command that requires a signature and has no valid one. A valid proof is stored in the
+/// context, and is added to the command's audit entries.
 ///
-/// INVARIANT: a signed order is carried out once: its request id is remembered far longer than its signature is good.
+/// INVARIANT: a signed command is executed at most once, because its request ID is remembered much
+/// longer than its signature is valid.
 pub(crate) fn admit(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
     let (Some(by), Some(order)) = (command.by(), signed_command::of(command)) else {
         return Ok(());
@@ -26,46 +33,41 @@ pub(crate) fn admit(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
     };
     let own = by.organization.as_ref().map(OrganizationId::as_str);
     if !verb.is_for(&by.name) || person(&by.name).is_none_or(|(named, _)| named != own) {
-        return Err(turn.permission_denied(by, format!("{verb}: that is not for its role")));
+        return Err(turn.permission_denied(by, AccessError::Role(verb)));
     }
     let proof = match &by.signature {
         Some(signature) => proven(turn, by, order, signature, &judges)?,
-        None => Err(unsigned(verb).to_owned()),
+        None => Err(unsigned(verb)),
     };
     match proof {
         Ok(proof) => turn.proof = Some(proof),
-        Err(why) if first.demand(verb, &by.name) => {
-            return Err(turn.permission_denied(by, format!("{verb}: {why}")));
+        Err(error) if first.demand(verb, &by.name) => {
+            return Err(turn.permission_denied(by, AccessError::Signature(verb, error)));
         }
-        Err(_node_is_believed) => {}
+        // No signature is required, so the node that authenticated the user is trusted.
+        Err(_) => {}
     }
     Ok(())
 }
 
-const fn unsigned(verb: CommandKind) -> &'static str {
+const fn unsigned(verb: CommandKind) -> ProofError {
     match verb {
-        CommandKind::SetAuthorities => "the order is not signed",
-        _ => {
-            "the order is not signed, and the cluster has require_signed_commands: use the command line, or a browser that \
-             `haltgate console` has signed in; who cannot is named by `haltgate command-signing set --signing-exempt`"
-        }
+        CommandKind::SetAuthorities => ProofError::Unsigned,
+        _ => ProofError::SignatureRequired,
     }
 }
 
-/// The proof as it stands in the chain, or why there is none.
+/// Verifies a signature, and returns the proof in the form in which the audit log stores it.
 fn proven(
     turn: &ApplyContext<'_>,
     by: &Principal,
     order: AdminCommand,
     signature: &Signature,
     judges: &[&TrustStore],
-) -> Result<Result<String, String>, Fault> {
+) -> Result<Result<String, ProofError>, Fault> {
     let (at, now) = (signature.at, turn.clock());
     if at.since(now).max(now.since(at)) > ORDER_GOOD {
-        let (at, now) = (at.utc(), now.utc());
-        return Ok(Err(format!(
-            "it was signed at {at}, and the cluster's clocks say {now}: set the clock that is wrong"
-        )));
+        return Ok(Err(ProofError::ClockSkew(at, now)));
     }
     let mut proof = match &by.credential {
         None => Proof {
@@ -76,7 +78,7 @@ fn proven(
             let signed_in = turn.find::<Credential>(id)?.and_then(|it| it.row.console?.proof);
             match signed_in.as_deref().and_then(Proof::parse) {
                 Some(proof) => proof,
-                None => return Ok(Err(unsigned(order.verb).to_owned())),
+                None => return Ok(Err(unsigned(order.verb))),
             }
         }
     };
@@ -90,11 +92,11 @@ fn proven(
     for judge in judges {
         let marks = match judge.check(&proof) {
             Ok(marks) => marks,
-            Err(why) => return Ok(Err(why.to_string())),
+            Err(error) => return Ok(Err(ProofError::Verification(error.to_string()))),
         };
         for mark in marks {
             if turn.rows.get::<Revoked>(&mark)?.is_some() {
-                return Ok(Err(format!("its certificate was revoked, by {mark}")));
+                return Ok(Err(ProofError::Revoked(mark)));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A verdict on record, and in the agent's words.
+//! Writes verdicts to the audit log, and names the scope that blocked a call.
 
 use audit::facts::Bytes;
 use audit::{Entry, Kind};
@@ -10,7 +10,7 @@ use crate::context::ApplyContext;
 use crate::guard::path::GuardPath;
 use crate::row::{Record, Session};
 
-/// What a verdict's entry says beside the decision.
+/// The contents of a verdict's audit entry, apart from the call and the decision.
 pub(crate) struct Recorded<'r> {
     pub path: &'r GuardPath,
     pub before: Option<NanoUsd>,
@@ -19,7 +19,7 @@ pub(crate) struct Recorded<'r> {
     pub facts: Bytes,
 }
 
-/// Records a verdict; gives its sequence.
+/// Records a verdict and returns the sequence number of its audit entry.
 pub(crate) fn record(
     turn: &mut ApplyContext<'_>,
     session: &Record<Session>,
@@ -45,7 +45,7 @@ pub(crate) fn record(
     turn.record(entry.decided(decision))
 }
 
-/// The scope that stopped the call, written as operators write it.
+/// Returns the scope that blocked the call, in the notation of the CLI.
 pub(crate) fn blocked_by(reason: &Reason, session: &Record<Session>) -> Option<String> {
     let organization = &session.organization;
     match reason {
@@ -54,7 +54,7 @@ pub(crate) fn blocked_by(reason: &Reason, session: &Record<Session>) -> Option<S
                 .map_or_else(|| kind.to_string(), |scope| scope.to_string()),
         ),
         Reason::OrganizationQuotaExceeded => Some(format!("org/{organization}")),
-        // Guards go by their id, accounts by their scope.
+        // The reason has only the ID for a guard, but the full scope for other accounts.
         Reason::ParentGuardDenied(name) if name.contains('/') => Some(name.clone()),
         Reason::ParentGuardDenied(name) => Some(format!("org/{organization}/guard/{name}")),
         _ => None,

@@ -1,0 +1,395 @@
+//! The reasons for which the state machine refuses a command, and their messages.
+//!
+//! A refusal is an ordinary reply. Every replica computes the same one, and the leader sends it to
+//! the node that forwarded the command, so these types have a CBOR encoding. An error from another
+//! crate has no such encoding and is carried as its message.
+//!
+//! The message of an [`AccessError`] is also written to the audit log, where it is hashed. Changing
+//! one therefore needs a new [state machine version](crate::version).
+
+use audit::signed_command::CommandKind;
+use decision::{
+    ApprovalId, CredentialId, GuardId, MeterName, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
+    Keyword,
+};
+use minicbor::{Decode, Encode};
+
+use crate::row::approval::ApprovalStatus;
+use crate::scope::{AccountId, GuardScope, Scope};
+
+/// The reason why a command was not executed. Each variant maps to one API error code.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
+pub enum Refusal {
+    /// The command arrived before `Init`.
+    #[error("the cluster is not initialized; run `haltgate init`")]
+    #[n(0)]
+    NotInitialized,
+    /// `Init` arrived a second time.
+    #[error("the cluster is already initialized")]
+    #[n(1)]
+    AlreadyInitialized,
+    /// The session does not exist, has expired, or belongs to another organization.
+    #[error("session not found")]
+    #[n(2)]
+    SessionNotFound,
+    /// The caller is not authorized. The attempt is recorded in the audit log.
+    #[error("permission denied for {0}")]
+    #[n(3)]
+    PermissionDenied(#[n(0)] AccessError),
+    /// The command contradicts an earlier one.
+    #[error(transparent)]
+    #[n(4)]
+    Conflict(
+        #[n(0)]
+        #[from]
+        ConflictError,
+    ),
+    /// The command has an invalid value.
+    #[error(transparent)]
+    #[n(5)]
+    Invalid(
+        #[n(0)]
+        #[from]
+        InvalidError,
+    ),
+    /// The command refers to something that does not exist.
+    #[error(transparent)]
+    #[n(6)]
+    NotFound(
+        #[n(0)]
+        #[from]
+        NotFoundError,
+    ),
+    /// The command is valid, but the current state does not permit it.
+    #[error(transparent)]
+    #[n(7)]
+    Precondition(
+        #[n(0)]
+        #[from]
+        PreconditionError,
+    ),
+}
+
+decision::stored! {
+    /// What a caller was not authorized to do. The message names the resource or action, followed by
+    /// the reason unless the resource is simply outside the caller's scope.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum AccessError {
+        #[error("cluster")]
+        0 Cluster,
+        #[error("{0}")]
+        1 Scope(Scope),
+        #[error("guard {0}")]
+        2 Guard(GuardScope),
+        #[error("approval/{0}")]
+        3 Approval(ApprovalId),
+        #[error("API key {0}")]
+        4 ApiKey(CredentialId),
+        #[error("the API keys of {0}")]
+        5 ApiKeys(String),
+        #[error("signing key {0}")]
+        6 SigningKey(String),
+        #[error("the console sessions of {0}")]
+        7 ConsoleSessions(String),
+        #[error("identity {0}")]
+        8 Identity(String),
+        #[error("any command: the caller's certificate was revoked")]
+        9 CertificateRevoked,
+        #[error("any command: the caller's API key or console session has expired or was revoked")]
+        10 CredentialInvalid,
+        #[error("{rpc}: {reason}")]
+        11 Rpc { 0 rpc: String, 1 reason: String },
+        #[error("approval/{0}: a requester cannot decide on its own call")]
+        12 SelfApproval(ApprovalId),
+        #[error("guard {0}: the change must be signed with one of the policy_keys of {1}")]
+        13 GuardSignatureMissing(GuardScope, GuardScope),
+        #[error("guard {0}: only a cluster operator can raise an organization's budget")]
+        14 GuardRaisesBudget(GuardScope),
+        #[error("{0}: only a cluster operator can raise an organization's budget")]
+        15 RaisesBudget(AccountId),
+        #[error("{0}: a cluster operator engaged this halt, so only a cluster operator can release it")]
+        16 HaltedByClusterOperator(Scope),
+        #[error("session/{0}: a cluster operator paused it, so only a cluster operator can resume it")]
+        17 PausedByClusterOperator(SessionId),
+        #[error("{0}: a cluster operator allocated it, so only a cluster operator can return it")]
+        18 AllocatedByClusterOperator(AccountId),
+        #[error("{0}#{1}: a cluster operator set this meter, so only a cluster operator can change it")]
+        19 MeterSetByClusterOperator(AccountId, MeterName),
+        #[error("identity {0}: a cluster operator revoked it, so only a cluster operator can reinstate it")]
+        20 RevokedByClusterOperator(String),
+        #[error("{0}: the caller's role does not permit this command")]
+        21 Role(CommandKind),
+        #[error("{0}: {1}")]
+        22 Signature(CommandKind, ProofError),
+    }
+
+    /// The reason why an admin command has no valid proof that its user signed it.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum ProofError {
+        #[error("the command is not signed")]
+        0 Unsigned,
+        #[error(
+            "the command is not signed, but require_signed_commands is enabled; use the CLI or a console \
+             session opened with `haltgate console`, or exempt the user with `haltgate command-signing set \
+             --signing-exempt`"
+        )]
+        1 SignatureRequired,
+        #[error(
+            "the command was signed at {}, but the cluster time is {}; correct the clock that is wrong",
+            .0.utc(), .1.utc()
+        )]
+        2 ClockSkew(Timestamp, Timestamp),
+        #[error("{0}")]
+        3 Verification(String),
+        #[error("the signer's certificate was revoked ({0})")]
+        4 Revoked(String),
+    }
+
+    /// The way in which a command contradicts an earlier one.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum ConflictError {
+        #[error("request_id {0} was already used for a different request; use a new request_id")]
+        0 RequestIdReused(RequestId),
+        #[error("call_number {0} was already used by another request in this session")]
+        1 CallNumberReused(u64),
+        #[error("call {0} was already settled at {1} USD; use `haltgate budget adjust` to change the amount")]
+        2 AlreadySettled(u64, NanoUsd),
+        #[error("approval {0} is already {1}")]
+        3 ApprovalClosed(ApprovalId, ApprovalStatus),
+        #[error("approval {0} has expired")]
+        4 ApprovalExpired(ApprovalId),
+        #[error("info_digest does not match the approval; fetch the approval and review it again")]
+        5 InfoDigestMismatch,
+        #[error("guard {scope} is at version {current}, not {expected}; fetch it and apply your change again")]
+        6 GuardVersion { 0 scope: GuardScope, 1 current: u64, 2 expected: u64 },
+        #[error("API key {0} already exists")]
+        7 ApiKeyExists(CredentialId),
+        #[error("this console token ID is already in use; request a new link")]
+        8 ConsoleTokenExists,
+        #[error(
+            "a seal over entries {from} to {to} does not continue the audit log, which has {head} entries \
+             and is sealed up to entry {sealed_to}"
+        )]
+        9 SealRange { 0 from: u64, 1 to: u64, 2 sealed_to: u64, 3 head: u64 },
+    }
+
+    /// An invalid value in a command.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum InvalidError {
+        #[error("call_number {number} is more than {max} above the session's highest call number, {highest}")]
+        0 CallNumberTooHigh { 0 number: u64, 1 highest: u64, 2 max: u64 },
+        #[error("call_number {number} is more than {max} below the session's highest call number, {highest}")]
+        1 CallNumberTooLow { 0 number: u64, 1 highest: u64, 2 max: u64 },
+        #[error("{0} must not be negative")]
+        2 Negative(String),
+        #[error("{0} must be greater than zero")]
+        3 NotPositive(String),
+        #[error("{0} must not have more than {1} entries")]
+        4 TooManyEntries(String, usize),
+        #[error("a partial settlement requires a request_id")]
+        5 PartialWithoutRequestId,
+        #[error("label {0} is not defined by any guard of this session")]
+        6 UnknownLabel(Keyword),
+        #[error("the successor's nonce was already used in this session")]
+        7 SuccessorNonceUsed,
+        #[error("failed to generate a unique session ID; retry the registration")]
+        8 SessionIdCollision,
+        #[error("the limit must be an amount greater than zero, unlimited or suspended")]
+        9 LimitNotPositive,
+        #[error("the adjustment must not be zero")]
+        10 ZeroAdjustment,
+        #[error("the adjustment would make the spend of {0} negative or too large")]
+        11 AdjustmentOutOfRange(AccountId),
+        #[error("the grant would make the account's limit too large")]
+        12 GrantOverflow,
+        #[error("the settlement would make an account's spend negative or too large")]
+        13 SettlementOutOfRange,
+        #[error("cannot allocate from {0}, because it is not an ancestor of the guard {1}")]
+        14 SourceNotAncestor(AccountId, GuardId),
+        #[error("meter.{} {}", .0.field(), .0)]
+        15 Meter(MeterError),
+        #[error("an account cannot have more than {0} meters")]
+        16 TooManyMeters(usize),
+        #[error("the guard has {0} bytes, but the limit is {1}; distribute its rules over a tree of guards")]
+        17 GuardTooLarge(usize, usize),
+        #[error("{0}")]
+        18 Breakers(String),
+        #[error("{0}")]
+        19 PolicyRules(String),
+        #[error("guard {0} and its ancestors use more than {1} different labels")]
+        20 TooManyLabels(GuardScope, usize),
+        #[error("the ceiling cannot have a budget or use observe mode")]
+        21 CeilingSettings,
+        #[error("guard {0} cannot have a parent, because it does not belong to an organization")]
+        22 ParentWithoutOrganization(GuardScope),
+        #[error("the parent guard {0} does not exist; create it first")]
+        23 ParentMissing(GuardScope),
+        #[error("guard {0} would be its own ancestor")]
+        24 GuardCycle(GuardScope),
+        #[error("cannot add a guard below {0}, because a guard tree has at most {1} levels")]
+        25 TreeTooDeep(GuardScope, usize),
+        #[error("only a drain can have a TTL; a halt or pause lasts until it is released")]
+        26 TtlWithoutDrain,
+        #[error("only an agent or a named guard has a latch that can be reset")]
+        27 LatchScope,
+        #[error("an API key must belong to an agent, or to a sidecar with at least one agent")]
+        28 ApiKeyHolder,
+        #[error("ttl_seconds must be between 3,600 (one hour) and 34,560,000 (400 days)")]
+        29 ApiKeyTtl,
+        #[error("the credential is not a console link")]
+        30 NotConsoleLink,
+        #[error("an identity must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX")]
+        31 IdentityFormat,
+        #[error("{0}")]
+        32 TrustStore(String),
+        #[error("cannot register the signing key: {0}")]
+        33 SigningKey(String),
+        #[error("invalid seal: {0}")]
+        34 Seal(String),
+        #[error("invalid chain ID: {0}")]
+        35 ChainId(String),
+        #[error("node {from} cannot register a signing key for node {owner}")]
+        36 ForeignSigningKey { 0 from: String, 1 owner: String },
+        #[error("the command-signing CAs can only be set on the leader")]
+        37 ForwardedTrustStore,
+    }
+
+    /// An invalid meter setting. The message continues a sentence that starts with the
+    /// [`field`](MeterError::field).
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum MeterError {
+        #[error("must be greater than zero")]
+        0 Amount,
+        #[error("must be within 14 hours of UTC")]
+        1 Offset,
+        #[error("must have at most {max} patterns with a total length of {max_bytes} bytes")]
+        2 Patterns { 0 field: String, 1 max: usize, 2 max_bytes: usize },
+        #[error("must have at most {0} different percentages from 1 to 100")]
+        3 Alerts(usize),
+    }
+
+    /// Something that a command refers to and that does not exist.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum NotFoundError {
+        #[error("{0} has no account; create one with `haltgate budget set`")]
+        0 Account(AccountId),
+        #[error("guard {0} not found")]
+        1 Guard(GuardScope),
+        #[error("meter {0}#{1} not found")]
+        2 Meter(AccountId, MeterName),
+        #[error("approval {0} not found")]
+        3 Approval(ApprovalId),
+        #[error("API key {0} not found")]
+        4 ApiKey(CredentialId),
+        #[error("{0} is not halted")]
+        5 Halt(Scope),
+        #[error("{0} is not revoked")]
+        6 Revocation(String),
+    }
+
+    /// The part of the current state that prevents a command.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum PreconditionError {
+        #[error("this session_key belongs to a session under another guard; end that session or use another key")]
+        0 SessionKeyInUse,
+        #[error("sessions of this agent must register under the guard {0} or one of its descendants")]
+        1 GuardRequired(GuardId),
+        #[error("{0} is draining and accepts no new sessions until the drain is released")]
+        2 Draining(String),
+        #[error("{0} has {1} open sessions and has reached its guard's limit; end a session or raise the limit")]
+        3 TooManySessions(AccountId, u32),
+        #[error("the sessions of one agent cannot run under more than {0} guards at once; end some sessions")]
+        4 TooManyGuards(usize),
+        #[error("the session has ended")]
+        5 SessionEnded,
+        #[error("the session's circuit breaker is not tripped")]
+        6 NotTripped,
+        #[error("the session is stale, so its calls are already denied")]
+        7 SessionStale,
+        #[error("the session is not paused")]
+        8 NotPaused,
+        #[error("the session has no labels")]
+        9 NoLabels,
+        #[error("the session has no label {0}")]
+        10 LabelNotSet(Keyword),
+        #[error("{0} is not latched")]
+        11 NotLatched(AccountId),
+        #[error("this session has no call with request_id {0}")]
+        12 UnknownCallRequest(RequestId),
+        #[error("cannot settle call {0}, because it was never allowed in this session")]
+        13 CallNotAllowed(u64),
+        #[error("the hold of call {0} has expired, so only a final report is accepted")]
+        14 HoldExpired(u64),
+        #[error("call {0} already has {1} partial reports, so only a final report is accepted")]
+        15 TooManyPartials(u64, usize),
+        #[error("{0} is suspended or unlimited; set its budget to an amount first")]
+        16 NoLimitAmount(AccountId),
+        #[error("{0} is an allocation; return it first")]
+        17 IsAllocation(AccountId),
+        #[error("{0} is not an allocation")]
+        18 NotAllocation(AccountId),
+        #[error("cannot allocate from {0}, because it is an allocation itself")]
+        19 NestedAllocation(AccountId),
+        #[error("cannot allocate to {0}, because it already has an allocation, spend or open holds")]
+        20 AllocationTargetInUse(AccountId),
+        #[error("{0} has less than {1} USD available")]
+        21 InsufficientBudget(AccountId, NanoUsd),
+        #[error("charging {1} USD would make the spend of {0} too large; adjust its spend first")]
+        22 ReturnOverflow(AccountId, NanoUsd),
+        #[error("a meter's unit, period and offset cannot be changed; set a new meter and remove this one")]
+        23 MeterChanged,
+        #[error("the parent of guard {0} cannot be changed; create a new guard under the new parent")]
+        24 ParentChanged(GuardScope),
+        #[error("{0} is halted, so nothing can move out of its tree until the halt is released")]
+        25 LeavesHaltedGuard(Scope),
+        #[error("the halt that this request engaged on {0} has been released; engage it again with a new request_id")]
+        26 HaltAlreadyReleased(Scope),
+        #[error("organization {0} has reached the limit of {1} API keys; revoke some first")]
+        27 TooManyApiKeys(OrganizationId, usize),
+        #[error("{0} has reached the limit of {1} console sessions; end them with `haltgate console revoke`")]
+        28 TooManyConsoleSessions(String, usize),
+        #[error("you cannot revoke your own identity; another admin must do it")]
+        29 SelfRevocation,
+        #[error("another node was revoked in the meantime; check which nodes remain, then try again")]
+        30 ConcurrentNodeRevocation,
+        #[error("the revocation list is full; reinstate identities whose certificates have expired")]
+        31 TooManyRevocations,
+        #[error("cannot retire the signing key: {0}")]
+        32 RetireKey(String),
+        #[error("this node's signing key was retired; give the node a new key")]
+        33 SigningKeyRetired,
+        #[error("cannot activate version {requested}, because it does not directly follow the active version {active}")]
+        34 VersionNotNext { 0 active: u32, 1 requested: u32 },
+        #[error("the members are {members:?}, but support for the version was confirmed by {confirmed:?}; try again")]
+        35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
+    }
+}
+
+impl InvalidError {
+    /// Returns the request field that the API reports with this error, if there is one.
+    pub const fn field(&self) -> Option<&'static str> {
+        match self {
+            Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } => Some("call_number"),
+            _ => None,
+        }
+    }
+}
+
+impl MeterError {
+    /// Returns the name of the invalid field of the meter.
+    pub fn field(&self) -> &str {
+        match self {
+            Self::Amount => "amount",
+            Self::Offset => "offset_minutes",
+            Self::Patterns { field, .. } => field,
+            Self::Alerts(_) => "alerts",
+        }
+    }
+}
