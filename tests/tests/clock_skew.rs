@@ -256,7 +256,7 @@ async fn agent(mut client: Client) -> SimResult {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        shared_session: None,
+        shared_session: false,
         software: None,
     });
     let Some(Reply::Registered(registered)) = client.send_with_retry(&register, TEST_DURATION).await else {
@@ -280,7 +280,7 @@ async fn agent(mut client: Client) -> SimResult {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: None,
+            follows: false,
             model: None,
             tokens: None,
         });

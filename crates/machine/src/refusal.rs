@@ -267,10 +267,12 @@ decision::stored! {
         0 Amount,
         #[error("must be within 14 hours of UTC")]
         1 Offset,
-        #[error("must have at most {max} patterns with a total length of {max_bytes} bytes")]
-        2 Patterns { 0 field: String, 1 max: usize, 2 max_bytes: usize },
+        #[error("must have at most {0} tool patterns, with a total length of at most {1} bytes")]
+        2 Tools(usize, usize),
+        #[error("must have at most {0} model patterns, with a total length of at most {1} bytes")]
+        3 Models(usize, usize),
         #[error("must have at most {0} different percentages from 1 to 100")]
-        3 Alerts(usize),
+        4 Alerts(usize),
     }
 
     /// Something that a command refers to and that does not exist.
@@ -384,11 +386,12 @@ impl InvalidError {
 
 impl MeterError {
     /// Returns the name of the invalid field of the meter.
-    pub fn field(&self) -> &str {
+    pub const fn field(&self) -> &'static str {
         match self {
             Self::Amount => "amount",
             Self::Offset => "offset_minutes",
-            Self::Patterns { field, .. } => field,
+            Self::Tools(..) => "tools",
+            Self::Models(..) => "models",
             Self::Alerts(_) => "alerts",
         }
     }

@@ -202,7 +202,7 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: None,
+        follows: false,
         model: None,
         tokens: None,
     };
@@ -443,7 +443,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         reports: Vec::new(),
         approval: Some(approval_id.clone()),
         ticket: None,
-        is_labelled: None,
+        labels_added: false,
     };
     rows.insert(Key::Call(id(), 1), Row::Call(Box::new(held)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));

@@ -101,7 +101,7 @@ impl CountingRows {
             metadata: BTreeMap::new(),
             guard: None,
             session_key: None,
-            shared_session: None,
+            shared_session: false,
             software: None,
         })]);
         let Reply::Registered(registered) = reply else {
@@ -164,7 +164,7 @@ fn call(session: &SessionId, number: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: None,
+        follows: false,
         model: None,
         tokens: None,
     })

@@ -122,7 +122,7 @@ fn begin() -> (World, SessionId) {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        shared_session: None,
+        shared_session: false,
         software: None,
     }));
     let Reply::Registered(registered) = registered else {
@@ -147,7 +147,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: None,
+        follows: false,
         model: None,
         tokens: None,
     })

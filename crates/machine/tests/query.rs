@@ -402,7 +402,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
             by: "b".to_owned(),
             at: Timestamp::ZERO,
             reason: String::new(),
-            two_person: None,
+            two_person: false,
             reinstate_requested: None,
         })
     };

@@ -145,7 +145,7 @@ impl Script {
                     organization,
                     agent,
                     session_key: args.take_key("run").map(SessionKey::parse).transpose()?,
-                    shared_session: flag(args, "many")?.then_some(true),
+                    shared_session: flag(args, "many")?,
                     software: None,
                 })
             }
@@ -221,7 +221,7 @@ impl Script {
                 reason: "looked at".to_owned(),
                 request: required(request(args)?, &format!("{name}{}", self.index)),
                 own: args.take_key("own").map(str::to_owned).into_iter().collect(),
-                two_person: flag(args, "two_person")?.then_some(true),
+                two_person: flag(args, "two_person")?,
                 judged_at: args.take_key("judged").map(str::parse).transpose()?,
             }),
             "issue" => {
@@ -306,7 +306,7 @@ impl Script {
                 .map(|number| self.approval(number))
                 .transpose()?,
             session,
-            follows: flag(args, "follow")?.then_some(true),
+            follows: flag(args, "follow")?,
             model: args.take_key("model").map(str::to_owned),
             tokens: args.take_key("tokens").map(str::parse).transpose()?,
         })
@@ -549,7 +549,7 @@ impl Script {
                 approval: None,
                 numbers: Vec::new(),
                 rules: None,
-                follows: None,
+                follows: false,
                 model: None,
                 tokens: None,
             });

@@ -233,7 +233,7 @@ fn forged_commands_in_an_export_are_detected() {
             );
         }
         assert_eq!(verifier.push(honest), Ok(()));
-        let again = (verb != CommandKind::ChangeMembers).then_some(SignedCommandError::Again);
+        let again = (verb != CommandKind::ChangeMembers).then_some(SignedCommandError::Replayed);
         assert_eq!(verifier.push(honest).err(), again, "{verb}");
     }
 }
@@ -304,7 +304,7 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         reason: "lost".into(),
         request: request("r", ""),
         own: Vec::new(),
-        two_person: None,
+        two_person: false,
         judged_at: None,
     });
     assert_eq!(world.refusal(revoke), None, "a revocation needs no signature");
@@ -437,14 +437,14 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
         || Principal::of_cluster("org/acme/admin/x"),
     );
     let twice = [
-        ("olga", [(ann(), Some(true)), (thief(), None)]),
-        ("omar", [(thief(), None), (ann(), Some(true))]),
+        ("olga", [(ann(), true), (thief(), false)]),
+        ("omar", [(thief(), false), (ann(), true)]),
     ];
     for (mark, revocations) in twice {
         for (by, two_person) in revocations {
             assert_eq!(world.refusal(order(by, mark, true, two_person, "revoke")), None);
         }
-        let restore = world.signed(&authority, order(ann(), mark, false, None, "restore"));
+        let restore = world.signed(&authority, order(ann(), mark, false, false, "restore"));
         assert!(matches!(world.send(restore), Reply::NeedsSecondApprover(_)), "{mark}");
     }
     assert!(checked(&world.chain).is_ok());

@@ -13,9 +13,8 @@ use machine::command::{
     AgentPattern, Engage, Init, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register, Request,
     SessionAct, SessionAction, SetBudget,
 };
-use machine::reply::{Refusal, Reply};
 use machine::row::{Key, Row};
-use machine::{AccountId, BudgetScope, Command, Guard, GuardScope, Scope, TripPolicy, Window};
+use machine::{AccountId, BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Scope, TripPolicy, Window};
 
 use log::{batch, run};
 
@@ -79,7 +78,7 @@ impl World {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: None,
+            follows: false,
             model: None,
             tokens: None,
         }
@@ -133,7 +132,7 @@ fn register() -> Command {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        shared_session: None,
+        shared_session: false,
         software: None,
     })
 }

@@ -539,13 +539,12 @@ pub fn revoke(
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
-    let two_person = message.two_person.then_some(true);
     set_revocation(
         &message.request_id,
         &message.identity,
         &message.reason,
         true,
-        two_person,
+        message.two_person,
         by,
     )
 }
@@ -561,7 +560,7 @@ pub fn reinstate(
         &message.identity,
         &message.justification,
         false,
-        None,
+        false,
         by,
     )
 }
@@ -571,16 +570,12 @@ fn set_revocation(
     mark: &str,
     reason: &str,
     revoke: bool,
-    two_person: Option<bool>,
+    two_person: bool,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     visible_name("identity", mark, 1, MARK_BYTES_MAX)?;
     let request = required_request(id, || {
-        let fingerprint = Fingerprint::new("identities").text(mark).flag(revoke).text(reason);
-        match two_person {
-            Some(two_person) => fingerprint.flag(two_person),
-            None => fingerprint,
-        }
+        Fingerprint::new("identities").text(mark).flag(revoke).text(reason).flag(two_person)
     })?;
     Ok(SetRevocation {
         by,
@@ -612,7 +607,7 @@ pub fn revoked(mark: &str, revoked: &Revoked) -> proto::RevokedIdentity {
         revoked_by: revoked.by.clone(),
         revoked_at_ns: nanoseconds(revoked.at),
         reason: revoked.reason.clone(),
-        two_person: revoked.two_person == Some(true),
+        two_person: revoked.two_person,
         reinstate_requested_by: revoked
             .reinstate_requested
             .as_ref()

@@ -106,7 +106,7 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
             metadata,
             guard,
             session_key,
-            shared_session: message.shared_session.then_some(true),
+            shared_session: message.shared_session,
             software,
         },
         version,
@@ -209,7 +209,7 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
-        follows: message.follow_approval.then_some(true),
+        follows: message.follow_approval,
         model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
     };

@@ -246,7 +246,7 @@ impl From<Refusal> for RpcError {
     fn from(refusal: Refusal) -> Self {
         let message = refusal.to_string();
         let code = match refusal {
-            // Nothing is wrong with the request: the cluster is not there yet.
+            // The request is valid, and can be retried once the cluster is initialized.
             Refusal::NotInitialized => Code::DaemonUnavailable,
             Refusal::AlreadyInitialized | Refusal::Precondition(_) => Code::FailedPrecondition,
             Refusal::SessionNotFound => Code::SessionNotFound,
@@ -255,13 +255,12 @@ impl From<Refusal> for RpcError {
             Refusal::Invalid(_) => Code::InvalidRequest,
             Refusal::NotFound(_) => Code::NotFound,
         };
-        // The machine's refusals begin with the field that they are about, where there is one.
-        let field = match (code, message.split_once(' ')) {
-            (Code::InvalidRequest, Some((field @ "call_number", _))) => field.to_owned(),
-            _ => String::new(),
+        let field = match &refusal {
+            Refusal::Invalid(error) => error.field(),
+            _ => None,
         };
         Self {
-            field,
+            field: field.unwrap_or_default().to_owned(),
             ..Self::new(code, message)
         }
     }
@@ -277,7 +276,8 @@ impl From<RpcError> for Status {
 mod tests {
     use super::{Code, Leader, RpcError};
     use crate::validate::ValidationError;
-    use machine::Refusal;
+    use machine::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError};
+    use machine::{Refusal, Scope};
     use tonic::{Code as Grpc, Status};
 
     #[test]
@@ -361,29 +361,29 @@ mod tests {
 
     #[test]
     fn refusals_and_invalid_messages_have_their_codes_and_fields() {
-        let text = String::from("call_number 9 is too far");
+        let too_high = InvalidError::CallNumberTooHigh { number: 9, highest: 1, max: 2 };
         let rows = [
             (Refusal::NotInitialized, Code::DaemonUnavailable, ""),
             (Refusal::AlreadyInitialized, Code::FailedPrecondition, ""),
             (Refusal::SessionNotFound, Code::SessionNotFound, ""),
             (
-                Refusal::PermissionDenied(text.clone()),
+                Refusal::PermissionDenied(AccessError::Cluster),
                 Code::PermissionDenied,
                 "",
             ),
-            (Refusal::Conflict(text.clone()), Code::RequestConflict, ""),
+            (Refusal::Conflict(ConflictError::CallNumberReused(9)), Code::RequestConflict, ""),
             (
-                Refusal::Invalid(text.clone()),
+                Refusal::Invalid(too_high),
                 Code::InvalidRequest,
                 "call_number",
             ),
             (
-                Refusal::Invalid("the account is full".into()),
+                Refusal::Invalid(InvalidError::GrantOverflow),
                 Code::InvalidRequest,
                 "",
             ),
-            (Refusal::NotFound(text.clone()), Code::NotFound, ""),
-            (Refusal::Precondition(text), Code::FailedPrecondition, ""),
+            (Refusal::NotFound(NotFoundError::Halt(Scope::Global)), Code::NotFound, ""),
+            (Refusal::Precondition(PreconditionError::NotPaused), Code::FailedPrecondition, ""),
         ];
         for (refusal, code, field) in rows {
             let failure = RpcError::from(refusal);

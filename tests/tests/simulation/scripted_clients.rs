@@ -189,7 +189,7 @@ fn registration(
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        shared_session: None,
+        shared_session: false,
         software: None,
     })
 }
@@ -210,7 +210,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: None,
+        follows: false,
         model: None,
         tokens: None,
     })

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use machine::refusal::InvalidError;
 use machine::{Command, Refusal, Reply};
 use prost::bytes::Bytes;
 use store::{Member, injected_bug};
@@ -301,16 +302,16 @@ fn is_idempotent(command: &Command) -> bool {
 
 /// Rejects commands that a correct node never forwards.
 fn check_forwardable(command: &Command, from: &str) -> Result<(), Refusal> {
-    let reason = match command {
+    let error = match command {
         // The key ring has a fixed capacity and never forgets a key, so a node may only use its own
         // share.
         Command::RegisterKey(key) if key.node != from => {
-            format!("node {from} may not register a key for node {}", key.node)
+            InvalidError::ForeignSigningKey { from: from.to_owned(), owner: key.node.clone() }
         }
         // The first set of CAs cannot be verified against an earlier one, so the leader itself must
         // have seen the client's certificate.
-        Command::SetAuthorities(_) => "the command-signing CAs can only be set on the leader".to_owned(),
+        Command::SetAuthorities(_) => InvalidError::ForwardedTrustStore,
         _ => return Ok(()),
     };
-    Err(Refusal::Invalid(reason))
+    Err(error.into())
 }

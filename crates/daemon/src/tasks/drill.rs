@@ -212,7 +212,7 @@ fn register(probe: &Principal) -> Result<Register, RpcError> {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        shared_session: None,
+        shared_session: false,
         software: None,
     })
 }
@@ -255,7 +255,7 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: None,
+        follows: false,
         model: None,
         tokens: None,
     })

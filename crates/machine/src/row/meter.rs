@@ -107,12 +107,15 @@ impl Meter {
         if self.offset_minutes.unsigned_abs() > OFFSET_MINUTES_MAX {
             return Err(MeterError::Offset);
         }
-        for (field, list) in [("tools", &self.tools), ("models", &self.models)] {
+        let is_too_long = |list: &[Pattern]| {
             let bytes: usize = list.iter().map(|pattern| pattern.as_str().len()).sum();
-            if list.len() > METER_LIST_MAX || bytes > METER_LIST_BYTES_MAX {
-                let (field, max, max_bytes) = (field.to_owned(), METER_LIST_MAX, METER_LIST_BYTES_MAX);
-                return Err(MeterError::Patterns { field, max, max_bytes });
-            }
+            list.len() > METER_LIST_MAX || bytes > METER_LIST_BYTES_MAX
+        };
+        if is_too_long(&self.tools) {
+            return Err(MeterError::Tools(METER_LIST_MAX, METER_LIST_BYTES_MAX));
+        }
+        if is_too_long(&self.models) {
+            return Err(MeterError::Models(METER_LIST_MAX, METER_LIST_BYTES_MAX));
         }
         let are_percentages = self.alerts.iter().all(|percent| (1..=100).contains(percent));
         if self.alerts.len() > METER_LIST_MAX || !are_percentages || !self.alerts.is_sorted_by(|a, b| a < b) {

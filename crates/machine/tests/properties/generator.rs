@@ -69,7 +69,7 @@ impl Generator {
                 metadata: BTreeMap::new(),
                 guard: guard.map(|id| decision::GuardId::parse(id).unwrap()),
                 session_key: None,
-                shared_session: None,
+                shared_session: false,
                 software: None,
             })
         };
@@ -288,7 +288,7 @@ impl Generator {
             metadata: BTreeMap::new(),
             guard,
             session_key: key.map(|key| SessionKey::parse(&format!("run-{key}")).unwrap()),
-            shared_session: None,
+            shared_session: false,
             software: None,
         })
     }
@@ -334,7 +334,7 @@ impl Generator {
             },
             numbers: Vec::new(),
             rules: None,
-            follows: None,
+            follows: false,
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
         };
@@ -370,7 +370,7 @@ impl Generator {
             approval: Some(id),
             numbers: Vec::new(),
             rules: None,
-            follows: None,
+            follows: false,
             model: None,
             tokens: None,
         };

@@ -42,7 +42,7 @@ pub fn rare_command(number: u32) -> Command {
             reason: text,
             request,
             own: Vec::new(),
-            two_person: None,
+            two_person: false,
             judged_at: None,
         }),
         3 => Command::OpenConsole(OpenConsole {

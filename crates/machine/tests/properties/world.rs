@@ -4,9 +4,8 @@
 use audit::Entry;
 use decision::{NanoUsd, SessionId};
 use machine::command::{Release, ResetLatch, SessionAct, SessionAction};
-use machine::reply::{Refusal, Reply};
 use machine::row::{Key, Row, Session};
-use machine::{AccountId, Applied, Batch, Command, Scope, invariants};
+use machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
 
 use super::generator::{Generator, Rows};
 use super::log::{batch, run};

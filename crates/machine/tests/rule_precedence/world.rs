@@ -52,7 +52,7 @@ impl World {
             metadata: BTreeMap::new(),
             guard: Some(GuardId::parse("g").unwrap()),
             session_key: None,
-            shared_session: None,
+            shared_session: false,
             software: None,
         }));
         let Reply::Registered(registered) = registered else {
@@ -106,7 +106,7 @@ impl World {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: None,
+            follows: false,
             model: None,
             tokens: None,
         }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use audit::Entry;
 use decision::{NanoUsd, Timestamp};
 use machine::command::Limit;
-use machine::reply::{Refusal, Reply, VerdictReply};
+use machine::Refusal;
+use machine::reply::{Reply, VerdictReply};
 use machine::row::{Account, Cluster, Key, Requester, Row};
 
 pub fn format_reply(reply: &Reply) -> String {

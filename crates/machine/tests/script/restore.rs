@@ -29,7 +29,7 @@ pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Resul
     while let Some(from) = next {
         let mut overlay = Overlay::over(rows);
         let step = restore.step(&mut overlay, Position { term: 1, index: 1 }, &from);
-        let step = step.map_err(|fault| Refusal::Invalid(fault.to_string()))??;
+        let step = step.unwrap()?;
         for change in overlay.into_changes() {
             match change {
                 Change::Put(key, row, _) => rows.insert(key, row),

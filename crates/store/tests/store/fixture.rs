@@ -135,7 +135,7 @@ pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     metadata: BTreeMap::new(),
                     guard: None,
                     session_key: None,
-                    shared_session: None,
+                    shared_session: false,
                     software: None,
                 })
             })
@@ -199,7 +199,7 @@ fn register(number: u64) -> Command {
         metadata: metadata.collect(),
         guard: None,
         session_key: None,
-        shared_session: None,
+        shared_session: false,
         software: None,
     })
 }
@@ -219,7 +219,7 @@ fn pre_exec(index: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: None,
+        follows: false,
         model: None,
         tokens: None,
     })

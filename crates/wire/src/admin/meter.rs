@@ -39,7 +39,7 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
     meter.alerts.sort_unstable();
     meter
         .check()
-        .map_err(|(field, reason)| ValidationError::new(field, reason))?;
+        .map_err(|error| ValidationError::new(error.field(), error.to_string()))?;
     Ok(meter)
 }
 

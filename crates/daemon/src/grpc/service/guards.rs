@@ -210,7 +210,7 @@ fn subject_session<R: Rows>(
         metadata: BTreeMap::new(),
         guard: guard.clone(),
         session_key: None,
-        shared_session: None,
+        shared_session: false,
         software: None,
     };
     let registered = evaluate::apply_speculatively(overlay, index, register)?;
