@@ -1,16 +1,20 @@
-//! Guards that are put together, as whoever answers for them signs them.
+//! Signed bundles of guards.
+//!
+//! A bundle is a set of guards that are written together. The policy owner signs the scope and
+//! digest of each guard, and the state machine verifies that signature before it stores them.
 
 use decision::Digest;
-use ed25519_dalek::{Signature, VerifyingKey};
 
-use crate::crypto::signer::Signer;
+use crate::crypto::signer::{Signer, verifies};
 
-/// What is signed: a label, then a line for each guard with its scope and its digest, in the order in which they are put.
+/// The signed text of a bundle. It consists of a domain separator followed by one line per guard,
+/// with the guard's scope and digest, in the order in which the guards are written.
 #[derive(Debug)]
 pub struct Bundle(String);
 
 impl Bundle {
-    pub fn of(guards: impl IntoIterator<Item = (String, Digest)>) -> Self {
+    /// Builds the text from the scope and digest of each guard.
+    pub fn new(guards: impl IntoIterator<Item = (String, Digest)>) -> Self {
         let lines = guards
             .into_iter()
             .map(|(scope, digest)| format!("{scope} {digest}\n"));
@@ -21,24 +25,20 @@ impl Bundle {
         )
     }
 
+    /// Returns the text that is signed.
     pub fn text(&self) -> &str {
         &self.0
     }
 
+    /// Signs the bundle with an Ed25519 key.
     pub fn sign(&self, signer: &Signer) -> [u8; 64] {
         signer.sign(self.0.as_bytes())
     }
 
+    /// Returns whether `signature` is a valid signature of this bundle by the key `public`.
     pub fn is_signed(&self, public: &[u8; 32], signature: &[u8]) -> bool {
-        let checked = VerifyingKey::from_bytes(public)
-            .and_then(|key| key.verify_strict(self.0.as_bytes(), &Signature::from_slice(signature)?));
-        checked.is_ok()
+        verifies(public, self.0.as_bytes(), signature)
     }
-}
-
-/// Says whether these bytes are a public key that only its owner can sign for.
-pub fn is_key(public: &[u8; 32]) -> bool {
-    VerifyingKey::from_bytes(public).is_ok_and(|key| !key.is_weak())
 }
 
 #[cfg(test)]
@@ -46,15 +46,15 @@ mod tests {
     use super::{Bundle, Digest, Signer};
 
     #[test]
-    fn these_bytes_are_signed_and_no_others() {
-        let of = |scope: &str| Bundle::of([(scope.to_owned(), Digest::new([0xab; 32]))]);
+    fn signature_covers_exactly_the_bundle_text() {
+        let bundle = |scope: &str| Bundle::new([(scope.to_owned(), Digest::new([0xab; 32]))]);
         assert_eq!(
-            of("org/acme").text(),
+            bundle("org/acme").text(),
             format!("haltgate bundle v1\norg/acme {}\n", "ab".repeat(32))
         );
         let signer = Signer::from_seed(&[1; 32]);
-        let signature = of("org/acme").sign(&signer);
-        assert!(of("org/acme").is_signed(&signer.public(), &signature));
-        assert!(!of("org/other").is_signed(&signer.public(), &signature));
+        let signature = bundle("org/acme").sign(&signer);
+        assert!(bundle("org/acme").is_signed(&signer.public(), &signature));
+        assert!(!bundle("org/other").is_signed(&signer.public(), &signature));
     }
 }

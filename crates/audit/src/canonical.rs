@@ -1,28 +1,34 @@
+//! The canonical encoding of audit entries, which is the input for hashes and signatures.
+//!
+//! It is independent of the storage and wire formats, and simple enough for an auditor to
+//! reimplement.
+
 use decision::Verdict;
 use sha2::{Digest as _, Sha256};
 
 use crate::entry::Entry;
 
-/// Separates hashed entries from everything else that is hashed or signed.
+/// The domain separator for entry hashes.
 const ENTRY_LABEL: &[u8] = b"haltgate audit entry v1\n";
 
-/// Bytes set aside for one entry: typical ones are 400–700, so that one allocation is enough.
+/// The initial buffer capacity. A typical entry takes 400–700 bytes, so one allocation is enough.
 const ENTRY_BYTES_TYPICAL: usize = 1024;
 
-/// Gives the SHA-256 of an entry's canonical bytes: what the next entry links to, and the leaf of the Merkle tree.
+/// Returns the SHA-256 hash of an entry's canonical bytes. The next entry links to this hash, and
+/// it is the entry's leaf in the Merkle tree.
 pub fn hash(entry: &Entry) -> [u8; 32] {
     Sha256::digest(canonical_bytes(entry)).into()
 }
 
-/// Gives the hashed bytes of an entry: a label, fields 1–13, 15, and Haltgate's own from 100 (docs/internals/specification.md 16).
+/// Returns the bytes that are hashed for an entry (specification, section 16).
 ///
-/// A field is its tag (1 byte), the length of its value (4 bytes, big-endian) and the value. Tags:
-/// 1–13 and 15 as in SP/1.0 · 100 sequence · 101 kind · 102 reason · 103 all_reasons (once a reason, in order)
-/// · 104 log_term · 105 log_index · 106 policy_digest · 107 approval_id · 108 info_digest · 110 chain_id
-/// · 114 nonce (empty where there is none) · 115 request_id · 116 detail · 117 facts · 120 vouched_by · 121 credential_id · 122 order. Fields after 116 are there
-/// only where they are set. Signatures and key id are not covered.
+/// They consist of a domain separator, SP/1.0's fields 1–13 and 15, and Haltgate's own fields,
+/// whose tags start at 100. Each field is encoded as a 1-byte tag, a 4-byte big-endian length and
+/// the value. Tag 103 is repeated for each reason, tag 114 has an empty value if there is no nonce,
+/// and tags above 116 are omitted if the field is not set. Signatures and the key ID are not
+/// included.
 pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
-    // Taken apart by name, so that a new field does not compile until it is encoded.
+    // Destructuring makes the compiler reject a new field until it is handled here.
     let Entry {
         sequence,
         kind,
@@ -92,14 +98,15 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
     fields.0
 }
 
-/// Gives the bytes an entry's signature (field 14) covers: fields 1–13 in order, nothing else (SP/1.0 `AuditEntry`).
+/// Returns the bytes that an entry's signature (field 14 of SP/1.0's `AuditEntry`) covers, which
+/// are exactly the fields 1–13 in order.
 pub fn signed_bytes(entry: &Entry) -> Vec<u8> {
     let mut fields = Fields::starting_with(&[]);
     fields.one_to_thirteen(entry);
     fields.0
 }
 
-/// Tag, length, value; see [`canonical_bytes`].
+/// A writer for the tag-length-value encoding described in [`canonical_bytes`].
 struct Fields(Vec<u8>);
 
 impl Fields {
@@ -136,9 +143,9 @@ impl Fields {
     }
 }
 
-/// Gives the length before a value, 4 bytes big-endian.
+/// Returns the 4-byte big-endian length prefix for a value.
 pub(crate) fn length(value: &[u8]) -> [u8; 4] {
-    // INVARIANT: a message is at most 1 MiB (docs/internals/specification.md 17), so no value reaches 4 GiB.
+    // INVARIANT: Messages are limited to 1 MiB (specification, section 17), so the length fits.
     u32::try_from(value.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 

@@ -1,4 +1,5 @@
-//! Stores a list of equally long byte arrays as one byte string: no header for each of them.
+//! A CBOR codec that packs a list of fixed-size byte arrays into one byte string, which avoids a
+//! header for each element.
 
 use minicbor::bytes::ByteSlice;
 use minicbor::decode::Error as DecodeError;
@@ -22,6 +23,6 @@ pub(crate) fn decode<C, const N: usize>(
     if rest.is_empty() {
         Ok(items.to_vec())
     } else {
-        Err(DecodeError::message("length is not a multiple"))
+        Err(DecodeError::message("byte string length is not a multiple of the element size"))
     }
 }

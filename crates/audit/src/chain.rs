@@ -1,20 +1,23 @@
+//! The hash chain that links each audit entry to the previous one.
+
 use crate::canonical;
 use crate::entry::{Entry, entry_id};
 
 decision::stored! {
-    /// The end of a chain: what the next entry follows. It rests in replicated state.
+    /// The position and hash of the last entry in a chain. It is stored in the replicated state.
     pub struct ChainHead {
+        /// The ID of the chain, which also identifies the cluster.
         0 chain_id: String,
-        /// Sequence of the last entry; 0 before the first.
+        /// The sequence number of the last entry, or 0 if the chain is empty.
         1 sequence: u64,
-        /// Hash of the last entry; zero before the first.
+        /// The hash of the last entry, or all zeros if the chain is empty.
         #[cbor(with = "minicbor::bytes")]
         2 hash: [u8; 32],
     }
 }
 
 impl ChainHead {
-    /// The end of a chain that ends with this entry.
+    /// Returns the head of the chain whose last entry is `entry`.
     pub fn at(entry: &Entry) -> Self {
         Self {
             chain_id: entry.chain_id.clone(),
@@ -23,7 +26,7 @@ impl ChainHead {
         }
     }
 
-    /// Gives the head of a chain that has no entry yet.
+    /// Returns the head of an empty chain.
     pub fn empty(chain_id: impl Into<String>) -> Self {
         Self {
             chain_id: chain_id.into(),
@@ -33,16 +36,19 @@ impl ChainHead {
     }
 }
 
-/// An entry in its place, and the head it makes; `head.hash` is the entry's hash.
+/// The result of appending an entry with [`link`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Linked {
+    /// The entry, with its chain fields filled in.
     pub entry: Entry,
+    /// The new head of the chain. `head.hash` is the hash of `entry`.
     pub head: ChainHead,
 }
 
-/// Puts an entry behind the head: sets its chain, sequence, id and previous hash (docs/internals/specification.md 16).
+/// Appends an entry after `head` by setting its chain ID, sequence number, entry ID and previous
+/// hash (specification, section 16).
 pub fn link(head: &ChainHead, entry: Entry) -> Linked {
-    // A chain of one entry a nanosecond lasts 584 years.
+    // This cannot saturate in practice: at one entry per nanosecond, it would take 584 years.
     let sequence = head.sequence.saturating_add(1);
     let entry = Entry {
         sequence,
@@ -51,18 +57,12 @@ pub fn link(head: &ChainHead, entry: Entry) -> Linked {
         chain_id: head.chain_id.clone(),
         ..entry
     };
-    let hash = canonical::hash(&entry);
-    Linked {
-        entry,
-        head: ChainHead {
-            chain_id: head.chain_id.clone(),
-            sequence,
-            hash,
-        },
-    }
+    let head = ChainHead::at(&entry);
+    Linked { entry, head }
 }
 
-/// Tells whether an entry is the one that follows this head: chain, sequence, id and previous hash.
+/// Returns whether the entry's chain ID, sequence number, entry ID and previous hash make it the
+/// direct successor of `head`.
 pub fn follows(head: &ChainHead, entry: &Entry) -> bool {
     entry.chain_id == head.chain_id
         && Some(entry.sequence) == head.sequence.checked_add(1)
@@ -70,7 +70,7 @@ pub fn follows(head: &ChainHead, entry: &Entry) -> bool {
         && entry.entry_id == entry_id(entry.timestamp, &entry.chain_id, entry.sequence)
 }
 
-/// Tells whether entries follow each other, and the last of them is the one before `next`.
+/// Returns whether `entries`, followed by `next`, form an unbroken chain.
 pub fn lead_to(entries: &[Entry], next: &Entry) -> bool {
     let after = entries.iter().skip(1).chain([next]);
     entries
@@ -86,7 +86,7 @@ mod tests {
     use decision::value::time::Timestamp;
 
     #[test]
-    fn linked_entries_follow_each_other_and_nothing_else() {
+    fn linked_entry_follows_only_its_predecessor() {
         let empty = ChainHead::empty("chain");
         let first = link(&empty, Entry::blank(Kind::Genesis, Timestamp::from_nanos(1)));
         let second = link(&first.head, Entry::blank(Kind::Fixture, Timestamp::from_nanos(2)));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_entry_has_another_hash_in_another_chain() {
+    fn hash_depends_on_the_chain_id() {
         let entry = Entry::blank(Kind::Genesis, Timestamp::from_nanos(1));
         let here = link(&ChainHead::empty("here"), entry.clone());
         let there = link(&ChainHead::empty("there"), entry);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_head_reads_back_the_same() {
+    fn head_round_trips_through_cbor() {
         let head = ChainHead {
             chain_id: "chain".into(),
             sequence: 7,

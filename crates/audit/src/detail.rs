@@ -1,4 +1,7 @@
-//! What an entry says beyond its fields: one type, one writer (`Display`), one reader (`parse`).
+//! The text format of an entry's `detail` field.
+//!
+//! The format depends on the entry's kind. [`Detail`] writes it with `Display` and reads it with
+//! [`Detail::parse`]. The text is hashed, so changing it requires a new state machine version.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,74 +13,104 @@ use crate::crypto::keyring::KeyChange;
 use crate::entry::{Entry, Kind};
 use crate::error::Error;
 
-/// The meaning of [`Entry::detail`]. Scopes, accounts and guards are written as operators write them, a ticket is the
-/// operator's own, to the end of the text.
+/// The parsed form of [`Entry::detail`].
+///
+/// Scopes, accounts and guards use the same syntax as the CLI. An incident ID is free text from the
+/// operator, so it always comes last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// The other fields say it all.
+    /// The entry has no detail.
     Nothing,
-    /// A halt was engaged: with what mode, and which stronger one it stays.
+    /// A halt was engaged.
     Engaged {
+        /// The scope of the halt.
         scope: String,
+        /// The requested mode.
         mode: HaltMode,
+        /// A stricter mode that was already engaged and remains in effect.
         stays: Option<HaltMode>,
+        /// The halt epoch after the change.
         epoch: u64,
+        /// The operator's incident ID, or empty.
         incident_id: String,
     },
-    /// A halt's release was asked for, the first time of two.
-    Asked {
+    /// The first of two users requested the release of a halt.
+    ReleaseRequested {
+        /// The scope of the halt.
         scope: String,
+        /// The operator's incident ID, or empty.
         incident_id: String,
     },
-    /// A halt was released, or its time was over.
+    /// A halt was released or expired.
     Lifted {
+        /// The scope of the halt.
         scope: String,
+        /// The halt epoch after the change.
         epoch: u64,
+        /// The operator's incident ID, or empty.
         incident_id: String,
     },
-    /// A hold was settled; `not_booked` and `overdraft` are zero where there is none.
+    /// A hold was settled.
     Settled {
+        /// The amount that was reserved.
         held: NanoUsd,
+        /// The amount that was charged.
         charged: NanoUsd,
+        /// Whether the call succeeded.
         success: bool,
+        /// The part of the reported cost that was not charged, or zero.
         uncharged: NanoUsd,
+        /// The amount by which the budget was overdrawn, or zero.
         overdraft: NanoUsd,
     },
-    /// A hold was closed by time, or by its session's end.
+    /// A hold was closed because it expired or its session ended.
     Expired {
+        /// The amount that was reserved.
         held: NanoUsd,
+        /// The amount that was charged.
         charged: NanoUsd,
     },
-    /// A session was opened: under which guard, where it named one, and whether it stands for many runs.
+    /// A session was opened.
     Opened {
+        /// The named guard that the session requested, or empty.
         guard: String,
+        /// Whether several agent runs share the session.
         shared_session: bool,
     },
-    /// An account's limit as it is now.
+    /// The limit of an account after a budget change.
     Limited {
+        /// The account.
         account: String,
+        /// The current limit.
         limit: Limit,
     },
-    /// A guard was put.
+    /// A guard was written.
     Version {
+        /// The scope of the guard.
         guard: String,
+        /// The version of the guard.
         version: u64,
     },
+    /// A signing key was registered or rotated.
     Key(KeyChange),
-    /// Another version of the rules holds; these Raft ids had said that they can.
+    /// A state machine version was activated.
     Activated {
+        /// The new version.
         version: u32,
+        /// The Raft IDs of the members that reported support for it.
         members: Vec<u64>,
     },
-    /// This chain begins with a backup of another, which had come so far.
+    /// This chain was restored from a backup of another chain.
     Restored {
+        /// The head of the original chain at the time of the backup.
         head: ChainHead,
+        /// The digest of the backup.
         backup: Digest,
     },
-    /// So many sessions of a benchmark were loaded.
+    /// This number of benchmark sessions was loaded.
     Loaded(usize),
-    /// A person's or a node's own words.
-    Words(String),
+    /// Unstructured text from a user or a node.
+    Text(String),
 }
 
 impl fmt::Display for Detail {
@@ -97,7 +130,7 @@ impl fmt::Display for Detail {
                 }
                 write!(f, " epoch {epoch}{}", IncidentId(incident_id))
             }
-            Self::Asked { scope, incident_id } => write!(f, "{scope}{}", IncidentId(incident_id)),
+            Self::ReleaseRequested { scope, incident_id } => write!(f, "{scope}{}", IncidentId(incident_id)),
             Self::Lifted { scope, epoch, incident_id } => write!(f, "{scope} epoch {epoch}{}", IncidentId(incident_id)),
             Self::Settled {
                 held,
@@ -117,10 +150,10 @@ impl fmt::Display for Detail {
             }
             Self::Expired { held, charged } => write!(f, "held {held} charged {charged}"),
             Self::Opened { guard, shared_session } => {
-                let many = if *shared_session { "shared_session" } else { "" };
+                let suffix = if *shared_session { "shared_session" } else { "" };
                 match guard.as_str() {
-                    "" => f.write_str(many),
-                    guard if *shared_session => write!(f, "guard {guard} {many}"),
+                    "" => f.write_str(suffix),
+                    guard if *shared_session => write!(f, "guard {guard} {suffix}"),
                     guard => write!(f, "guard {guard}"),
                 }
             }
@@ -129,8 +162,8 @@ impl fmt::Display for Detail {
             Self::Key(change) => change.fmt(f),
             Self::Activated { version, members } => {
                 write!(f, "version {version} members ")?;
-                members.iter().enumerate().try_for_each(|(place, id)| {
-                    let comma = if place == 0 { "" } else { "," };
+                members.iter().enumerate().try_for_each(|(index, id)| {
+                    let comma = if index == 0 { "" } else { "," };
                     write!(f, "{comma}{id}")
                 })
             }
@@ -139,12 +172,12 @@ impl fmt::Display for Detail {
                 write!(f, "restored {chain} entry {entry} head {hash} backup {backup}")
             }
             Self::Loaded(sessions) => write!(f, "{sessions} sessions"),
-            Self::Words(words) => f.write_str(words),
+            Self::Text(text) => f.write_str(text),
         }
     }
 }
 
-/// The end of a halt's text, where it has a ticket.
+/// Formats the optional incident ID at the end of a halt's detail.
 struct IncidentId<'t>(&'t str);
 
 impl fmt::Display for IncidentId<'_> {
@@ -157,18 +190,18 @@ impl fmt::Display for IncidentId<'_> {
 }
 
 impl Detail {
-    /// Reads what an entry says.
+    /// Parses an entry's detail.
     ///
     /// # Errors
-    /// It is no detail of the entry's kind.
-    pub fn of(entry: &Entry) -> Result<Self, Error> {
+    /// Fails if the text does not have the format for the entry's kind.
+    pub fn from_entry(entry: &Entry) -> Result<Self, Error> {
         Self::parse(entry.kind, &entry.detail)
     }
 
-    /// Reads the text of an entry of this kind.
+    /// Parses the detail of an entry of the given kind.
     ///
     /// # Errors
-    /// It is no detail of this kind.
+    /// Fails if the text does not have the format for that kind.
     pub fn parse(kind: Kind, text: &str) -> Result<Self, Error> {
         if matches!(kind, Kind::KeyRegistered | Kind::KeyRotated) {
             return KeyChange::parse(text).map(Self::Key);
@@ -179,23 +212,28 @@ impl Detail {
     fn read(kind: Kind, text: &str) -> Option<Self> {
         let mut words = Words(text);
         let detail = match kind {
-            Kind::AccessDenied | Kind::MembershipChanged | Kind::ApprovalDecided => Self::Words(words.rest()),
-            Kind::KeyRetired | Kind::LatchReset | Kind::IdentityRevoked | Kind::IdentityReinstated => {
-                Self::Words(words.rest())
-            }
-            Kind::ReinstateRequested
+            Kind::AccessDenied
+            | Kind::MembershipChanged
+            | Kind::ApprovalDecided
+            | Kind::KeyRetired
+            | Kind::LatchReset
+            | Kind::IdentityRevoked
+            | Kind::IdentityReinstated
+            | Kind::ReinstateRequested
             | Kind::CredentialIssued
             | Kind::CredentialRevoked
             | Kind::ConsoleSignedIn
             | Kind::AuthoritiesSet
             | Kind::LabelsCleared
-            | Kind::ConsoleEnded => Self::Words(words.rest()),
-            Kind::BudgetAlert | Kind::PeriodClosed | Kind::Allocation => Self::Words(words.rest()),
-            // Of a meter.
-            Kind::BudgetSet if text.contains('#') => Self::Words(words.rest()),
+            | Kind::ConsoleEnded
+            | Kind::BudgetAlert
+            | Kind::PeriodClosed
+            | Kind::Allocation => Self::Text(words.rest()),
+            // A `#` means that the limit belongs to a meter and not to an account.
+            Kind::BudgetSet if text.contains('#') => Self::Text(words.rest()),
             Kind::HaltEngaged => {
                 let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_name(words.next()?)?);
-                let stays = match words.after("(stays") {
+                let stays = match words.consume("(stays") {
                     Some(()) => Some(HaltMode::from_name(words.next()?.strip_suffix(')')?)?),
                     None => None,
                 };
@@ -207,7 +245,7 @@ impl Detail {
                     incident_id: words.incident_id()?,
                 }
             }
-            Kind::ReleaseRequested => Self::Asked {
+            Kind::ReleaseRequested => Self::ReleaseRequested {
                 scope: words.next()?.to_owned(),
                 incident_id: words.incident_id()?,
             },
@@ -242,14 +280,14 @@ impl Detail {
             Kind::VersionActivated => Self::Activated {
                 version: words.value("version")?,
                 members: {
-                    words.after("members")?;
+                    words.consume("members")?;
                     let ids = words.next()?.split(',').map(str::parse);
                     ids.collect::<Result<_, _>>().ok()?
                 },
             },
             Kind::SessionRegistered if !text.is_empty() => Self::Opened {
                 guard: words.value_or("guard", String::new())?,
-                shared_session: words.after("shared_session").is_some(),
+                shared_session: words.consume("shared_session").is_some(),
             },
             Kind::Genesis if !text.is_empty() => Self::Restored {
                 head: ChainHead {
@@ -261,7 +299,7 @@ impl Detail {
             },
             Kind::Fixture => {
                 let sessions = words.next()?.parse().ok()?;
-                words.after("sessions")?;
+                words.consume("sessions")?;
                 Self::Loaded(sessions)
             }
             _ => Self::Nothing,
@@ -270,7 +308,7 @@ impl Detail {
     }
 }
 
-/// The words of a text that are still to be read.
+/// A cursor over the space-separated words that remain to be parsed.
 struct Words<'t>(&'t str);
 
 impl<'t> Words<'t> {
@@ -284,30 +322,30 @@ impl<'t> Words<'t> {
         std::mem::take(&mut self.0).to_owned()
     }
 
-    /// Goes past a word that has to come next.
-    fn after(&mut self, word: &str) -> Option<()> {
+    /// Consumes the next word if it equals `word`.
+    fn consume(&mut self, word: &str) -> Option<()> {
         let mut ahead = Words(self.0);
         (ahead.next()? == word).then(|| self.0 = ahead.0)
     }
 
-    /// Reads a word that follows its name.
+    /// Parses a `name value` pair.
     fn value<T: FromStr>(&mut self, name: &str) -> Option<T> {
-        self.after(name)?;
+        self.consume(name)?;
         self.next()?.parse().ok()
     }
 
-    /// The same where the name may be missing.
-    fn value_or<T: FromStr>(&mut self, name: &str, missing: T) -> Option<T> {
+    /// Parses an optional `name value` pair, and returns `default` if it is absent.
+    fn value_or<T: FromStr>(&mut self, name: &str, default: T) -> Option<T> {
         if Words(self.0).next() == Some(name) {
             self.value(name)
         } else {
-            Some(missing)
+            Some(default)
         }
     }
 
     fn incident_id(&mut self) -> Option<String> {
         if !self.0.is_empty() {
-            self.after("incident_id")?;
+            self.consume("incident_id")?;
         }
         Some(self.rest())
     }
@@ -322,7 +360,7 @@ mod tests {
     use crate::entry::Kind;
 
     #[test]
-    fn what_is_written_reads_back_and_has_one_text() {
+    fn details_round_trip_through_their_expected_text() {
         let scope = || "org/acme".to_owned();
         let amount = NanoUsd::new(1_500_000_000);
         let cases = [
@@ -351,7 +389,7 @@ mod tests {
             ),
             (
                 Kind::ReleaseRequested,
-                Detail::Asked {
+                Detail::ReleaseRequested {
                     scope: scope(),
                     incident_id: "T".to_owned(),
                 },
@@ -434,7 +472,7 @@ mod tests {
             ),
             (
                 Kind::AccessDenied,
-                Detail::Words("session/x: no".to_owned()),
+                Detail::Text("session/x: no".to_owned()),
                 "session/x: no",
             ),
         ];
@@ -445,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_another_kind_or_has_more_is_refused() {
+    fn wrong_format_and_trailing_text_are_rejected() {
         for (kind, text) in [
             (Kind::Verdict, "held 1.00"),
             (Kind::HoldExpired, "held 1.00 charged 1.00 more"),

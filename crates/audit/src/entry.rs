@@ -1,3 +1,5 @@
+//! The audit entry and the kinds of events that it can record.
+
 use decision::Decision;
 use decision::value::money::NanoUsd;
 use decision::value::time::Timestamp;
@@ -6,77 +8,97 @@ use minicbor::bytes::ByteVec;
 use sha2::{Digest as _, Sha256};
 
 decision::stored! {
-    /// One audit entry: fields 1–13 and 15 of SP/1.0's `AuditEntry`, then Haltgate's own (docs/internals/specification.md 16).
+    /// One audit entry. It has the fields 1–13 and 15 of SP/1.0's `AuditEntry`, followed by
+    /// Haltgate's own fields (specification, section 16).
     ///
-    /// `apply` makes it, so it has the same bytes on every replica. Signatures are not inside it: they follow in a
-    /// [`Seal`](crate::seal::Seal). A field that does not apply to the kind stays blank.
+    /// The state machine creates entries, so they are identical on every replica. Signatures are
+    /// stored separately in a [`Seal`](crate::seal::Seal). Fields that do not apply to the entry's
+    /// kind are empty or zero.
     pub struct Entry {
-        /// Position in the chain, from 1; set by [`link`](crate::chain::link).
+        /// The position in the chain, starting at 1. Set by [`link`](crate::chain::link).
         0 sequence: u64,
+        /// The kind of event that the entry records.
         1 kind: Kind,
-        /// UUIDv7 made from time, chain and sequence; set by [`link`](crate::chain::link).
+        /// A UUIDv7 derived from the timestamp, chain ID and sequence number. Set by
+        /// [`link`](crate::chain::link).
         #[cbor(with = "minicbor::bytes")]
         2 entry_id: [u8; 16],
-        /// Log time, nanoseconds since 1970.
+        /// The log time, in nanoseconds since the Unix epoch.
         3 timestamp: Timestamp,
+        /// The session that the event concerns.
         4 session_id: String,
+        /// The agent that the event concerns.
         5 agent_id: String,
+        /// The organization that the event concerns.
         6 organization_id: String,
-        /// The agent's number for the call, unique in its session; 0 where there is no call.
+        /// The number that the agent gave the call, unique within its session, or 0 if there is no
+        /// call.
         7 call_number: u64,
+        /// The tool that was called.
         8 tool_name: String,
-        /// SHA-256 of the canonical parameters: 32 bytes, or empty where there is no call.
+        /// The 32-byte SHA-256 hash of the canonical parameters, or empty if there is no call.
         #[cbor(with = "minicbor::bytes")]
         9 tool_params_hash: Vec<u8>,
-        /// What was decided; `None` for kinds that decide no call.
+        /// The verdict, or `None` for kinds that do not decide a call.
         10 verdict: Option<Verdict>,
+        /// The SP/1.0 code for a DENY verdict, and `Unspecified` otherwise.
         11 deny_reason: DenyReason,
-        /// Available in the session's account before this entry, nano-USD.
+        /// The amount that was available in the session's account before this entry.
         12 budget_before: NanoUsd,
-        /// Available in the session's account after this entry, nano-USD.
+        /// The amount that was available in the session's account after this entry.
         13 budget_after: NanoUsd,
-        /// Who acted: the operator, approver or node; empty where an agent's call acted.
+        /// The operator, approver or node that acted, or empty if an agent's call caused the entry.
         14 operator_id: String,
-        /// Hash of the previous entry, zero before the first; set by [`link`](crate::chain::link).
+        /// The hash of the previous entry, or all zeros for the first entry. Set by
+        /// [`link`](crate::chain::link).
         #[cbor(with = "minicbor::bytes")]
         15 previous_hash: [u8; 32],
-        /// The normative reason, verbatim.
+        /// The reason for the event. For a verdict, it is the exact reason string from the
+        /// specification.
         16 reason: String,
-        /// Every reason that applied, the one that decided first.
+        /// Every reason that applied, starting with the one that decided the verdict.
         17 all_reasons: Vec<String>,
-        /// Raft term of the log entry that made this one.
+        /// The term of the Raft log entry that produced this entry.
         18 log_term: u64,
-        /// Raft index of the log entry that made this one; a batch makes several audit entries with one index.
+        /// The index of the Raft log entry that produced this entry. All audit entries from one
+        /// batch have the same index.
         19 log_index: u64,
-        /// SHA-256 of the guard configuration in force: 32 bytes or empty.
+        /// The 32-byte SHA-256 hash of the guard configuration that applied, or empty.
         #[cbor(with = "minicbor::bytes")]
         20 policy_digest: Vec<u8>,
+        /// The approval request that the event concerns.
         21 approval_id: String,
-        /// SHA-256 of the exact bytes an approver was shown: 32 bytes or empty.
+        /// The 32-byte SHA-256 hash of the exact bytes that were displayed to an approver, or
+        /// empty.
         #[cbor(with = "minicbor::bytes")]
         22 info_digest: Vec<u8>,
+        /// The call's nonce, if it had one.
         23 nonce: Option<u64>,
+        /// The idempotency key of the request that caused the entry.
         24 request_id: String,
-        /// The cluster's chain; set by [`link`](crate::chain::link).
+        /// The ID of the cluster's chain. Set by [`link`](crate::chain::link).
         25 chain_id: String,
-        /// What the other fields do not say, as text: the scope of a halt, a key change, a membership.
+        /// Kind-specific text, such as the scope of a halt or a key change. See
+        /// [`Detail`](crate::Detail).
         26 detail: String,
-        /// The node that vouches for what was asked: it saw the certificate, or made the command itself. Empty where
-        /// nobody does.
+        /// The node that authenticated the caller or created the command itself, or empty if there
+        /// is none.
         #[cbor(default)]
         27 authenticated_by_node: String,
-        /// The key that who asked has shown; empty where it was a certificate.
+        /// The ID of the API key that the caller presented, or empty if the caller used a
+        /// certificate.
         #[cbor(default)]
         28 credential_id: String,
-        /// What the entry was made from ([`facts`](crate::facts)), or the body of its guard.
+        /// The encoded inputs of the event (see [`facts`](crate::facts)), or the body of a guard.
         29 facts: Option<ByteVec>,
-        /// What its person signed ([`Proof`](crate::signed_command::Proof)); of the first entry, the authorities that it begins with.
+        /// The [`Proof`](crate::signed_command::Proof) that a user signed the command. In the
+        /// genesis entry, this field contains the initial command-signing CAs.
         30 signed_command: Option<String>,
     }
 }
 
 impl Entry {
-    /// Gives an entry of this kind and log time with every other field blank, for `..` updates.
+    /// Returns an entry with all other fields empty, for use with struct update syntax.
     pub fn blank(kind: Kind, timestamp: Timestamp) -> Self {
         Self {
             sequence: 0,
@@ -113,7 +135,7 @@ impl Entry {
         }
     }
 
-    /// The same entry, saying what was decided.
+    /// Sets the verdict and the reasons from a decision.
     #[must_use]
     pub fn decided(mut self, decision: &Decision) -> Self {
         let reasons = std::iter::once(&decision.reason).chain(&decision.also);
@@ -127,110 +149,141 @@ impl Entry {
         self
     }
 
-    /// Empty where it has none.
+    /// Returns the encoded facts, or an empty slice if there are none.
     pub fn facts(&self) -> &[u8] {
         self.facts.as_ref().map_or(&[], |facts| facts)
     }
 
-    /// The bytes that `policy_digest` is the SHA-256 of, where the entry puts a guard on record.
+    /// Returns the guard's body if this entry records a guard. `policy_digest` is the SHA-256 hash
+    /// of these bytes.
     pub fn guard_body(&self) -> Option<&[u8]> {
-        let is_of_guard = matches!(self.kind, Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded);
-        (is_of_guard && self.facts.is_some()).then(|| self.facts())
+        let records_guard = matches!(self.kind, Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded);
+        (records_guard && self.facts.is_some()).then(|| self.facts())
     }
 }
 
-/// Ends a run of entries with the one whose facts and order fill so many bytes: those with a guard's body are far larger than others.
-pub fn up_to_bytes(mut entries: Vec<Entry>, mut left: usize) -> Vec<Entry> {
+/// Truncates `entries` after the entry with which their facts and signed commands reach `remaining`
+/// bytes. A limit on the count is not enough, because entries that contain a guard are much larger
+/// than others.
+pub fn up_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<Entry> {
     entries.retain(|entry| {
-        let fits = left > 0;
+        let fits = remaining > 0;
         let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
-        left = left.saturating_sub(entry.facts().len()).saturating_sub(signed_command);
+        remaining = remaining.saturating_sub(entry.facts().len()).saturating_sub(signed_command);
         fits
     });
     entries
 }
 
 decision::string_enum! {
-    /// What an entry records. Numbers are hashed and stored: a number once given is never reused.
+    /// The kind of event that an entry records. The numbers are hashed and stored, so they must
+    /// never be reused.
     pub enum Kind {
         /// The first entry of a chain.
         1 Genesis "genesis",
+        /// A tool call received a verdict.
         2 Verdict "verdict",
+        /// A hold was replaced with the call's actual cost.
         3 Settlement "settlement",
+        /// A hold was closed without a report from the agent.
         4 HoldExpired "hold_expired",
+        /// An agent opened a session.
         5 SessionRegistered "session_registered",
+        /// An agent reconnected to an existing session.
         6 SessionResumed "session_resumed",
+        /// A session ended.
         8 SessionEnded "session_ended",
+        /// An operator paused a session.
         9 SessionPaused "session_paused",
+        /// An operator resumed a paused session.
         10 SessionUnpaused "session_unpaused",
+        /// An operator reset a session's circuit breaker.
         11 CircuitReset "circuit_reset",
+        /// The limit of an account or a meter was set.
         12 BudgetSet "budget_set",
+        /// The limit of an account was increased.
         13 BudgetGranted "budget_granted",
+        /// A guard was created or updated.
         14 GuardPut "guard_put",
+        /// The kill switch was engaged for a scope.
         15 HaltEngaged "halt_engaged",
+        /// A halt was released.
         16 HaltReleased "halt_released",
-        /// A node's public key joined the key ring; `detail` is a [`KeyChange`](crate::crypto::keyring::KeyChange).
+        /// A node's public key was added to the key ring. `detail` is a
+        /// [`KeyChange`](crate::KeyChange).
         17 KeyRegistered "key_registered",
-        /// A node's public key was replaced; `detail` is a [`KeyChange`](crate::crypto::keyring::KeyChange).
+        /// A node's public key was replaced. `detail` is a [`KeyChange`](crate::KeyChange).
         18 KeyRotated "key_rotated",
+        /// The cluster's membership changed.
         19 MembershipChanged "membership_changed",
-        /// An authentication that was refused and is kept on record.
+        /// A request failed authentication or authorization.
         20 AccessDenied "access_denied",
-        /// Made by a test or a demonstration, never by a call.
+        /// Test, demo or benchmark data was loaded. Tool calls never produce this kind.
         21 Fixture "fixture",
-        /// From here on the rules are those of another version.
+        /// A new state machine version was activated.
         22 VersionActivated "version_activated",
-        /// A node's public key signs no entry after this one; `detail` is its id.
+        /// A node's public key was retired and may not sign later entries. `detail` is the key ID.
         23 KeyRetired "key_retired",
-        /// An agent, or what runs below a guard, goes on after a trip; `detail` is the scope.
+        /// The latched breaker of an agent or a guard was reset. `detail` is the scope.
         24 LatchReset "latch_reset",
-        /// The body of a guard that was put before entries had bodies.
+        /// The body of an existing guard was recorded because this chain did not contain it yet, as
+        /// happens after a restore.
         25 GuardRecorded "guard_recorded",
-        /// The parameters of a held call were put before its approvers.
+        /// The parameters of a pending call were displayed to an approver.
         32 ApprovalShown "approval_shown",
+        /// An approver decided an approval request.
         33 ApprovalDecided "approval_decided",
+        /// An approval request expired.
         34 ApprovalExpired "approval_expired",
-        // 35–47 are kept free for approvals.
-        /// The first of two people asked for a halt's release.
+        // The numbers 35–47 are reserved for approvals.
+        /// The first of two users requested the release of a halt under the two-person rule.
         48 ReleaseRequested "release_requested",
-        /// A drain's time was over.
+        /// The time limit of a halt in drain mode expired.
         49 HaltExpired "halt_expired",
-        /// An operator corrected what a call was charged.
+        /// An operator adjusted the amount that was charged for a call.
         50 Adjustment "adjustment",
-        /// A single-use authorization was used.
+        /// A ticket was redeemed.
         51 TicketRedeemed "ticket_redeemed",
-        /// A key was made for callers without a certificate; `detail` is its id, whose it is, and its end.
+        /// An API key was issued. `detail` contains its ID, owner and expiry time.
         52 CredentialIssued "credential_issued",
+        /// An API key was revoked.
         53 CredentialRevoked "credential_revoked",
-        /// A certificate no longer counts; `detail` is the mark that names it.
+        /// An identity or certificate was revoked. `detail` is its revocation key.
         54 IdentityRevoked "identity_revoked",
+        /// A revoked identity or certificate was reinstated.
         55 IdentityReinstated "identity_reinstated",
-        /// The first of two people asked for it.
+        /// The first of two users requested a reinstatement under the two-person rule.
         56 ReinstateRequested "reinstate_requested",
-        /// A person opened the console in a browser; `detail` is the session's id and its latest end.
+        /// A user signed in to the console. `detail` contains the console session's ID and latest
+        /// expiry time.
         57 ConsoleSignedIn "console_signed_in",
-        /// Browser sessions of a person ended; `detail` is whose, and how many.
+        /// A user's console sessions were ended. `detail` contains the user and the number of
+        /// sessions.
         58 ConsoleEnded "console_ended",
-        /// Other authorities say whose orders count; `order` has them.
+        /// The command-signing CAs were replaced. `signed_command` contains the new ones.
         59 AuthoritiesSet "authorities_set",
-        /// An operator took labels off a session and its agent; `detail` is which, with their counts.
+        /// An operator cleared labels from a session and its agent. `detail` lists the labels and
+        /// their counts.
         66 LabelsCleared "labels_cleared",
-        /// A meter's use reached one of its thresholds; `reason` is the percentage, `detail` the meter and its figures.
+        /// A meter's usage reached an alert threshold. `reason` is the percentage, and `detail`
+        /// contains the meter and its usage.
         69 BudgetAlert "budget_alert",
-        /// A period in which a meter was used is over; `detail` is the same.
+        /// A period in which a meter was used has ended. `detail` contains the meter and its usage.
         70 PeriodClosed "period_closed",
-        /// A slice was carved from an account, or returned to it.
+        /// An allocation was created from an account or returned to it.
         71 Allocation "allocation",
-        /// A session's circuit opened; `reason` is why.
+        /// A session's circuit breaker tripped. `reason` is the cause.
         76 CircuitTripped "circuit_tripped",
     }
 }
 
 const ENTRY_ID_LABEL: &[u8] = b"haltgate audit entry id v1\n";
 
-/// Gives the UUIDv7 of an entry: its milliseconds, then bits of SHA-256 over time, sequence and chain.
+/// Derives an entry's UUIDv7 from its time in milliseconds and a SHA-256 hash of the timestamp,
+/// sequence number and chain ID.
 ///
-/// It binds the sequence, which SP/1.0 does not sign, to field 1, which it does.
+/// SP/1.0 signs the entry ID (field 1) but not the sequence number. Deriving the ID in this way
+/// makes the signature cover both.
 pub fn entry_id(timestamp: Timestamp, chain_id: &str, sequence: u64) -> [u8; 16] {
     let nanoseconds = timestamp.nanos();
     let digest = Sha256::new()
@@ -257,11 +310,11 @@ mod tests {
     use decision::value::time::Timestamp;
 
     #[test]
-    fn numbers_words_and_stored_bytes_of_kinds_agree_and_are_unique() {
-        for (place, kind) in Kind::ALL.iter().enumerate() {
+    fn kind_numbers_names_and_encodings_are_consistent() {
+        for (index, kind) in Kind::ALL.iter().enumerate() {
             assert_eq!(Kind::from_name(kind.as_str()), Some(*kind));
             assert!(
-                Kind::ALL[..place]
+                Kind::ALL[..index]
                     .iter()
                     .all(|other| other.number() < kind.number())
             );
@@ -271,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_id_is_a_uuid_version_7_of_its_millisecond() {
+    fn entry_id_is_a_uuid_v7_that_depends_on_all_inputs() {
         let id = entry_id(Timestamp::from_nanos(1_700_000_000_123_456_789), "chain", 9);
         assert_eq!(id[..6], 1_700_000_000_123_u64.to_be_bytes()[2..]);
         assert_eq!(id[6] >> 4, 7);
@@ -291,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_ends_with_the_entry_that_fills_its_bytes() {
+    fn up_to_bytes_keeps_the_entry_that_reaches_the_limit() {
         let mut entry = Entry::blank(Kind::GuardPut, Timestamp::ZERO);
         entry.facts = Some(vec![0; 10].into());
         let kept = |bytes| super::up_to_bytes(vec![entry.clone(); 3], bytes).len();
@@ -299,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_entry_reads_back_the_same() {
+    fn entry_round_trips_through_cbor() {
         let mut entry = Entry::blank(Kind::Verdict, Timestamp::from_nanos(5));
         entry.nonce = Some(7);
         entry.all_reasons = vec!["a".into(), "b".into()];

@@ -1,100 +1,139 @@
+//! Errors from signing, parsing and verifying audit data.
+
 use thiserror::Error;
 
 use crate::entry::Kind;
 
-/// Where a chain broke first, and how.
+/// The first verification failure in an audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("entry {sequence}: {what}")]
+#[error("entry {sequence}: {cause}")]
 pub struct ChainError {
-    /// Sequence of the entry that is wrong, or that should stand where another or none does.
+    /// The sequence number of the entry that is invalid or missing.
     pub sequence: u64,
-    pub what: Error,
+    /// The check that failed.
+    pub cause: Error,
 }
 
-/// Why something could not be signed, read or verified. All of them are final: the input has to change.
+/// The reason why audit data could not be signed, parsed or verified.
+///
+/// All of these errors are permanent. Retrying with the same input gives the same error.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum Error {
-    // Entries.
-    #[error("the chain does not begin here: it was cut before entry {found}")]
-    HeadCut { found: u64 },
-    #[error("missing: entry {found} stands in its place")]
+    /// The input starts at entry `found`, which is later than the expected first entry.
+    #[error("the start of the log is missing: the first entry is {found}")]
+    HeadTruncated { found: u64 },
+    /// The sequence numbers skip ahead to `found`.
+    #[error("the entry is missing: the next entry in the log is {found}")]
     Missing { found: u64 },
-    #[error("entry {found} stands in its place: inserted, repeated or moved")]
+    /// The sequence numbers go back to `found`.
+    #[error("found entry {found} instead: an entry was inserted, duplicated or moved")]
     Misplaced { found: u64 },
-    #[error("it says it belongs to another chain, {found:?}")]
+    /// The entry has the unexpected chain ID `found`.
+    #[error("the entry belongs to a different chain, {found:?}")]
     OtherChain { found: String },
-    #[error("its bytes are not those the next entry links to")]
+    /// The entry's hash differs from the `previous_hash` of the next entry.
+    #[error("the entry was modified: its hash does not match the next entry's previous_hash")]
     Altered,
-    #[error("it does not link to the entry before it")]
+    /// The entry's `previous_hash` differs from the hash of the last sealed or trusted entry.
+    #[error("previous_hash does not match the hash of the preceding entry")]
     Unlinked,
-    #[error("its id was not made from its time, chain and sequence")]
+    /// The entry ID is not the one that [`entry_id`](crate::entry::entry_id) derives.
+    #[error("the entry ID does not match the entry's timestamp, chain ID and sequence number")]
     WrongEntryId,
-    #[error("nothing to verify")]
+    /// The verifier received no entries.
+    #[error("there are no entries to verify")]
     Empty,
-    #[error("it is not the genesis entry that was given: this is another chain, or a forged one")]
+    /// The hash of entry 1 differs from the pinned hash.
+    #[error("the genesis hash does not match the pinned hash: this is a different chain or a forgery")]
     OtherGenesis,
 
-    // Seals and keys.
-    #[error("its signature over fields 1-13 does not verify")]
+    /// The SP/1.0 signature of an entry is invalid.
+    #[error("the entry's signature (over fields 1-13) is invalid")]
     EntrySignature,
-    #[error("the chain signature over entries {from} to {to} does not verify: altered, cut out or re-linked")]
+    /// The chain signature of the seal for the entries `from..=to` is invalid.
+    #[error("invalid chain signature for entries {from} to {to}: entries were modified, removed or relinked")]
     ChainSignature { from: u64, to: u64 },
-    #[error("a seal begins at entry {from} instead")]
+    /// A seal starts at `from` and not directly after the previous seal.
+    #[error("expected a seal that starts at this entry, but the next seal starts at entry {from}")]
     SealOutOfPlace { from: u64 },
-    #[error("missing: a seal runs to entry {to}")]
+    /// A seal ends at entry `to`, which the verifier has not received.
+    #[error("the entry is missing: a seal covers entries up to {to}")]
     SealBeyondEntries { to: u64 },
-    #[error("a seal of {from} to {to} with {signatures} signatures is malformed")]
+    /// The range `from..=to` is invalid or too long, or does not match the number of `signatures`.
+    #[error("malformed seal: it covers entries {from} to {to} and has {signatures} signatures")]
     SealMalformed { from: u64, to: u64, signatures: u64 },
-    #[error("not sealed (entries up to {to} are not)")]
+    /// The log ends at entry `to` with unsealed entries, and the caller does not allow that.
+    #[error("no seal covers the entries from this one to {to}")]
     Unsealed { to: u64 },
-    #[error("too many unsealed entries: at most {max}")]
+    /// More than `max` consecutive entries have no seal.
+    #[error("too many unsealed entries: the limit is {max}")]
     TooManyUnsealed { max: u64 },
-    #[error("signed by an unknown key, {key_id:?}: no key that counted before has vouched for it")]
+    /// The key `key_id` is not in the key ring.
+    #[error("unknown signing key {key_id:?}: it is neither trusted nor registered by a sealed entry")]
     UnknownKey { key_id: String },
-    #[error("signed by key {key_id:?}, which was retired at entry {retired_at}")]
+    /// The key `key_id` was used after the entry `retired_at`, which retired it.
+    #[error("signing key {key_id:?} was retired at entry {retired_at}")]
     RetiredKey { key_id: String, retired_at: u64 },
-    #[error("the bytes of key {key_id:?} are not a usable Ed25519 public key")]
+    /// The public key `key_id` is malformed or weak.
+    #[error("key {key_id:?} is not a valid Ed25519 public key")]
     InvalidKey { key_id: String },
-    #[error("another key has the id {key_id:?}")]
+    /// The key ring already has a key with the ID `key_id`.
+    #[error("key ID {key_id:?} is already in use")]
     KeyIdTaken { key_id: String },
-    #[error("too many keys: at most {max}")]
+    /// The key ring already has `max` keys.
+    #[error("too many signing keys: the limit is {max}")]
     TooManyKeys { max: u64 },
-    #[error("the detail of a {kind} is malformed")]
+    /// The `detail` text does not have the format that entries of this `kind` use.
+    #[error("malformed detail in a {kind} entry")]
     DetailMalformed { kind: Kind },
-    #[error("the key change is malformed")]
+    /// The `detail` text is not a valid [`KeyChange`](crate::KeyChange).
+    #[error("malformed key registration or rotation")]
     KeyChangeMalformed,
-    #[error("the key change is not signed by the key it replaces")]
+    /// A key rotation lacks a valid signature by the old key.
+    #[error("the key rotation is not signed by the key that it replaces")]
     KeyChangeSignature,
-    #[error("not a ticket")]
+    /// The bytes are not an encoded ticket.
+    #[error("malformed ticket")]
     TicketMalformed,
-    #[error("the ticket is not signed by the key that it names")]
+    /// The ticket's signature was not made by the key that the ticket names.
+    #[error("the ticket's signature is invalid")]
     TicketSignature,
-    #[error("entries to seal must be 1 to {max}, in order, of one chain")]
+    /// The entries are not between 1 and `max` consecutive entries of one chain.
+    #[error("a seal must cover 1 to {max} consecutive entries of one chain")]
     NotARange { max: u64 },
 
-    // Checkpoints.
-    #[error("missing: the tail was cut, a checkpoint counts {size} entries")]
-    TailCut { size: u64 },
-    #[error("a checkpoint of {size} entries has another head hash")]
+    /// A checkpoint covers `size` entries, but the log has fewer.
+    #[error("the end of the log is missing: a checkpoint covers {size} entries")]
+    TailTruncated { size: u64 },
+    /// The hash of entry `size` differs from the head hash in a checkpoint.
+    #[error("the checkpoint for {size} entries has a different head hash than the log")]
     CheckpointHead { size: u64 },
-    #[error("a checkpoint of {size} entries has another Merkle root")]
+    /// The Merkle root of the first `size` entries differs from the root in a checkpoint.
+    #[error("the checkpoint for {size} entries has a different Merkle root than the log")]
     CheckpointRoot { size: u64 },
-    #[error("a checkpoint of {size} entries cannot be compared: it ends before the first entry verified")]
+    /// A checkpoint ends at entry `size`, before the verified range starts.
+    #[error("cannot compare the checkpoint for {size} entries: it ends before the first verified entry")]
     CheckpointNotCompared { size: u64 },
-    #[error("a checkpoint belongs to another chain, {found:?}")]
+    /// A checkpoint has the unexpected chain ID `found`.
+    #[error("the checkpoint belongs to a different chain, {found:?}")]
     CheckpointChain { found: String },
-    #[error("the checkpoint is not a signed note: {why}")]
-    CheckpointMalformed { why: &'static str },
-    #[error("the checkpoint's signature by key {key_id:?} does not verify")]
+    /// The text is not a checkpoint in the signed note format, for the given `reason`.
+    #[error("malformed checkpoint: {reason}")]
+    CheckpointMalformed { reason: &'static str },
+    /// The checkpoint has an invalid signature for the known key `key_id`.
+    #[error("the checkpoint's signature by key {key_id:?} is invalid")]
     CheckpointSignature { key_id: String },
-    #[error("the checkpoint carries no signature by a known key")]
+    /// No key in the key ring has signed the checkpoint.
+    #[error("the checkpoint has no signature by a known key")]
     CheckpointUnsigned,
-    #[error("a chain id in a checkpoint has no space, plus sign or line break: {chain_id:?}")]
+    /// The `chain_id` cannot be used as a key name in a signed note.
+    #[error("invalid chain ID {chain_id:?}: it is empty or contains whitespace, a control character or '+'")]
     ChainIdUnusable { chain_id: String },
-    #[error(
-        "a witness's key is NAME+HASH+KEY, for Ed25519 cosignatures, with no space or plus sign in the name"
-    )]
+    /// The text is not a C2SP verifier key for Ed25519 cosignatures.
+    #[error("invalid witness key: expected NAME+HASH+KEY for Ed25519 cosignatures, with no space or '+' in NAME")]
     WitnessKeyMalformed,
-    #[error("the checkpoint has no cosignature of witness {name} that verifies")]
+    /// The cosignature of the witness `name` is missing or invalid.
+    #[error("the checkpoint has no valid cosignature from witness {name}")]
     NotCosigned { name: String },
 }

@@ -1,7 +1,9 @@
-//! What an entry was made from (docs/internals/specification.md 16.4): one table of numbers, one writer, one reader.
+//! The recorded inputs of verdicts, settlements and registrations (specification, section 16.4).
 //!
-//! The bytes are a version and CBOR maps from numbers to values. A map has only what differs from what its reader
-//! assumes: a fact that is added leaves no byte where it is not set, and a plain verdict takes some forty.
+//! Facts allow an auditor to recompute a verdict from its entry alone. They are encoded as a
+//! version byte followed by CBOR maps from field numbers to values. A map contains only the fields
+//! that differ from a baseline, so a new field takes no space unless it is set, and a simple
+//! verdict takes about 40 bytes.
 
 mod display;
 
@@ -12,96 +14,116 @@ use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
 
 use crate::entry::{Entry, Kind};
-use display::Shown as _;
+use display::Describe as _;
 
-/// The first byte.
+/// The format version, which is the first byte.
 const VERSION: u8 = 1;
-/// CBOR: a map of a length that is not said begins, and ends.
+/// The CBOR bytes that start and end an indefinite-length map.
 const MAP: u8 = 0xbf;
 const END: u8 = 0xff;
-/// Set aside, so that one allocation is enough for most.
+/// The initial buffer capacity, which is enough for most entries.
 const BYTES_TYPICAL: usize = 128;
 
-/// What a verdict was found on.
+/// The inputs from which a verdict was computed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DecisionInputs<'f> {
-    pub about: CallMetadata<'f>,
-    /// By the guards that enforce.
+    /// Information about the call that `decide` does not use.
+    pub metadata: CallMetadata<'f>,
+    /// The facts according to the guards in enforce mode.
     pub enforced: Facts<'f>,
-    /// By all guards, where some only observe.
+    /// The facts according to all guards, if some of them are in observe mode.
     pub observed: Option<Facts<'f>>,
 }
 
-/// What was known of a call besides what `decide` looks at.
+/// Information about a call that is recorded in addition to the inputs of `decide`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CallMetadata<'f> {
-    /// Digests of the guards on the path, outermost first. Empty where it has one: that is the entry's `policy_digest`.
+    /// The digests of the guards on the path, outermost first. It is empty if there is only one
+    /// guard, whose digest is then the entry's `policy_digest`.
     pub guards: Vec<Digest>,
+    /// The model that the agent named for the call.
     pub model: Option<&'f str>,
+    /// The agent's estimate of the call's token usage.
     pub estimated_tokens: Option<u64>,
-    /// The version of the inspectors that found the signals; 0 where no guard looks at content.
+    /// The version of the inspectors that produced the signals, or 0 if no guard inspects
+    /// arguments.
     pub inspectors: u32,
+    /// The signals that the inspectors found in the arguments.
     pub signals: Signals,
-    /// The rules of each guard whose two halves hold, or that could not be judged.
+    /// For each guard, the policy rules that matched both the arguments and the session's state, or
+    /// that could not be evaluated.
     pub rules: Vec<Hits>,
-    /// As the call was judged with them.
+    /// The labels with which the call was evaluated.
     pub labels: Labels,
+    /// The risk points with which the call was evaluated.
     pub points: u32,
+    /// The risk level with which the call was evaluated.
     pub level: u32,
-    /// The first meter on the path that does not bear the call, and its figures.
+    /// The first meter on the path that cannot cover the call, with its usage.
     pub exceeded_meter: Option<&'f str>,
 }
 
-/// What a call used, as its settlement has it.
+/// The resource usage of a call, as recorded in its settlement.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Usage<'f> {
+    /// The source of the charged amount.
     pub basis: Option<CostSource>,
-    /// Of a final report.
+    /// Whether the call succeeded. It is set only for a final report.
     pub success: Option<bool>,
+    /// The model that the call used.
     pub model: &'f str,
+    /// The number of input tokens.
     pub tokens_in: u64,
+    /// The number of output tokens.
     pub tokens_out: u64,
+    /// The call's duration in milliseconds.
     pub duration_ms: u64,
-    /// What the caller saw in the result.
+    /// The labels that the caller reported for the result.
     pub labels: Vec<Keyword>,
+    /// The number of cached tokens.
     pub tokens_cached: u64,
-    /// What is booked to periods that ended while the call ran.
+    /// The charges to meter periods that ended while the call was running.
     pub closed_periods: Vec<String>,
 }
 
 decision::string_enum! {
-    /// Where the amount of a settlement comes from.
+    /// The source of the amount that a settlement charges.
     pub enum CostSource {
-        /// The agent named it.
+        /// The agent reported the cost.
         0 Reported "reported",
-        /// Tokens, by the guards' prices.
+        /// The cost was computed from token counts and the guards' prices.
         1 Priced "priced",
-        /// The hold: the cost is unknown, or the guard charges the hold at least.
+        /// The hold was charged, because the cost is unknown or the guard charges at least the
+        /// hold.
         2 Held "held",
-        /// Nobody reported in time.
+        /// The hold expired before the agent reported a cost.
         3 Expired "expired",
     }
 }
 
 decision::stored! {
-    /// What an agent says of itself when it registers.
+    /// The software that an agent reports when it registers. It is not verified.
     #[derive(Default)]
     pub struct Software {
+        /// The agent's version.
         0 agent_version: String,
+        /// The agent framework.
         1 framework: String,
+        /// The language runtime.
         2 runtime: String,
     }
 }
 
-/// Fields that are recorded as one map, as far as they differ from those that the reader assumes.
+/// A struct that is recorded as one CBOR map of the fields that differ from a baseline.
 pub trait Map<'f>: Default {
-    fn write(&self, assumed: &Self, to: &mut Vec<u8>);
-    /// Lays a map over what is assumed; none where the bytes are no such map.
+    /// Appends a map of the fields that differ from `baseline`.
+    fn write(&self, baseline: &Self, to: &mut Vec<u8>);
+    /// Reads a map and applies it to `self`, the baseline. Returns `None` if the map is malformed.
     fn read(self, from: &mut Decoder<'f>) -> Option<Self>;
-    /// Names and values, for people.
-    fn lines(&self, assumed: &Self) -> Vec<(String, String)>;
+    /// Returns the names and display values of the fields that differ from `baseline`.
+    fn lines(&self, baseline: &Self) -> Vec<(String, String)>;
 
-    /// As the facts of an entry that has this map alone.
+    /// Encodes the facts for an entry that contains only this map.
     fn bytes(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(BYTES_TYPICAL);
         bytes.push(VERSION);
@@ -109,22 +131,22 @@ pub trait Map<'f>: Default {
         bytes.into()
     }
 
-    /// Reads them back.
-    fn of(entry: &'f Entry) -> Option<Self> {
+    /// Decodes an entry's facts. Returns `None` unless they are in canonical form.
+    fn from_entry(entry: &'f Entry) -> Option<Self> {
         let read = Self::default().read(&mut maps(entry)?)?;
         (**read.bytes() == *entry.facts()).then_some(read)
     }
 }
 
-/// Gives each field its number, in ascending order. They are hashed: a number once given is never used for anything
-/// else. A field without a number does not compile.
+/// Implements [`Map`] by assigning a number to each field, in ascending order. The numbers are
+/// hashed, so they must never be reused. A field without a number causes a compile error.
 macro_rules! maps {
     ($($type:ty { $($number:literal $field:ident,)* })*) => {$(
         impl<'f> Map<'f> for $type {
-            fn write(&self, assumed: &Self, to: &mut Vec<u8>) {
+            fn write(&self, baseline: &Self, to: &mut Vec<u8>) {
                 let Self { $($field,)* } = self;
                 to.push(MAP);
-                $(if *$field != assumed.$field {
+                $(if *$field != baseline.$field {
                     put($number, $field, to);
                 })*
                 to.push(END);
@@ -142,10 +164,10 @@ macro_rules! maps {
                 Some(self)
             }
 
-            fn lines(&self, assumed: &Self) -> Vec<(String, String)> {
+            fn lines(&self, baseline: &Self) -> Vec<(String, String)> {
                 let mut lines = Vec::new();
-                $(if self.$field != assumed.$field {
-                    lines.push((stringify!($field).to_owned(), self.$field.shown()));
+                $(if self.$field != baseline.$field {
+                    lines.push((stringify!($field).to_owned(), self.$field.describe()));
                 })*
                 lines
             }
@@ -158,7 +180,7 @@ maps! {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         16 exceeded_meter,
     }
-    // What most calls have comes first: numbers below 24 take one byte.
+    // The most common facts come first, because numbers below 24 are encoded in one byte.
     Facts<'f> {
         0 budget, 1 estimate, 2 max_repeat, 3 repeats, 4 same_tool, 5 last_error_signal, 6 error_amplification,
         8 mode, 9 hitl, 10 on_deny_rules, 11 draw, 12 budget_off, 13 halt, 14 pause, 15 status,
@@ -182,17 +204,18 @@ fn put(number: u8, value: &impl Encode<()>, to: &mut Vec<u8>) {
     let written = encoder.u8(number).and_then(|encoder| encoder.encode(value));
     #[expect(
         clippy::expect_used,
-        reason = "it fails only where the writer does, and memory never does"
+        reason = "encoding fails only if the writer fails, and writing to a Vec cannot fail"
     )]
-    written.expect("encoding into memory");
+    written.expect("writing to a Vec should not fail");
 }
 
 fn maps(entry: &Entry) -> Option<Decoder<'_>> {
     entry.facts().strip_prefix(&[VERSION]).map(Decoder::new)
 }
 
-/// What the entry's other fields say already.
-fn assumed<'f>(nonce: Option<u64>, digest: Option<Digest>) -> Facts<'f> {
+/// Returns the baseline for a verdict's facts, which contains the values that the entry already
+/// stores in other fields.
+fn baseline<'f>(nonce: Option<u64>, digest: Option<Digest>) -> Facts<'f> {
     Facts {
         nonce,
         digest,
@@ -201,8 +224,11 @@ fn assumed<'f>(nonce: Option<u64>, digest: Option<Digest>) -> Facts<'f> {
 }
 
 impl<'f> DecisionInputs<'f> {
-    /// Where some guards only observe, those that enforce decide first; what they allow is looked at once more, and
-    /// the answer names what would have stopped it.
+    /// Computes the decision.
+    ///
+    /// The guards in enforce mode decide first. If they allow the call and other guards are in
+    /// observe mode, the call is evaluated again with all guards, so that the decision reports what
+    /// would have blocked it.
     pub fn decide(&self) -> Decision {
         let strict = decide(&self.enforced);
         match &self.observed {
@@ -211,25 +237,26 @@ impl<'f> DecisionInputs<'f> {
         }
     }
 
-    /// As the facts of an entry with this nonce and this digest of arguments.
+    /// Encodes the facts for an entry with this nonce and parameter digest.
     pub fn bytes(&self, nonce: Option<u64>, digest: Option<Digest>) -> Bytes {
-        let mut bytes = self.about.bytes();
-        self.enforced.write(&assumed(nonce, digest), &mut bytes);
+        let mut bytes = self.metadata.bytes();
+        self.enforced.write(&baseline(nonce, digest), &mut bytes);
         if let Some(observed) = &self.observed {
             observed.write(&self.enforced, &mut bytes);
         }
         bytes
     }
 
-    /// Reads them back. Facts have one spelling: whatever would be written otherwise is none.
-    pub fn of(entry: &'f Entry) -> Option<Self> {
+    /// Decodes an entry's facts. Returns `None` unless they are in canonical form, which means that
+    /// encoding them again gives the same bytes.
+    pub fn from_entry(entry: &'f Entry) -> Option<Self> {
         let digest = Digest::from_slice(&entry.tool_params_hash);
         let mut from = maps(entry)?;
-        let about = CallMetadata::default().read(&mut from)?;
-        let enforced = assumed(entry.nonce, digest).read(&mut from)?;
+        let metadata = CallMetadata::default().read(&mut from)?;
+        let enforced = baseline(entry.nonce, digest).read(&mut from)?;
         let observed = enforced.clone().read(&mut from);
         let read = Self {
-            about,
+            metadata,
             enforced,
             observed,
         };
@@ -237,31 +264,31 @@ impl<'f> DecisionInputs<'f> {
     }
 }
 
-/// The facts of an entry as names and values, for people; none where they cannot be read. A guard's body is not among
-/// them.
+/// Returns an entry's facts as names and display values, or `None` if they cannot be decoded. Guard
+/// bodies are not included.
 pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
     Some(match entry.kind {
         _ if entry.facts.is_none() => Vec::new(),
         Kind::Verdict => {
-            let grounds = DecisionInputs::of(entry)?;
-            let assumed = assumed(entry.nonce, Digest::from_slice(&entry.tool_params_hash));
-            let mut lines = grounds.about.lines(&CallMetadata::default());
-            lines.extend(grounds.enforced.lines(&assumed));
-            let observed = grounds
+            let inputs = DecisionInputs::from_entry(entry)?;
+            let baseline = baseline(entry.nonce, Digest::from_slice(&entry.tool_params_hash));
+            let mut lines = inputs.metadata.lines(&CallMetadata::default());
+            lines.extend(inputs.enforced.lines(&baseline));
+            let observed = inputs
                 .observed
                 .iter()
-                .flat_map(|all| all.lines(&grounds.enforced));
+                .flat_map(|all| all.lines(&inputs.enforced));
             lines.extend(observed.map(|(name, value)| (format!("observed_{name}"), value)));
             lines
         }
-        Kind::Settlement | Kind::HoldExpired => Usage::of(entry)?.lines(&Usage::default()),
-        Kind::SessionRegistered | Kind::SessionResumed => Software::of(entry)?.lines(&Software::default()),
+        Kind::Settlement | Kind::HoldExpired => Usage::from_entry(entry)?.lines(&Usage::default()),
+        Kind::SessionRegistered | Kind::SessionResumed => Software::from_entry(entry)?.lines(&Software::default()),
         _ => Vec::new(),
     })
 }
 
-impl display::Shown for CostSource {
-    fn shown(&self) -> String {
+impl display::Describe for CostSource {
+    fn describe(&self) -> String {
         self.to_string()
     }
 }

@@ -1,17 +1,64 @@
-//! The audit chain: what an entry is, how it is hashed and linked, how a range of it is signed, and how anyone
-//! can check it later without trusting us. Everything here is pure; keys and times are arguments.
+//! Haltgate's tamper-evident audit log.
 //!
-//! ```text
-//!            apply, on every replica                    leader, off the path          anyone, offline
-//!   Entry ──► chain::link ──► hash ──► ChainHead
-//!               │   (canonical bytes)    └► Frontier ─► root ─► Checkpoint ─sign─► note ─┐
-//!               └────────────────────────────────────► seal::seal ─► Seal ─────────────┬─┴► Verifier ─► Verified
-//!                                                         (a KeyRing says whose key) ──┘             └► Broken{sequence}
+//! This crate defines audit entries and how they are hashed, signed and verified. It performs no
+//! I/O and reads no clock or random source, so every replica computes the same bytes and an auditor
+//! can verify an export without access to the cluster.
+//!
+//! Three mechanisms protect the log (see section 16 of `docs/internals/specification.md`):
+//!
+//! 1. Every replica calls [`link`] to append an [`Entry`]. Each entry contains the hash of the
+//!    previous one, so the entries form a hash chain.
+//! 2. In the background, the leader signs ranges of entries, which produces a [`Seal`]. SP/1.0's
+//!    signature for an entry covers only fields 1–13 and not the link. A seal therefore also has a
+//!    chain signature over the hash of its last entry, which covers all earlier entries through the
+//!    links.
+//! 3. The nodes sign a [`Checkpoint`], which contains the root of a Merkle tree over all entries. A
+//!    checkpoint that is stored outside the cluster reveals truncation and rewriting.
+//!
+//! A [`Verifier`] checks all three against the public keys in a [`KeyRing`].
+//!
+//! # Example
+//!
+//! This example appends three entries, seals and verifies them, and then detects a modification.
+//!
 //! ```
+//! use audit::{ChainHead, Entry, Error, KeyRing, Kind, Signer, Start, Unsealed, Verifier};
+//! use decision::Timestamp;
 //!
-//! An entry's signature covers fields 1–13 of SP/1.0, which leaves its link unsigned; so each sealed range also
-//! carries one chain signature over its last hash, and the links cover the rest (docs/internals/specification.md 16).
+//! // Append three entries to a new chain.
+//! let mut head = ChainHead::empty("example");
+//! let mut entries = Vec::new();
+//! for (nanos, kind) in [(1, Kind::Genesis), (2, Kind::Verdict), (3, Kind::Settlement)] {
+//!     let linked = audit::link(&head, Entry::blank(kind, Timestamp::from_nanos(nanos)));
+//!     entries.push(linked.entry);
+//!     head = linked.head;
+//! }
+//!
+//! // Sign them. A real node generates its seed randomly.
+//! let signer = Signer::from_seed(&[7; 32]);
+//! let seal = audit::seal(&signer, &entries)?;
+//!
+//! // An auditor needs only the public key.
+//! let mut keys = KeyRing::default();
+//! keys.trust(signer.public(), "node-1")?;
+//! let verify = |entries: &[Entry]| {
+//!     let mut verifier = Verifier::new(Start::Genesis, keys.clone());
+//!     for entry in entries {
+//!         verifier.push_entry(entry)?;
+//!     }
+//!     verifier.push_seal(&seal)?;
+//!     verifier.finish(Unsealed::Refuse)
+//! };
+//! assert_eq!(verify(&entries)?.entries, 3);
+//!
+//! // The verifier identifies the entry that was modified.
+//! entries[1].reason = "forged".to_owned();
+//! let error = verify(&entries).unwrap_err();
+//! assert_eq!((error.sequence, error.cause), (2, Error::Altered));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
+#![deny(missing_docs)]
 pub mod bundle;
 pub mod canonical;
 pub mod chain;

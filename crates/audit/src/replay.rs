@@ -1,40 +1,67 @@
-//! Every verdict of a chain, decided again from its own entry (I16).
+//! Audit replay, which recomputes each verdict from the facts recorded in its entry (invariant
+//! I16).
+//!
+//! Signatures show that the cluster wrote an entry. Replay also shows that the verdict follows from
+//! the recorded inputs, and that the log contains every guard that the entry refers to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::{Decision, Digest};
+use decision::{Decision, Digest, Verdict};
 
 use crate::entry::{Entry, Kind};
 use crate::facts::DecisionInputs;
 
-/// An entry that does not follow from what is on record.
+/// An entry that is inconsistent with its recorded facts or guards.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("entry {sequence}: {how}")]
+#[error("entry {sequence}: {cause}")]
 pub struct ReplayMismatch {
+    /// The sequence number of the entry.
     pub sequence: u64,
-    pub how: String,
+    /// The check that failed.
+    pub cause: ReplayError,
 }
 
-/// What a replay went through.
+/// The reason why an entry could not be replayed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReplayError {
+    /// The facts cannot be decoded.
+    #[error("the facts are missing, corrupt, or written by a newer version of Haltgate")]
+    UnreadableFacts,
+    /// The recorded outcome (first) differs from the recomputed outcome (second).
+    #[error("the recorded verdict is {0}, but the facts result in {1}")]
+    VerdictMismatch(String, String),
+    /// The entry's `policy_digest` is missing or is not the digest of its guards.
+    #[error("policy_digest is missing or does not match the entry's guards")]
+    PolicyDigest,
+    /// No entry contains the body of the guard with this digest.
+    #[error("the verdict refers to guard {0}, but no entry contains that guard")]
+    MissingGuard(Digest),
+}
+
+/// The result of a successful replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Replayed {
+    /// The number of verdicts that were recomputed.
     pub verdicts: u64,
 }
 
-/// Takes the entries of a chain from its first on. That they are whole is the [`Verifier`](crate::Verifier)'s to say.
+/// Replays a chain from its first entry. It does not check hashes or signatures; use a
+/// [`Verifier`](crate::Verifier) for that.
 #[derive(Debug, Clone, Default)]
 pub struct Replayer {
     counts: Replayed,
-    /// The guards whose bodies came.
+    /// The digests of the guards whose bodies have been seen.
     guards: BTreeSet<Digest>,
-    /// Guards that were cited before their bodies came, and by which entry first: after a restore,
-    /// bodies follow.
+    /// Guards that were referenced before their bodies appeared, each with the first entry that
+    /// referenced it. After a restore, the bodies are recorded later.
     awaited: BTreeMap<Digest, u64>,
 }
 
 impl Replayer {
+    /// Replays the next entry.
+    ///
     /// # Errors
-    /// The entry says something else than its facts.
+    /// Fails if a verdict does not follow from its facts, or if a guard does not match its digest.
     pub fn push(&mut self, entry: &Entry) -> Result<(), ReplayMismatch> {
         let checked = match entry.kind {
             Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded => self.guard(entry),
@@ -42,25 +69,27 @@ impl Replayer {
             _ => Ok(()),
         };
         let sequence = entry.sequence;
-        checked.map_err(|how| ReplayMismatch { sequence, how })
+        checked.map_err(|cause| ReplayMismatch { sequence, cause })
     }
 
+    /// Completes the replay.
+    ///
     /// # Errors
-    /// A verdict cites a guard whose body never came.
+    /// Fails if a verdict refers to a guard whose body is not in the log.
     pub fn finish(self) -> Result<Replayed, ReplayMismatch> {
         match self.awaited.into_iter().min_by_key(|(_, sequence)| *sequence) {
             None => Ok(self.counts),
             Some((digest, sequence)) => Err(ReplayMismatch {
                 sequence,
-                how: format!("it cites guard {digest}, whose body no entry has"),
+                cause: ReplayError::MissingGuard(digest),
             }),
         }
     }
 
-    fn guard(&mut self, entry: &Entry) -> Result<(), String> {
+    fn guard(&mut self, entry: &Entry) -> Result<(), ReplayError> {
         let digest = Digest::sha256(entry.facts());
         if entry.policy_digest != digest.as_bytes() {
-            return Err("the guard's body is not the one that its digest names".to_owned());
+            return Err(ReplayError::PolicyDigest);
         }
         if entry.kind == Kind::GuardRecorded {
             self.awaited.remove(&digest);
@@ -69,9 +98,9 @@ impl Replayer {
         Ok(())
     }
 
-    fn verdict(&mut self, entry: &Entry) -> Result<(), String> {
-        let (_, cited) = decide_again(entry)?;
-        for digest in cited.into_iter().filter(|digest| !self.guards.contains(digest)) {
+    fn verdict(&mut self, entry: &Entry) -> Result<(), ReplayError> {
+        let (_, referenced) = decide_again(entry)?;
+        for digest in referenced.into_iter().filter(|digest| !self.guards.contains(digest)) {
             self.awaited.entry(digest).or_insert(entry.sequence);
         }
         self.counts.verdicts = self.counts.verdicts.saturating_add(1);
@@ -79,34 +108,28 @@ impl Replayer {
     }
 }
 
-/// Decides one verdict again; gives the decision, and the guards that the entry cites.
+/// Recomputes the verdict of one entry. Returns the decision and the digests of the guards that the
+/// entry refers to.
 ///
 /// # Errors
-/// How the entry differs from what its facts give.
-pub fn decide_again(entry: &Entry) -> Result<(Decision, Vec<Digest>), String> {
-    let grounds = DecisionInputs::of(entry).ok_or("its facts are missing, damaged, or of a newer release")?;
-    let decision = grounds.decide();
-    let again = entry.clone().decided(&decision);
-    if again != *entry {
-        let said = |it: &Entry| {
-            let verdict = it.verdict.map_or("nothing", decision::Verdict::as_str);
-            let all = it.all_reasons.join(", ");
-            format!(
-                "{verdict} {} (all reasons: {all}; deny_reason {})",
-                it.reason,
-                it.deny_reason.number()
-            )
-        };
-        return Err(format!(
-            "it says {}, and its facts give {}",
-            said(entry),
-            said(&again)
-        ));
+/// Fails if the facts are unreadable or do not match the entry.
+pub fn decide_again(entry: &Entry) -> Result<(Decision, Vec<Digest>), ReplayError> {
+    let inputs = DecisionInputs::from_entry(entry).ok_or(ReplayError::UnreadableFacts)?;
+    let decision = inputs.decide();
+    let replayed = entry.clone().decided(&decision);
+    if replayed != *entry {
+        return Err(ReplayError::VerdictMismatch(describe(entry), describe(&replayed)));
     }
-    let of_path = Digest::from_slice(&entry.policy_digest).ok_or("it cites no guard")?;
-    match grounds.about.guards {
-        cited if cited.is_empty() => Ok((decision, vec![of_path])),
-        cited if Digest::sha256_all(cited.iter().copied()) == of_path => Ok((decision, cited)),
-        _ => Err("the guards that it cites are not those of its policy_digest".to_owned()),
+    let path_digest = Digest::from_slice(&entry.policy_digest).ok_or(ReplayError::PolicyDigest)?;
+    match inputs.metadata.guards {
+        guards if guards.is_empty() => Ok((decision, vec![path_digest])),
+        guards if Digest::sha256_all(guards.iter().copied()) == path_digest => Ok((decision, guards)),
+        _ => Err(ReplayError::PolicyDigest),
     }
+}
+
+fn describe(entry: &Entry) -> String {
+    let verdict = entry.verdict.map_or("none", Verdict::as_str);
+    let (reason, all, code) = (&entry.reason, entry.all_reasons.join(", "), entry.deny_reason.number());
+    format!("{verdict} {reason} (all reasons: {all}; deny_reason {code})")
 }

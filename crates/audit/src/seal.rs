@@ -1,54 +1,56 @@
+//! Seals, which sign ranges of audit entries.
+//!
+//! Signing is too slow for the request path, so the leader signs committed entries in the
+//! background.
+
 use crate::canonical::{self, length};
-use crate::chain::{ChainHead, follows};
+use crate::chain::lead_to;
 use crate::crypto::keyring::PublicKey;
 use crate::crypto::signer::Signer;
 use crate::entry::Entry;
 use crate::error::Error;
 
-/// Most entries in one seal: 4,096 signatures are 256 KiB, what one log entry may hold, and 100 ms of signing.
+/// The maximum number of entries in one seal. 4,096 signatures take about 100 ms to compute and 256
+/// KiB to store, which is the size limit of a Raft log entry.
 pub const SEAL_ENTRIES_MAX: u64 = 4096;
 
-/// Separates chain signatures from everything else that is signed.
+/// The domain separator for chain signatures.
 const SEAL_LABEL: &[u8] = b"haltgate audit seal v1\n";
 
 decision::stored! {
-    /// The signatures of one range of entries (docs/internals/specification.md 16.2).
+    /// The signatures for one range of entries (specification, section 16.2).
     ///
-    /// Seals of a chain follow each other without a gap; they are not audit entries themselves.
+    /// The seals of a chain cover consecutive ranges without gaps. A seal is not an audit entry.
     pub struct Seal {
-        /// Sequence of the first entry.
+        /// The sequence number of the first entry.
         0 from: u64,
-        /// Sequence of the last entry.
+        /// The sequence number of the last entry.
         1 to: u64,
+        /// The ID of the key that made all the signatures.
         2 key_id: String,
-        /// One Ed25519 signature an entry, in order, over its fields 1–13 (field 14 of SP/1.0).
+        /// One Ed25519 signature per entry, in order, over the entry's fields 1–13. This is field
+        /// 14 in SP/1.0.
         #[cbor(with = "crate::cbor_array")]
         3 signatures: Vec<[u8; 64]>,
-        /// Ed25519 over a label, the chain, the range and the hash of its last entry: the links cover the rest.
+        /// An Ed25519 signature over a domain separator, the chain ID, the range and the hash of
+        /// the last entry. It covers the other entries through the hash chain.
         #[cbor(with = "minicbor::bytes")]
         4 chain_signature: [u8; 64],
     }
 }
 
-/// Signs consecutive linked entries of one chain; errors with `NotARange` where they are not that.
+/// Signs a range of entries.
+///
+/// # Errors
+/// Returns [`Error::NotARange`] unless `entries` are 1 to [`SEAL_ENTRIES_MAX`] consecutive, linked
+/// entries of one chain.
 pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
-    let not_a_range = Error::NotARange {
-        max: SEAL_ENTRIES_MAX,
-    };
     let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
-    let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
-        return Err(not_a_range);
+    let (first, last) = match (entries.first(), entries.split_last()) {
+        (Some(first), Some((last, earlier))) if count <= SEAL_ENTRIES_MAX && lead_to(earlier, last) => (first, last),
+        _ => return Err(Error::NotARange { max: SEAL_ENTRIES_MAX }),
     };
-    if count > SEAL_ENTRIES_MAX {
-        return Err(not_a_range);
-    }
-    let mut head = ChainHead::at(first);
-    for entry in entries.iter().skip(1) {
-        if !follows(&head, entry) {
-            return Err(not_a_range);
-        }
-        head = ChainHead::at(entry);
-    }
+    let message = chain_message(&last.chain_id, first.sequence, last.sequence, &canonical::hash(last));
     Ok(Seal {
         from: first.sequence,
         to: last.sequence,
@@ -57,17 +59,12 @@ pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
             .iter()
             .map(|entry| signer.sign(&canonical::signed_bytes(entry)))
             .collect(),
-        chain_signature: signer.sign(&chain_message(
-            &head.chain_id,
-            first.sequence,
-            last.sequence,
-            &head.hash,
-        )),
+        chain_signature: signer.sign(&message),
     })
 }
 
 impl Seal {
-    /// Errors unless the range is in order, not too long, and has one signature for each entry.
+    /// Checks that the range is valid, is not too long, and has one signature per entry.
     pub fn check_shape(&self) -> Result<(), Error> {
         let signatures = u64::try_from(self.signatures.len()).unwrap_or(u64::MAX);
         let count = self
@@ -85,16 +82,16 @@ impl Seal {
         }
     }
 
-    /// Checks all signatures over the entries of the range, in order.
+    /// Verifies all signatures against the entries of the range, which must be in order.
     ///
     /// # Errors
-    /// The entries are not those of the range, or a signature is not this key's over them.
+    /// Fails if the entries do not match the range, or if a signature is not valid for `key`.
     pub fn verify(&self, key: &PublicKey, entries: &[Entry]) -> Result<(), Error> {
         self.verify_chain(key, entries)?;
         let messages: Vec<Vec<u8>> = entries.iter().map(canonical::signed_bytes).collect();
         let signed = messages.iter().map(Vec::as_slice).zip(&self.signatures);
-        let holds = key.verifies_all(&signed.collect::<Vec<_>>());
-        holds.then_some(()).ok_or(Error::EntrySignature)
+        let is_valid = key.verifies_all(&signed.collect::<Vec<_>>());
+        is_valid.then_some(()).ok_or(Error::EntrySignature)
     }
 
     fn verify_chain(&self, key: &PublicKey, entries: &[Entry]) -> Result<(), Error> {
@@ -114,7 +111,7 @@ impl Seal {
         }
     }
 
-    /// Tells whether the chain signature is this key's over the range that ends in this hash.
+    /// Returns whether the chain signature is valid for `key` and a range that ends in `last_hash`.
     pub fn chain_signature_verifies(&self, key: &PublicKey, chain_id: &str, last_hash: &[u8; 32]) -> bool {
         key.verifies(
             &chain_message(chain_id, self.from, self.to, last_hash),
@@ -122,13 +119,13 @@ impl Seal {
         )
     }
 
-    /// Tells whether the signature of the entry with this sequence is this key's over its signed bytes.
+    /// Returns whether the signature of the entry `sequence` is valid for `key` and `signed_bytes`.
     pub fn entry_signature_verifies(&self, key: &PublicKey, sequence: u64, signed_bytes: &[u8]) -> bool {
         self.signature(sequence)
             .is_some_and(|signature| key.verifies_all(&[(signed_bytes, signature)]))
     }
 
-    /// Gives field 14 of the entry with this sequence, `None` outside the range.
+    /// Returns the signature (SP/1.0 field 14) of an entry, or `None` if it is outside the range.
     pub fn signature(&self, sequence: u64) -> Option<&[u8; 64]> {
         let offset = sequence.checked_sub(self.from)?;
         self.signatures.get(usize::try_from(offset).ok()?)

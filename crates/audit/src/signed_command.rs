@@ -1,11 +1,15 @@
-//! What people order, in the words that they sign (docs/internals/specification.md 23). A node passes an order on; it cannot make one.
+//! Admin commands that are signed by the user who issues them (specification, section 23).
 //!
-//! ```text
-//!   Order ─ for which cluster, by whom, when ─► Statement ─ signature, certificates ─► Proof ─► Entry::order
-//!                                                               TrustStore::check ◄───┘  in `apply`, and offline
-//! ```
+//! A node forwards a signed command but cannot create one, so a compromised node cannot release a
+//! halt or raise a budget in a user's name.
 //!
-//! All of it is text, a name and its value on each line: what was signed can be read, and checked with `openssl`.
+//! An [`AdminCommand`] together with the cluster ID, the user and the time forms a [`Statement`],
+//! whose text the user signs. The statement, signature and certificates form a [`Proof`], which is
+//! stored in the audit entry. [`TrustStore::check`] verifies a proof, both in the state machine and
+//! in an offline audit.
+//!
+//! All of these are text with one name and value per line, so an auditor can read what was signed
+//! and verify it with `openssl`.
 
 mod proof;
 mod trust_store;
@@ -15,51 +19,76 @@ use std::fmt::{self, Write as _};
 use decision::Timestamp;
 
 pub use proof::{CHAIN_BYTES_MAX, Proof, Signature, browser_key};
-pub use trust_store::{AUTHORITIES_BYTES_MAX, SignatureError, TrustStore, SIGNING_EXEMPT_MAX, marks, serial_mark};
+pub use trust_store::{
+    AUTHORITIES_BYTES_MAX, SIGNING_EXEMPT_MAX, SignatureError, TrustStore, TrustStoreError, revocation_keys,
+    serial_revocation_key,
+};
 
 const LABEL: &str = "haltgate command v1\n";
 
 decision::string_enum! {
-    /// What can be ordered that lets something go on, gives more, or changes who is believed. What only stops needs no signature.
+    /// The kinds of commands that can be signed. These commands can resume work, grant more
+    /// resources or change who is trusted. Commands that only stop work never need a signature.
     pub enum CommandKind {
+        /// Releases a halt.
         1 Release "release",
+        /// Sets the limit of an account.
         2 SetBudget "set_budget",
+        /// Increases the limit of an account.
         3 Grant "grant",
+        /// Adjusts the amount that was charged for a call.
         4 Adjust "adjust",
+        /// Creates or updates a meter.
         5 SetMeter "set_meter",
+        /// Removes a meter.
         6 RemoveMeter "remove_meter",
+        /// Creates an allocation from an account.
         7 Allocate "allocate",
+        /// Returns an allocation to its account.
         8 Return "return",
+        /// Writes one or more guards.
         9 PutGuards "put_guards",
+        /// Decides an approval request.
         10 Decide "decide",
+        /// Resets a session's circuit breaker.
         11 ResetCircuit "reset_circuit",
+        /// Resets the latched breaker of an agent or a guard.
         12 ResetLatch "reset_latch",
+        /// Resumes a paused session.
         13 Resume "resume",
+        /// Clears labels from a session and its agent.
         14 ClearLabels "clear_labels",
+        /// Issues an API key.
         15 IssueKey "issue_key",
+        /// Reinstates a revoked identity.
         16 ReinstateIdentity "reinstate_identity",
+        /// Retires an audit signing key.
         17 RetireKey "retire_key",
+        /// Activates a state machine version.
         18 ActivateVersion "activate_version",
+        /// Changes the cluster's membership.
         19 ChangeMembers "change_members",
+        /// Replaces the command-signing CAs.
         20 SetAuthorities "set_authorities",
-        /// Names the key that signs in a browser from then on.
+        /// Opens the console, and delegates signing to the browser key that the command names.
         21 OpenConsole "open_console",
     }
 }
 
 impl CommandKind {
-    /// Says whether a person's role has it (docs/internals/specification.md 3). The node that is asked looks at that, too, but may lie.
-    pub fn is_for(self, name: &str) -> bool {
+    /// Returns whether the role in the identity `name` permits this command (specification, section
+    /// 3). The receiving node checks this too, but it may be compromised.
+    pub fn is_permitted_for(self, name: &str) -> bool {
         let Some((organization, role)) = person(name) else {
             return false;
         };
-        let operates = matches!(role, "operator" | "admin");
+        let is_operator = matches!(role, "operator" | "admin");
         match self {
             Self::OpenConsole => true,
             Self::Decide => role == "approver",
             Self::Release | Self::ReinstateIdentity => role == "admin",
             Self::RetireKey | Self::SetAuthorities => role == "admin" && organization.is_none(),
-            Self::ActivateVersion | Self::ChangeMembers => operates && organization.is_none(),
+            Self::ActivateVersion | Self::ChangeMembers => is_operator && organization.is_none(),
             Self::SetBudget
             | Self::Grant
             | Self::Adjust
@@ -72,12 +101,13 @@ impl CommandKind {
             | Self::ResetLatch
             | Self::Resume
             | Self::ClearLabels
-            | Self::IssueKey => operates,
+            | Self::IssueKey => is_operator,
         }
     }
 }
 
-/// The organization and the role of a person's name; no organization for a role in the whole cluster.
+/// Parses a user's identity into its organization and role. The organization is `None` for a
+/// cluster-wide role. Returns `None` for agents, nodes and malformed names.
 pub fn person(name: &str) -> Option<(Option<&str>, &str)> {
     let (organization, role) = match *name.split('/').collect::<Vec<_>>() {
         ["org", organization, role, _] => (Some(organization), role),
@@ -87,14 +117,17 @@ pub fn person(name: &str) -> Option<(Option<&str>, &str)> {
     matches!(role, "approver" | "operator" | "auditor" | "admin").then_some((organization, role))
 }
 
-/// What is ordered: a verb, and all that its effect depends on.
+/// An admin command with all the values that its effect depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdminCommand {
+    /// The kind of command.
     pub verb: CommandKind,
+    /// The names and values of the arguments, in order. A name may occur more than once.
     pub fields: Vec<(String, String)>,
 }
 
 impl AdminCommand {
+    /// Creates a command without arguments.
     pub const fn new(verb: CommandKind) -> Self {
         Self {
             verb,
@@ -102,7 +135,8 @@ impl AdminCommand {
         }
     }
 
-    /// An empty value leaves no line: a field that comes later changes no order that does without it.
+    /// Adds an argument. Empty values are omitted, so introducing an optional argument does not
+    /// change the text of commands that do not use it.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl fmt::Display) -> Self {
         let value = value.to_string();
@@ -112,27 +146,29 @@ impl AdminCommand {
         self
     }
 
+    /// Adds one argument with this name for each value.
     #[must_use]
     pub fn with_each(self, name: &str, values: impl IntoIterator<Item: fmt::Display>) -> Self {
         values
             .into_iter()
-            .fold(self, |order, value| order.with(name, value))
+            .fold(self, |command, value| command.with(name, value))
     }
 
+    /// Iterates over the values of all arguments with this name.
     pub fn values<'o>(&'o self, name: &'o str) -> impl Iterator<Item = &'o str> {
-        let named = self.fields.iter().filter(move |(known, _)| known == name);
+        let named = self.fields.iter().filter(move |(field_name, _)| field_name == name);
         named.map(|(_, value)| value.as_str())
     }
 
-    /// Reads what `Display` wrote.
+    /// Parses the text that `Display` writes. Returns `None` unless it is in canonical form.
     pub fn parse(text: &str) -> Option<Self> {
         let mut lines = text.split_terminator('\n').map(|line| line.split_once(' '));
         let ("command", verb) = lines.next()?? else {
             return None;
         };
-        let order = Self::new(CommandKind::from_name(verb)?);
-        let order = lines.try_fold(order, |order, line| Some(order.with(line?.0, unescaped(line?.1))))?;
-        (order.to_string() == text).then_some(order)
+        let command = Self::new(CommandKind::from_name(verb)?);
+        let command = lines.try_fold(command, |command, line| Some(command.with(line?.0, unescaped(line?.1))))?;
+        (command.to_string() == text).then_some(command)
     }
 }
 
@@ -145,15 +181,17 @@ impl fmt::Display for AdminCommand {
     }
 }
 
-/// An order as one person gives it to one cluster. Its text is what is signed.
+/// A command from one user to one cluster. The user signs its `Display` text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statement {
+    /// The chain ID of the cluster that the command is for.
     pub cluster: String,
-    /// As the certificate has it: `cluster/admin/ada`.
+    /// The user's identity as it appears in the certificate, such as `cluster/admin/ada`.
     pub by: String,
-    /// By the signer's clock.
+    /// The time of signing, according to the signer's clock.
     pub at: Timestamp,
-    pub order: AdminCommand,
+    /// The command.
+    pub command: AdminCommand,
 }
 
 impl Statement {
@@ -164,7 +202,7 @@ impl Statement {
             cluster: value("cluster ")?,
             by: value("by ")?,
             at: Timestamp::from_nanos(value("at ")?.parse().ok()?),
-            order: AdminCommand::parse(lines.next()?)?,
+            command: AdminCommand::parse(lines.next()?)?,
         })
     }
 }
@@ -175,17 +213,19 @@ impl fmt::Display for Statement {
         line(f, "cluster", &self.cluster)?;
         line(f, "by", &self.by)?;
         line(f, "at", &self.at.nanos().to_string())?;
-        self.order.fmt(f)
+        self.command.fmt(f)
     }
 }
 
-/// INVARIANT: no value ends its line, so no two orders have one text.
+/// Writes one line, with `%` and newlines in the value percent-encoded.
+///
+/// INVARIANT: A value cannot end its line, so different commands always have different text.
 fn line(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
     write!(f, "{name} ")?;
-    value.chars().try_for_each(|letter| match letter {
+    value.chars().try_for_each(|character| match character {
         '%' => f.write_str("%25"),
         '\n' => f.write_str("%0A"),
-        letter => f.write_char(letter),
+        character => f.write_char(character),
     })?;
     f.write_char('\n')
 }

@@ -1,38 +1,48 @@
-//! Tickets as they are handed out: signed by the node that answered, read and checked by anyone (docs/internals/specification.md 21).
+//! Signed tickets, each of which authorizes one execution of a tool call (specification, section
+//! 21).
 //!
-//! A good signature proves where a ticket comes from. Whether it may still be used only the cluster knows.
+//! The node that returns the verdict signs the ticket, and anyone with the cluster's public keys
+//! can verify it. A valid signature proves only the ticket's origin. Only the cluster knows whether
+//! the ticket can still be redeemed.
 
 use decision::{Digest, SessionId, Timestamp, ToolName};
 
+use crate::canonical::length;
 use crate::crypto::keyring::KeyRing;
 use crate::crypto::signer::Signer;
 use crate::error::Error;
 
-/// Separates tickets from everything else that is signed.
+/// The domain separator for ticket signatures.
 const LABEL: &[u8] = b"haltgate ticket v1\n";
 const SIGNATURE_BYTES: usize = 64;
-/// Longer ones are not read.
+/// The maximum size of an encoded ticket. Larger inputs are rejected without being parsed.
 const TICKET_BYTES_MAX: usize = 4_096;
 
-/// One call's single-use authorization.
+/// A single-use authorization to execute one call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ticket {
+    /// The ticket's ID.
     pub id: String,
-    /// The cluster that decided.
+    /// The chain ID of the cluster that allowed the call.
     pub chain_id: String,
+    /// The session that made the call.
     pub session: SessionId,
+    /// The call's number within the session.
     pub call_number: u64,
+    /// The tool that may be called.
     pub tool: ToolName,
-    /// Of the canonical parameters.
+    /// The digest of the call's canonical parameters.
     pub digest: Option<Digest>,
-    /// Of the guards that allowed the call.
+    /// The digest of the guards that allowed the call.
     pub policy_digest: Digest,
+    /// The time at which the ticket was issued.
     pub issued_at: Timestamp,
+    /// The time at which the ticket expires.
     pub expires_at: Timestamp,
 }
 
 impl Ticket {
-    /// Signs the ticket with a node's key.
+    /// Encodes the ticket and signs it with a node's key.
     pub fn sign(&self, signer: &Signer) -> Vec<u8> {
         let mut bytes = LABEL.to_vec();
         let number = |number: u64| number.to_be_bytes().to_vec();
@@ -49,8 +59,7 @@ impl Ticket {
             number(self.expires_at.nanos()),
             signer.key_id().as_bytes().to_vec(),
         ] {
-            let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
-            bytes.extend_from_slice(&length.to_be_bytes());
+            bytes.extend_from_slice(&length(&field));
             bytes.extend_from_slice(&field);
         }
         let signature = signer.sign(&bytes);
@@ -58,8 +67,8 @@ impl Ticket {
         bytes
     }
 
-    /// Reads a ticket and checks that one of these keys signed it. That it may still be used is not checked: a halt,
-    /// a redemption or time may have voided it since.
+    /// Decodes a ticket and verifies that one of `keys` signed it. This does not check whether the
+    /// ticket has expired, has been redeemed or was invalidated by a halt.
     pub fn verify(bytes: &[u8], keys: &KeyRing) -> Result<Ticket, Error> {
         if bytes.len() > TICKET_BYTES_MAX {
             return Err(Error::TicketMalformed);
@@ -86,7 +95,8 @@ impl Ticket {
         if !from.0.is_empty() {
             return Err(Error::TicketMalformed);
         }
-        // A key that was replaced signs nothing new; what it signed before lives for seconds.
+        // Retired keys are rejected. Tickets are valid for only seconds, so a rotation affects few
+        // of them.
         let key = keys.signing(key_id, u64::MAX)?;
         if key.verifies(signed, signature) {
             Ok(ticket)
@@ -147,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_reads_back_and_no_byte_of_it_may_change() {
+    fn ticket_round_trips_and_any_modification_is_detected() {
         let signer = Signer::from_seed(&[7; 32]);
         let keys = keys(&signer);
         for ticket in [
@@ -159,10 +169,10 @@ mod tests {
         ] {
             let bytes = ticket.sign(&signer);
             assert_eq!(Ticket::verify(&bytes, &keys).unwrap(), ticket);
-            for place in 0..bytes.len() {
+            for index in 0..bytes.len() {
                 let mut changed = bytes.clone();
-                changed[place] ^= 1;
-                assert!(Ticket::verify(&changed, &keys).is_err(), "byte {place}");
+                changed[index] ^= 1;
+                assert!(Ticket::verify(&changed, &keys).is_err(), "byte {index}");
             }
             for length in 0..bytes.len() {
                 assert!(Ticket::verify(&bytes[..length], &keys).is_err(), "{length} bytes");
@@ -171,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_not_known_signs_nothing() {
+    fn ticket_from_an_unknown_key_is_rejected() {
         let bytes = ticket().sign(&Signer::from_seed(&[8; 32]));
         let keys = keys(&Signer::from_seed(&[7; 32]));
         assert!(matches!(

@@ -1,3 +1,10 @@
+//! Offline verification of an audit log (specification, section 16).
+//!
+//! Verification answers two separate questions. The first is whether the log is internally
+//! consistent, which means that its hashes, signatures and checkpoints all match. The second is
+//! whether it is authentic. A forger can build a consistent log with new keys, so authenticity
+//! requires a [`TrustAnchor`] that was obtained outside the log.
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::canonical;
@@ -10,128 +17,150 @@ use crate::seal::Seal;
 use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::Frontier;
 
-/// Most entries kept in memory while no seal covers them: some 500 MB of signed bytes.
+/// The maximum number of entries that are buffered while they wait for a seal. This limits the
+/// buffered signed bytes to about 500 MB.
 pub const UNSEALED_MAX: u64 = 1 << 20;
 
-/// Checks a chain, entry by entry and seal by seal, without the cluster (docs/internals/specification.md 16).
+/// A streaming verifier for an audit log. See the [crate documentation](crate) for an example.
 ///
-/// A seal is pushed after the entries it covers. The first thing that is wrong is the answer of every later call.
-/// Within a sealed range the chain signature vouches for the last hash and the links, followed backwards, for
-/// every entry: so the entry named is the one that was changed, not its neighbour.
+/// Push the entries in order, and push each seal after the entries that it covers. After the first
+/// error, every call returns that same error.
 ///
-/// A key counts from the entry on that registers it, once a key that counted before has sealed that entry. Where nothing
-/// is trusted from outside, the first key of a chain vouches for itself; [`Verified::vouched`] says what else does.
+/// Within a sealed range, the chain signature authenticates the last hash, and the verifier follows
+/// the links backward from there. An error therefore names the modified entry and not its neighbor.
+///
+/// A key becomes valid once the entry that registers it has been sealed by a key that was already
+/// valid. The first key of a chain is accepted without that proof, so callers must check
+/// [`Verified::anchored`] to learn how much of the log is authenticated.
 #[derive(Debug, Clone)]
 pub struct Verifier {
     start: Start,
     ring: KeyRing,
-    /// The keys that are trusted from outside.
-    given: BTreeSet<String>,
-    /// What is known of the chain from outside: its id, and the hash of entry 1.
-    named: Option<String>,
+    /// The IDs of the keys that the caller supplied as trusted.
+    trusted_ids: BTreeSet<String>,
+    /// The chain ID that the caller expects.
+    expected_chain_id: Option<String>,
+    /// The hash of entry 1 that the caller expects.
     pinned: Option<[u8; 32]>,
     genesis: Option<[u8; 32]>,
-    vouched: AnchoredRange,
-    /// Seals that came before the entry that registers the chain's first key.
-    early: Vec<Seal>,
+    anchored: AnchoredRange,
+    /// Seals that arrived before the entry that registers the chain's first key.
+    early_seals: Vec<Seal>,
     checkpoints: Vec<PinnedCheckpoint>,
-    /// The last entry pushed; its chain id is set by the start or by the first entry.
+    /// The last entry that was pushed. Its chain ID comes from `start` or from the first entry.
     head: Option<ChainHead>,
     first: u64,
     entries: u64,
     tree: Option<Frontier>,
-    /// Sequence and hash of the last entry a seal vouches for, or of what comes before the first entry.
+    /// The sequence number and hash of the last sealed entry. Initially, it is the position before
+    /// the first entry, if that is known.
     sealed: Option<(u64, [u8; 32])>,
     pending: VecDeque<Pending>,
-    /// What checkpoints say against entries; told only if no entry is found to be the cause.
+    /// Mismatches with checkpoints. They are reported only if no specific entry is found to be the
+    /// cause.
     contradictions: Vec<ChainError>,
-    broken: Option<ChainError>,
+    failure: Option<ChainError>,
 }
 
-/// Where the entries to verify begin.
+/// The position in the chain at which verification starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// At entry 1 of a chain.
+    /// Starts at entry 1.
     Genesis,
-    /// Behind a head that is trusted; with the tree up to it, Merkle roots are checked too.
-    After { head: ChainHead, tree: Option<Frontier> },
-    /// In the middle: nothing is known of the entry before, and Merkle roots are not checked.
-    At { sequence: u64 },
+    /// Starts directly after a trusted entry.
+    After {
+        /// The position and hash of the trusted entry.
+        head: ChainHead,
+        /// The Merkle tree up to that entry. Without it, Merkle roots are not checked.
+        tree: Option<Frontier>,
+    },
+    /// Starts without any knowledge of earlier entries. Merkle roots are not checked.
+    At {
+        /// The sequence number of the first entry.
+        sequence: u64,
+    },
 }
 
-/// What to do about entries at the end that no seal covers yet.
+/// How to treat entries at the end of the log that no seal covers yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsealed {
+    /// Fails verification.
     Refuse,
+    /// Accepts the entries and counts them in [`Verified::unsealed`].
     Allow,
 }
 
-/// What holds of a chain that is not broken.
+/// The result of verifying an internally consistent log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// Number of entries checked.
+    /// The number of entries that were checked.
     pub entries: u64,
-    /// Sequence of the first and of the last entry.
+    /// The sequence number of the first entry.
     pub first: u64,
+    /// The sequence number of the last entry.
     pub last: u64,
+    /// The head of the chain after the last entry.
     pub head: ChainHead,
-    /// Hash of entry 1, if that was the first.
+    /// The hash of entry 1, if verification started there.
     pub genesis: Option<[u8; 32]>,
-    /// Merkle root up to `last`, if the tree before `first` was known.
+    /// The Merkle root up to `last`, if the tree before `first` was known.
     pub root: Option<[u8; 32]>,
-    /// Number of entries at the end that no seal covers.
+    /// The number of entries at the end that no seal covers.
     pub unsealed: u64,
-    /// The trusted keys and those that sealed entries brought.
+    /// The trusted keys, and the keys that sealed entries registered.
     pub ring: KeyRing,
-    pub vouched: AnchoredRange,
+    /// The part of the log that trust anchors authenticate.
+    pub anchored: AnchoredRange,
 }
 
-/// How far a chain is borne out by what was known before it was read.
+/// The prefix of a log that is authenticated by information from outside the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnchoredRange {
-    /// The last entry that something from outside vouches for; 0 where nothing does. All entries before it are links of it.
+    /// The last authenticated entry, or 0 if there is none. The hash chain authenticates all
+    /// earlier entries.
     pub to: u64,
-    /// What that is, and the last entry that it speaks for itself.
+    /// Each trust anchor that matched, with the last entry that it authenticates directly.
     pub by: BTreeMap<TrustAnchor, u64>,
 }
 
-/// Something from outside that a chain agrees with.
+/// Information from outside the log that the log was found to match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TrustAnchor {
-    /// The entry before the first one, or its hash.
+    /// The trusted entry that precedes the first verified entry, or its hash.
     Head,
-    /// The chain's id or the hash of entry 1, and the key that the id is made from.
+    /// The chain ID or the hash of entry 1, and the key from which the chain ID was derived.
     Genesis,
-    /// A checkpoint of this many entries.
+    /// A checkpoint for this number of entries.
     Checkpoint(u64),
-    /// A key, by its id.
+    /// The trusted key with this ID.
     Key(String),
 }
 
-/// A checkpoint, and whether the entry it ends with has come by.
+/// A checkpoint, and whether it has been compared with its last entry.
 #[derive(Debug, Clone)]
 struct PinnedCheckpoint {
     checkpoint: Checkpoint,
     compared: bool,
 }
 
-/// What is kept of an entry until a seal covers it.
+/// The parts of an entry that are buffered until a seal covers it.
 #[derive(Debug, Clone)]
 struct Pending {
     sequence: u64,
     hash: [u8; 32],
     previous_hash: [u8; 32],
-    has_own_id: bool,
+    has_valid_id: bool,
     signed_bytes: Vec<u8>,
     key_change: Option<Box<Entry>>,
 }
 
 impl Verifier {
-    /// Begins with the keys that are trusted; keys that the chain registers join once their entry is sealed.
+    /// Creates a verifier that trusts the given keys. Keys that the log registers are added once
+    /// their entries are sealed.
     pub fn new(start: Start, trusted: KeyRing) -> Self {
-        let mut vouched = AnchoredRange::default();
+        let mut anchored = AnchoredRange::default();
         if let Start::After { head, .. } = &start {
-            vouched.add(TrustAnchor::Head, head.sequence);
+            anchored.add(TrustAnchor::Head, head.sequence);
         }
         let (head, tree, sealed) = match &start {
             Start::Genesis => (None, Some(Frontier::default()), Some((0, [0; 32]))),
@@ -143,13 +172,13 @@ impl Verifier {
         };
         Self {
             start,
-            given: trusted.iter().map(|key| key.key_id.clone()).collect(),
+            trusted_ids: trusted.iter().map(|key| key.key_id.clone()).collect(),
             ring: trusted,
-            named: None,
+            expected_chain_id: None,
             pinned: None,
             genesis: None,
-            vouched,
-            early: Vec::new(),
+            anchored,
+            early_seals: Vec::new(),
             checkpoints: Vec::new(),
             head,
             first: 0,
@@ -158,11 +187,12 @@ impl Verifier {
             sealed,
             pending: VecDeque::new(),
             contradictions: Vec::new(),
-            broken: None,
+            failure: None,
         }
     }
 
-    /// Adds a checkpoint that was kept elsewhere; one that comes after its last entry was pushed is not believed.
+    /// Adds a checkpoint that was stored outside the cluster. Call this before pushing the
+    /// checkpoint's last entry, or verification will fail.
     pub fn against(mut self, checkpoint: Checkpoint) -> Self {
         self.checkpoints.push(PinnedCheckpoint {
             checkpoint,
@@ -175,55 +205,57 @@ impl Verifier {
         self
     }
 
-    /// Takes no chain but the one whose first entry has this hash.
+    /// Requires entry 1 to have this hash.
     pub fn pinned(mut self, genesis: [u8; 32]) -> Self {
         self.pinned = Some(genesis);
         self
     }
 
-    /// Takes no chain but the one with this id.
+    /// Requires the log to have this chain ID. The ID is checked at entry 1.
     pub fn of_chain(mut self, chain_id: impl Into<String>) -> Self {
-        self.named = Some(chain_id.into());
+        self.expected_chain_id = Some(chain_id.into());
         self
     }
 
-    /// Takes the next entry.
+    /// Checks the position of the next entry and buffers it until its seal arrives.
     pub fn push_entry(&mut self, entry: &Entry) -> Result<(), ChainError> {
-        self.unbroken()?;
-        let taken = self.take_entry(entry);
-        self.keep(taken)
+        self.check_not_failed()?;
+        let result = self.accept_entry(entry);
+        self.remember_failure(result)
     }
 
-    /// Takes a seal over the entries that come after the previous seal; all of them must have been pushed.
+    /// Verifies the next seal. It must start directly after the previous seal, and all of its
+    /// entries must have been pushed.
     pub fn push_seal(&mut self, seal: &Seal) -> Result<(), ChainError> {
-        self.unbroken()?;
-        if !self.early.is_empty() || !self.knows_first_key(seal) {
-            self.early.push(seal.clone());
+        self.check_not_failed()?;
+        if !self.early_seals.is_empty() || !self.admit_first_key(seal) {
+            self.early_seals.push(seal.clone());
             return Ok(());
         }
-        let taken = self.take_seal(seal);
-        self.keep(taken)
+        let result = self.accept_seal(seal);
+        self.remember_failure(result)
     }
 
-    /// Ends: checks what no seal covers, then every checkpoint.
+    /// Completes verification by checking the unsealed entries and every checkpoint.
     pub fn finish(mut self, unsealed: Unsealed) -> Result<Verified, ChainError> {
-        self.unbroken()?;
-        // Their key is not in the chain.
-        for seal in std::mem::take(&mut self.early) {
-            self.take_seal(&seal)?;
+        self.check_not_failed()?;
+        // The log never registered the key of these seals, which `accept_seal` reports.
+        for seal in std::mem::take(&mut self.early_seals) {
+            self.accept_seal(&seal)?;
         }
         let head = match self.head.clone() {
             Some(head) if self.entries > 0 => head,
-            _ => return Err(broken(self.expected(), Error::Empty)),
+            _ => return Err(error_at(self.expected(), Error::Empty)),
         };
         for PinnedCheckpoint { checkpoint, .. } in &self.checkpoints {
-            check_authorship(checkpoint, &head.chain_id, &self.ring)?;
+            check_checkpoint_origin(checkpoint, &head.chain_id, &self.ring)?;
         }
-        // A checkpoint vouches for the very last hash as a chain signature does: then the last entry is the cause.
+        // A checkpoint authenticates the last hash, as a chain signature does. If that hash
+        // differs, blame the last entry.
         let last_contradicted = self
             .contradictions
             .iter()
-            .find(|said| said.sequence == head.sequence && matches!(said.what, Error::CheckpointHead { .. }));
+            .find(|error| error.sequence == head.sequence && matches!(error.cause, Error::CheckpointHead { .. }));
         if let Some(contradiction) = last_contradicted {
             return Err(contradiction.clone());
         }
@@ -231,12 +263,12 @@ impl Verifier {
         if let Some(contradiction) = self.contradictions.into_iter().next() {
             return Err(contradiction);
         }
-        for kept in &self.checkpoints {
-            check_reach(kept, head.sequence)?;
+        for pinned in &self.checkpoints {
+            check_compared(pinned, head.sequence)?;
         }
         match self.pending.front() {
             Some(first) if unsealed == Unsealed::Refuse => {
-                return Err(broken(first.sequence, Error::Unsealed { to: head.sequence }));
+                return Err(error_at(first.sequence, Error::Unsealed { to: head.sequence }));
             }
             _ => {}
         }
@@ -249,16 +281,16 @@ impl Verifier {
             genesis: self.genesis,
             unsealed: count(self.pending.len()),
             ring: self.ring,
-            vouched: self.vouched,
+            anchored: self.anchored,
         })
     }
 
-    fn take_entry(&mut self, entry: &Entry) -> Result<(), ChainError> {
+    fn accept_entry(&mut self, entry: &Entry) -> Result<(), ChainError> {
         let sequence = self.expected();
-        let has_own_id = entry.entry_id == entry_id(entry.timestamp, &entry.chain_id, entry.sequence);
-        self.check_place(entry, sequence, has_own_id)?;
+        let has_valid_id = entry.entry_id == entry_id(entry.timestamp, &entry.chain_id, entry.sequence);
+        self.check_position(entry, sequence, has_valid_id)?;
         if count(self.pending.len()) >= UNSEALED_MAX {
-            return Err(broken(sequence, Error::TooManyUnsealed { max: UNSEALED_MAX }));
+            return Err(error_at(sequence, Error::TooManyUnsealed { max: UNSEALED_MAX }));
         }
         let hash = canonical::hash(entry);
         if sequence == 1 {
@@ -269,7 +301,7 @@ impl Verifier {
             sequence,
             hash,
             previous_hash: entry.previous_hash,
-            has_own_id,
+            has_valid_id,
             signed_bytes: canonical::signed_bytes(entry),
             key_change: matches!(
                 entry.kind,
@@ -291,7 +323,7 @@ impl Verifier {
         });
         self.compare_with_checkpoints(sequence, &hash);
         if entry.kind == Kind::KeyRegistered {
-            for seal in std::mem::take(&mut self.early) {
+            for seal in std::mem::take(&mut self.early_seals) {
                 self.push_seal(&seal)?;
             }
         }
@@ -299,24 +331,25 @@ impl Verifier {
     }
 
     fn check_genesis(&mut self, entry: &Entry, hash: [u8; 32]) -> Result<(), ChainError> {
-        if self.named.as_ref().is_some_and(|named| *named != entry.chain_id) {
+        if self.expected_chain_id.as_ref().is_some_and(|expected_chain_id| *expected_chain_id != entry.chain_id) {
             let found = entry.chain_id.clone();
-            return Err(broken(1, Error::OtherChain { found }));
+            return Err(error_at(1, Error::OtherChain { found }));
         }
         if self.pinned.is_some_and(|pinned| pinned != hash) {
-            return Err(broken(1, Error::OtherGenesis));
+            return Err(error_at(1, Error::OtherGenesis));
         }
-        if self.named.is_some() || self.pinned.is_some() {
-            self.vouched.add(TrustAnchor::Genesis, 1);
+        if self.expected_chain_id.is_some() || self.pinned.is_some() {
+            self.anchored.add(TrustAnchor::Genesis, 1);
         }
         Ok(())
     }
 
-    /// Lets the first key of a chain in, which nothing inside the chain can vouch for. Says whether a seal can be judged
-    /// now: its key may be registered in an entry that is still to come.
-    fn knows_first_key(&mut self, seal: &Seal) -> bool {
+    /// Adds the chain's first key to the ring, because no earlier key exists that could authorize
+    /// it. Returns whether the seal can be verified now, which is not the case if its key is
+    /// registered in a later entry.
+    fn admit_first_key(&mut self, seal: &Seal) -> bool {
         let is_first = self.start == Start::Genesis && self.sealed == Some((0, [0; 32]));
-        if !is_first || self.given.contains(&seal.key_id) {
+        if !is_first || self.trusted_ids.contains(&seal.key_id) {
             return true;
         }
         let registered = self.pending.iter().find_map(|entry| {
@@ -329,36 +362,33 @@ impl Verifier {
         let Some((key, sequence)) = registered else {
             return false;
         };
-        // What is wrong with it is told when its entry is taken in.
-        let chain_id = self
-            .head
-            .as_ref()
-            .map(|head| head.chain_id.clone())
-            .unwrap_or_default();
-        let _let_in = self.ring.change(&key, &chain_id, sequence);
+        // Any error is reported later, when the registering entry is sealed.
+        let chain_id = self.chain_id().to_owned();
+        let _ = self.ring.change(&key, &chain_id, sequence);
         true
     }
 
-    /// Errors unless the entry has the sequence and the chain that come next.
-    fn check_place(&self, entry: &Entry, expected: u64, has_own_id: bool) -> Result<(), ChainError> {
+    /// Checks that the entry has the expected sequence number and chain ID.
+    fn check_position(&self, entry: &Entry, expected: u64, has_valid_id: bool) -> Result<(), ChainError> {
         let found = entry.sequence;
         if found != expected {
-            let what = match (found > expected, self.entries) {
-                (true, 0) => Error::HeadCut { found },
+            let cause = match (found > expected, self.entries) {
+                (true, 0) => Error::HeadTruncated { found },
                 (true, _) => Error::Missing { found },
                 (false, _) => Error::Misplaced { found },
             };
-            return Err(broken(expected, what));
+            return Err(error_at(expected, cause));
         }
         match &self.head {
-            Some(head) if head.chain_id != entry.chain_id => Err(broken(
+            Some(head) if head.chain_id != entry.chain_id => Err(error_at(
                 expected,
                 Error::OtherChain {
                     found: entry.chain_id.clone(),
                 },
             )),
-            // The first entry names the chain, so its name must be the one its id was made from.
-            None if !has_own_id => Err(broken(expected, Error::WrongEntryId)),
+            // The first entry determines the chain ID, so its entry ID must be derived from that
+            // ID.
+            None if !has_valid_id => Err(error_at(expected, Error::WrongEntryId)),
             _ => Ok(()),
         }
     }
@@ -371,34 +401,34 @@ impl Verifier {
             }
             *compared = true;
             if checkpoint.head == *hash {
-                self.vouched.add(TrustAnchor::Checkpoint(size), size);
+                self.anchored.add(TrustAnchor::Checkpoint(size), size);
             }
             if checkpoint.head != *hash {
                 self.contradictions
-                    .push(broken(sequence, Error::CheckpointHead { size }));
+                    .push(error_at(sequence, Error::CheckpointHead { size }));
             } else if self
                 .tree
                 .as_ref()
                 .is_some_and(|tree| tree.root() != checkpoint.root)
             {
                 self.contradictions
-                    .push(broken(sequence, Error::CheckpointRoot { size }));
+                    .push(error_at(sequence, Error::CheckpointRoot { size }));
             }
         }
     }
 
-    fn take_seal(&mut self, seal: &Seal) -> Result<(), ChainError> {
+    fn accept_seal(&mut self, seal: &Seal) -> Result<(), ChainError> {
         let from = match self.sealed {
             Some((sealed, _)) => sealed.saturating_add(1),
             None => self.first,
         };
-        // Where entries begin in the middle of a chain, their first seal may have begun before them.
+        // If verification starts in the middle of a chain, the first seal may start earlier.
         let may_begin_before = from == self.first && self.start != Start::Genesis;
         let begins_before = may_begin_before && seal.from <= from && seal.to >= from;
         if seal.from != from && !begins_before {
-            return Err(broken(from, Error::SealOutOfPlace { from: seal.from }));
+            return Err(error_at(from, Error::SealOutOfPlace { from: seal.from }));
         }
-        seal.check_shape().map_err(|what| broken(from, what))?;
+        seal.check_shape().map_err(|cause| error_at(from, cause))?;
         let covered = self
             .pending
             .iter()
@@ -406,32 +436,31 @@ impl Verifier {
             .count();
         let last = match covered.checked_sub(1).and_then(|index| self.pending.get(index)) {
             Some(last) if last.sequence == seal.to => last,
-            _ => return Err(broken(self.expected(), Error::SealBeyondEntries { to: seal.to })),
+            _ => return Err(error_at(self.expected(), Error::SealBeyondEntries { to: seal.to })),
         };
         self.check_signatures(seal, from, last, covered)?;
-        let vouched = Some((last.sequence, last.hash));
+        let sealed = Some((last.sequence, last.hash));
         for entry in self.pending.drain(..covered) {
             if let Some(change) = entry.key_change {
                 self.ring
                     .learn(&change)
-                    .map_err(|what| broken(entry.sequence, what))?;
+                    .map_err(|cause| error_at(entry.sequence, cause))?;
             }
         }
-        self.sealed = vouched;
-        // The range may have retired the very key that signed it.
+        self.sealed = sealed;
+        // An entry in this range may have retired the key that signed the range.
         let key = self
             .ring
             .signing(&seal.key_id, seal.to)
-            .map_err(|what| broken(seal.to, what))?;
-        let chain_id = self.head.as_ref().map_or("", |head| head.chain_id.as_str());
-        let knows_founder =
-            self.vouched.by.contains_key(&TrustAnchor::Genesis) && is_founder(chain_id, &key.public);
-        if self.given.contains(&key.key_id) {
-            self.vouched.add(TrustAnchor::Key(key.key_id.clone()), seal.to);
-        } else if knows_founder {
-            self.vouched.add(TrustAnchor::Genesis, seal.to);
-        } else if (1..=self.vouched.to).contains(&key.registered_at) {
-            self.vouched.to = self.vouched.to.max(seal.to);
+            .map_err(|cause| error_at(seal.to, cause))?;
+        let has_genesis = self.anchored.by.contains_key(&TrustAnchor::Genesis);
+        let is_bootstrap_key = has_genesis && is_founder(self.chain_id(), &key.public);
+        if self.trusted_ids.contains(&key.key_id) {
+            self.anchored.add(TrustAnchor::Key(key.key_id.clone()), seal.to);
+        } else if is_bootstrap_key {
+            self.anchored.add(TrustAnchor::Genesis, seal.to);
+        } else if (1..=self.anchored.to).contains(&key.registered_at) {
+            self.anchored.to = self.anchored.to.max(seal.to);
         }
         Ok(())
     }
@@ -446,14 +475,9 @@ impl Verifier {
         let key = self
             .ring
             .signing(&seal.key_id, seal.to)
-            .map_err(|what| broken(from, what))?;
-        let chain_id = self
-            .head
-            .as_ref()
-            .map(|head| head.chain_id.as_str())
-            .unwrap_or_default();
-        let chain_holds = seal.chain_signature_verifies(key, chain_id, &last.hash);
-        if chain_holds {
+            .map_err(|cause| error_at(from, cause))?;
+        let chain_is_valid = seal.chain_signature_verifies(key, self.chain_id(), &last.hash);
+        if chain_is_valid {
             self.check_links(covered)?;
         }
         let unsigned = self
@@ -462,9 +486,9 @@ impl Verifier {
             .take(covered)
             .find(|entry| !seal.entry_signature_verifies(key, entry.sequence, &entry.signed_bytes));
         match unsigned {
-            Some(entry) => Err(broken(entry.sequence, Error::EntrySignature)),
-            None if chain_holds => Ok(()),
-            None => Err(broken(
+            Some(entry) => Err(error_at(entry.sequence, Error::EntrySignature)),
+            None if chain_is_valid => Ok(()),
+            None => Err(error_at(
                 seal.to,
                 Error::ChainSignature {
                     from: seal.from,
@@ -474,28 +498,33 @@ impl Verifier {
         }
     }
 
-    /// Follows the links of the first pending entries backwards: the hash of the last one is taken as right.
+    /// Follows the links of the first `covered` pending entries backward, assuming that the hash of
+    /// the last one is correct.
     fn check_links(&self, covered: usize) -> Result<(), ChainError> {
         let mut next: Option<&Pending> = None;
         for entry in self.pending.iter().take(covered).rev() {
             if next.is_some_and(|next| next.previous_hash != entry.hash) {
-                return Err(broken(entry.sequence, Error::Altered));
+                return Err(error_at(entry.sequence, Error::Altered));
             }
             next = Some(entry);
         }
         match (next, self.sealed) {
             (Some(first), Some((_, hash))) if first.previous_hash != hash => {
-                return Err(broken(first.sequence, Error::Unlinked));
+                return Err(error_at(first.sequence, Error::Unlinked));
             }
             _ => {}
         }
-        match self.pending.iter().take(covered).find(|entry| !entry.has_own_id) {
-            Some(entry) => Err(broken(entry.sequence, Error::WrongEntryId)),
+        match self.pending.iter().take(covered).find(|entry| !entry.has_valid_id) {
+            Some(entry) => Err(error_at(entry.sequence, Error::WrongEntryId)),
             None => Ok(()),
         }
     }
 
-    /// Sequence of the entry that comes next.
+    fn chain_id(&self) -> &str {
+        self.head.as_ref().map_or("", |head| &head.chain_id)
+    }
+
+    /// Returns the sequence number of the next entry.
     fn expected(&self) -> u64 {
         match (&self.head, &self.start) {
             (Some(head), _) => head.sequence.saturating_add(1),
@@ -504,48 +533,48 @@ impl Verifier {
         }
     }
 
-    fn unbroken(&self) -> Result<(), ChainError> {
-        self.broken.clone().map_or(Ok(()), Err)
+    fn check_not_failed(&self) -> Result<(), ChainError> {
+        self.failure.clone().map_or(Ok(()), Err)
     }
 
-    fn keep(&mut self, outcome: Result<(), ChainError>) -> Result<(), ChainError> {
-        self.broken = outcome.clone().err();
+    fn remember_failure(&mut self, outcome: Result<(), ChainError>) -> Result<(), ChainError> {
+        self.failure = outcome.clone().err();
         outcome
     }
 }
 
 impl AnchoredRange {
-    fn add(&mut self, voucher: TrustAnchor, to: u64) {
+    fn add(&mut self, anchor: TrustAnchor, to: u64) {
         self.to = self.to.max(to);
-        self.by.insert(voucher, to);
+        self.by.insert(anchor, to);
     }
 }
 
-/// Errors unless a checkpoint is of this chain and signed by a known key.
-fn check_authorship(checkpoint: &Checkpoint, chain_id: &str, ring: &KeyRing) -> Result<(), ChainError> {
+/// Checks that a checkpoint belongs to this chain and is signed by a known key.
+fn check_checkpoint_origin(checkpoint: &Checkpoint, chain_id: &str, ring: &KeyRing) -> Result<(), ChainError> {
     if checkpoint.chain_id != chain_id {
         let found = checkpoint.chain_id.clone();
-        return Err(broken(checkpoint.size, Error::CheckpointChain { found }));
+        return Err(error_at(checkpoint.size, Error::CheckpointChain { found }));
     }
     let signed = checkpoint.verify(ring);
-    signed.map(drop).map_err(|what| broken(checkpoint.size, what))
+    signed.map(drop).map_err(|cause| error_at(checkpoint.size, cause))
 }
 
-/// Errors unless the entry a checkpoint ends with was among those verified.
-fn check_reach(
+/// Checks that the checkpoint's last entry was among the verified entries.
+fn check_compared(
     PinnedCheckpoint { checkpoint, compared }: &PinnedCheckpoint,
     last: u64,
 ) -> Result<(), ChainError> {
     let size = checkpoint.size;
     match (size > last, compared) {
-        (true, _) => Err(broken(last.saturating_add(1), Error::TailCut { size })),
+        (true, _) => Err(error_at(last.saturating_add(1), Error::TailTruncated { size })),
         (false, true) => Ok(()),
-        (false, false) => Err(broken(size, Error::CheckpointNotCompared { size })),
+        (false, false) => Err(error_at(size, Error::CheckpointNotCompared { size })),
     }
 }
 
-fn broken(sequence: u64, what: Error) -> ChainError {
-    ChainError { sequence, what }
+fn error_at(sequence: u64, cause: Error) -> ChainError {
+    ChainError { sequence, cause }
 }
 
 fn count(length: usize) -> u64 {

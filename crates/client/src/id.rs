@@ -1,36 +1,22 @@
-//! Request ids: UUIDv7, made once a request and sent again with every retry of it.
+//! Request IDs and nonces.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use uuid::Uuid;
 
-/// Makes a new request id.
+/// Generates a request ID, which is a UUIDv7. It is an idempotency key, so every retry of a request
+/// must use the same ID.
 pub fn request_id() -> String {
-    let millis = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_millis();
-    let [.., a, b, c, d, e, f] = millis.to_be_bytes();
-    let mut bytes = random();
-    let [ba, bb, bc, bd, be, bf, version, _, variant, ..] = &mut bytes;
-    (*ba, *bb, *bc, *bd, *be, *bf) = (a, b, c, d, e, f);
-    *version = (*version & 0x0f) | 0x70;
-    *variant = (*variant & 0x3f) | 0x80;
-    wire::audit::uuid(&bytes)
+    Uuid::now_v7().to_string()
 }
 
-/// Draws a nonce: never 0, which means "missing" on the wire.
+/// Generates a random nonce. It is never 0, which means "missing" in the protocol.
+///
+/// # Panics
+/// Panics if the operating system's random source fails.
 pub fn nonce() -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = random();
-    u64::from_be_bytes([a, b, c, d, e, f, g, h]).max(1)
-}
-
-fn random() -> [u8; 16] {
-    let mut bytes = [0; 16];
-    #[expect(
-        clippy::expect_used,
-        reason = "without randomness a nonce could repeat: nothing may run"
-    )]
-    getrandom::fill(&mut bytes).expect("the operating system's random source");
-    bytes
+    // The fixed version and variant bits are at different positions in the two halves, so all 64
+    // bits of the result are random.
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    (high ^ low).max(1)
 }
 
 #[cfg(test)]
@@ -38,7 +24,7 @@ mod tests {
     use super::request_id;
 
     #[test]
-    fn a_request_id_is_a_uuid_of_version_7_and_never_the_same() {
+    fn request_ids_are_distinct_v7_uuids() {
         let (one, two) = (request_id(), request_id());
         assert_ne!(one, two);
         let parts: Vec<&str> = one.split('-').collect();

@@ -1,15 +1,69 @@
-//! The client of an agent: asks before a tool call runs, runs it only on ALLOW, reports what it cost.
+//! The Rust client for Haltgate.
 //!
-//! ```text
-//!   Guarded::run(call, tool) ─► Client::pre_exec ─► Pool ─► any node ─► … ─► verdict
-//!        │ ALLOW                                     └ same request id again, at another node, until the deadline
-//!        │ HITL, where the call waits for people: wait_approval, then the same question again
-//!        ├─► the tool runs, until watch_control says stop
-//!        └─► Client::post_exec (what it cost, how it ended)
+//! An agent wraps each tool call in [`GuardedSession::run`]. The session requests a verdict from
+//! the cluster, runs the tool only if the verdict is ALLOW, and then reports the outcome and the
+//! cost. If the verdict is HITL, it can wait for an approver. If the kill switch halts the session,
+//! it cancels the running tool.
+//!
+//! The client fails closed. If no node responds before the deadline, the call is denied locally
+//! with the reason [`UNAVAILABLE`].
+//!
+//! There are two lower layers. [`Client`] exposes the individual agent RPCs, none of which can
+//! approve a call, release a halt or reset a breaker. [`Pool`] manages the connections and retries
+//! a request on other nodes with the same request ID.
+//!
+//! # Example
+//!
+//! This example needs a running cluster and a certificate for the agent `bot-1` of the organization
+//! `acme`.
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use haltgate_client::{Call, Client, Credentials, Registration, RunError, ToolOutput};
+//! use serde_json::json;
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let credentials = Credentials {
+//!         ca: "ca.pem".into(),
+//!         cert: "agent.pem".into(),
+//!         key: "agent.key".into(),
+//!     };
+//!     let endpoints = [std::env::var("HALTGATE_ENDPOINT")?]; // host:port of each node
+//!     let registration = Registration {
+//!         organization: "acme".to_owned(),
+//!         agent: "bot-1".to_owned(),
+//!         ..Registration::default()
+//!     };
+//!     let session = Client::open(&endpoints, &credentials)?.guarded(&registration).await?;
+//!
+//!     let cost = "0.002".parse()?; // USD
+//!     let call = Call::new("read_file", json!({ "path": "report.txt" }))
+//!         .estimated(cost)
+//!         .wait_for_approval(Duration::from_secs(300));
+//!     let result = session
+//!         .run(call, |params| async move {
+//!             // Use these parameters, because an approver may have edited them.
+//!             let path = params["path"].as_str().unwrap_or_default();
+//!             let text = tokio::fs::read_to_string(path).await?;
+//!             Ok::<_, std::io::Error>(ToolOutput::new(text).cost(cost))
+//!         })
+//!         .await;
+//!
+//!     match result {
+//!         Ok(text) => println!("{text}"),
+//!         Err(RunError::Denied { reason }) => eprintln!("denied: {reason}"),
+//!         Err(RunError::Hitl { approval_id, .. }) => eprintln!("{approval_id} is still pending"),
+//!         Err(RunError::Aborted { reason }) => eprintln!("stopped while running: {reason}"),
+//!         Err(RunError::Tool(error)) => eprintln!("the tool failed: {error}"),
+//!     }
+//!     session.client().end_session(session.session()).await?;
+//!     Ok(())
+//! }
 //! ```
-//!
-//! Whatever fails is a local DENY with the reason `daemon_unavailable`: no answer never means yes. Nothing
-//! here can approve, release or reset.
+
+#![deny(missing_docs)]
 
 mod client;
 mod id;

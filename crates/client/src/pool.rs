@@ -1,10 +1,14 @@
-//! The nodes of one cluster, and which of them is asked: the one that answered last, the leader when a node
-//! names it, else the next.
+//! Connections to the nodes of a cluster, with retries and failover.
+//!
+//! The pool sends each request to the node that last responded. If that node fails, the pool
+//! switches to the leader that the error names, or otherwise to the next node. Stop commands, such
+//! as engaging the kill switch, use hedged requests, so that an unresponsive node cannot delay
+//! them.
 
 use std::error::Error as _;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use audit::signed_command::{AdminCommand, Statement, person};
@@ -12,6 +16,7 @@ use decision::Timestamp;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::client::Grpc;
@@ -24,71 +29,75 @@ use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
 use wire::proto::haltgate::error::v1::Error;
 use wire::rpc::{Rpc, ServerStreaming, Unary};
 
-use crate::tls::{Credentials, Files, OpenError, TURNED_AWAY};
+use crate::tls::{Credentials, FileVersions, OpenError, HANDSHAKE_DROPPED};
 
-/// The pause before a first repetition; it doubles, so that a full queue is not filled by its own refusals.
-const BACKOFF_FIRST: Duration = Duration::from_millis(5);
-const BACKOFF_LAST: Duration = Duration::from_millis(100);
-/// The pause of an order that stops something, after its handshake was turned away. Under a flood from its address a node
-/// answers those that happen to find room: of one in twenty, it takes hundreds to be sure.
-const INSIST: Duration = Duration::from_millis(1);
-/// One node may take this part of what is left before another is asked: a node that is stopped, not dead,
-/// does not answer at all.
-const PATIENCE_PART: u32 = 2;
-const PATIENCE_LEAST: Duration = Duration::from_millis(50);
-/// How long a node may keep an order that stops something to itself: then the next one is asked, too.
-const COMPANY: Duration = Duration::from_millis(250);
-/// How often the files of the certificate are looked at, and how soon new connections may follow the ones before. Nodes
-/// refuse a connection once its certificate has ended.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long a connection may take, handshake included.
-const CONNECT: Duration = Duration::from_secs(2);
+/// The delay before the first retry. It doubles with each retry, so that retries do not add to an
+/// overload.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// The retry delay for a stop command whose TLS handshake was dropped. During a connection flood
+/// from the client's address, a node may accept only one handshake in twenty, so it can take
+/// hundreds of attempts to get through reliably.
+const HANDSHAKE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+/// Each attempt gets the remaining time divided by this number. That leaves time to try another
+/// node if one is frozen and never responds.
+const ATTEMPT_TIMEOUT_DIVISOR: u32 = 2;
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+/// The time that a stop command waits for one node before it is also sent to the next.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// How often the certificate files are checked for changes, and the minimum time between
+/// reconnections. Nodes reject requests on a connection whose certificate has expired.
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for establishing a connection, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// When an order was signed, and the signature.
+/// The signing time and signature of an admin command.
 type Signed = (Timestamp, Vec<u8>);
 
-/// Connections to all nodes, opened when first used and again when they broke, or when the certificate was renewed.
+/// Connections to all nodes of a cluster. Each one is opened on first use, and reopened after a
+/// failure or a certificate renewal.
 #[derive(Debug)]
 pub struct Pool {
     endpoints: Vec<String>,
     credentials: Arc<Credentials>,
     current: AtomicUsize,
-    open: Mutex<Open>,
+    connections: Mutex<Connections>,
 }
 
-/// The connections of one reading of the certificate.
+/// The connections that were created for one version of the certificate files.
 #[derive(Debug)]
-struct Open {
+struct Connections {
     channels: Vec<Channel>,
-    files: Files,
+    file_versions: FileVersions,
     opened: Instant,
-    looked: Instant,
+    checked: Instant,
 }
 
-impl Open {
+impl Connections {
     fn new(endpoints: &[String], credentials: &Arc<Credentials>) -> Result<Self, OpenError> {
-        // Seen before it is read: what changes meanwhile is read again.
-        let files = credentials.files();
+        // Record the metadata before reading the files, so that a concurrent change causes another
+        // reload.
+        let file_versions = credentials.file_versions();
         credentials.tls()?;
         let channels = endpoints.iter().map(|endpoint| channel(endpoint, credentials));
         Ok(Self {
             channels: channels.collect::<Result<_, _>>()?,
-            files,
+            file_versions,
             opened: Instant::now(),
-            looked: Instant::now(),
+            checked: Instant::now(),
         })
     }
 }
 
 fn channel(endpoint: &str, credentials: &Arc<Credentials>) -> Result<Channel, OpenError> {
     let (address, credentials) = (endpoint.to_owned(), Arc::clone(credentials));
-    // TLS is the connector's.
-    let named = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| OpenError::Endpoint {
+    // The scheme is `http` because the custom connector performs the TLS handshake.
+    let builder = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| OpenError::Endpoint {
         endpoint: endpoint.to_owned(),
-        why: causes(&error),
+        reason: causes(&error),
     })?;
-    Ok(named
-        .connect_timeout(CONNECT)
+    Ok(builder
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(Duration::from_secs(20))
         .keep_alive_timeout(Duration::from_secs(5))
         .connect_with_connector_lazy(service_fn(move |_uri| {
@@ -98,10 +107,11 @@ fn channel(endpoint: &str, credentials: &Arc<Credentials>) -> Result<Channel, Op
 }
 
 impl Pool {
-    /// Prepares connections to `host:port` addresses; none is opened yet.
+    /// Creates a pool for these `host:port` addresses without connecting yet.
     ///
     /// # Errors
-    /// A file cannot be read, or an address is none.
+    /// Fails if a credential file is unreadable or malformed, or if the addresses are missing or
+    /// invalid.
     pub fn open(endpoints: &[String], credentials: &Credentials) -> Result<Self, OpenError> {
         if endpoints.is_empty() {
             return Err(OpenError::NoEndpoint);
@@ -109,84 +119,89 @@ impl Pool {
         let credentials = Arc::new(credentials.clone());
         Ok(Self {
             endpoints: endpoints.to_vec(),
-            open: Mutex::new(Open::new(endpoints, &credentials)?),
+            connections: Mutex::new(Connections::new(endpoints, &credentials)?),
             credentials,
             current: AtomicUsize::new(0),
         })
     }
 
-    /// The node that is asked next.
+    /// Returns the channel to the currently preferred node.
     pub fn channel(&self) -> Channel {
         self.connection(self.current.load(Ordering::Relaxed)).1
     }
 
-    /// The connection to one node, and when its like were opened. Where the certificate was renewed all are new.
+    /// Returns the time at which the channels were created, and the channel to one node. All
+    /// channels are replaced if the certificate files have changed.
     fn connection(&self, index: usize) -> (Instant, Channel) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if open.looked.elapsed() >= LOOK_EVERY {
-            open.looked = Instant::now();
-            if open.files != self.credentials.files() {
-                self.renew(&mut open);
+        let mut connections = self.connections.lock();
+        if connections.checked.elapsed() >= CERTIFICATE_POLL_INTERVAL {
+            connections.checked = Instant::now();
+            if connections.file_versions != self.credentials.file_versions() {
+                self.renew(&mut connections);
             }
         }
         #[expect(
             clippy::indexing_slicing,
-            reason = "`open` refuses an empty list, and the index is below its length"
+            reason = "`Pool::open` rejects an empty list, and the index is reduced modulo the length"
         )]
-        let channel = open.channels[index % open.channels.len()].clone();
-        (open.opened, channel)
+        let channel = connections.channels[index % connections.channels.len()].clone();
+        (connections.opened, channel)
     }
 
-    /// Says whether there is another connection than the one that a node has refused: its certificate may have ended.
-    fn opened_since(&self, refused: Instant) -> bool {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if open.opened == refused && refused.elapsed() >= LOOK_EVERY {
-            self.renew(&mut open);
+    /// Returns whether newer connections exist than the ones created at `rejected`, and creates
+    /// them if enough time has passed. A node may have rejected the old connection because its
+    /// certificate expired.
+    fn opened_since(&self, rejected: Instant) -> bool {
+        let mut connections = self.connections.lock();
+        if connections.opened == rejected && rejected.elapsed() >= CERTIFICATE_POLL_INTERVAL {
+            self.renew(&mut connections);
         }
-        open.opened != refused
+        connections.opened != rejected
     }
 
-    /// Half of a new pair is left alone, and looked at again.
-    fn renew(&self, open: &mut Open) {
-        if let Ok(renewed) = Open::new(&self.endpoints, &self.credentials) {
-            *open = renewed;
+    /// Replaces the connections. If the files are inconsistent because only one has been renewed so
+    /// far, the old connections remain until the next check.
+    fn renew(&self, connections: &mut Connections) {
+        if let Ok(renewed) = Connections::new(&self.endpoints, &self.credentials) {
+            *connections = renewed;
         }
     }
 
-    /// Asks, again and elsewhere while nodes are unavailable, until the time is up.
+    /// Sends a request, and retries it on other nodes after transient failures until `timeout`
+    /// expires.
     ///
-    /// The request must be one that may be repeated: its request id is the same every time. A person's order is signed.
+    /// The request must be idempotent, because every attempt carries the same request ID. An admin
+    /// command from a user is signed with the certificate's key.
     ///
     /// # Errors
-    /// The status of the last attempt.
-    pub async fn call<M: Unary>(&self, message: &M, within: Duration) -> Result<M::Reply, Status> {
-        let began = Instant::now();
+    /// Returns a permanent error immediately. On timeout, returns the last error that a node sent,
+    /// or otherwise the last connection error.
+    pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
+        let started = Instant::now();
         let signed = match wire::admin::signed_command::for_request(message) {
-            Some(order) => Box::pin(self.sign(order, within)).await?,
+            Some(command) => Box::pin(self.sign(command, timeout)).await?,
             None => None,
         };
-        self.send(message, signed.as_ref(), within.saturating_sub(began.elapsed()))
+        self.send(message, signed.as_ref(), timeout.saturating_sub(started.elapsed()))
             .await
     }
 
-    /// None for who is no person, and for a node of a release that knows no signatures: the cluster says what it makes of that.
-    async fn sign(&self, order: AdminCommand, within: Duration) -> Result<Option<Signed>, Status> {
+    /// Signs a command. Returns `None` if the certificate does not belong to a user, in which case
+    /// the cluster decides whether to accept the unsigned command.
+    async fn sign(&self, command: AdminCommand, timeout: Duration) -> Result<Option<Signed>, Status> {
         let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
         let (_, by) = self.credentials.name().map_err(unusable)?;
         if person(&by).is_none() {
             return Ok(None);
         }
-        let cluster = match self.send(&IdentitiesGetAuthoritiesRequest {}, None, within).await {
-            Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-            answer => answer?.cluster_id,
-        };
+        let cluster = self.send(&IdentitiesGetAuthoritiesRequest {}, None, timeout).await?.cluster_id;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let at = Timestamp::from_nanos(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         let statement = Statement {
             cluster,
             by,
             at,
-            order,
+            command,
         };
         Ok(Some((at, self.credentials.sign(&statement).map_err(unusable)?)))
     }
@@ -195,145 +210,151 @@ impl Pool {
         &self,
         message: &M,
         signed: Option<&Signed>,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<M::Reply, Status> {
-        let ask = |mut grpc: Grpc<Channel>, mut request: Request<M>| async move {
+        let invoke = |mut grpc: Grpc<Channel>, mut request: Request<M>| async move {
             if let Some((at, signature)) = signed {
                 wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
             }
             let codec = ProstCodec::<M, M::Reply>::default();
             grpc.unary(request, path(M::RPC), codec).await
         };
-        // Nobody waits for a node that is silent.
+        // Only stop commands are hedged across all nodes.
         if !M::RPC.is_stop() {
-            return self.repeat(None, message, within, ask).await;
+            return self.retry(None, message, timeout, invoke).await;
         }
-        let (began, first) = (Instant::now(), self.current.load(Ordering::Relaxed));
-        let mut asking: FuturesUnordered<_> = (0..self.endpoints.len())
+        let (started, first) = (Instant::now(), self.current.load(Ordering::Relaxed));
+        let mut in_flight: FuturesUnordered<_> = (0..self.endpoints.len())
             .zip(0..)
             .map(async |(next, before)| {
-                let waits = COMPANY * before;
-                tokio::time::sleep(waits.min(within)).await;
-                let left = within.saturating_sub(waits);
-                let asked = first.wrapping_add(next) % self.endpoints.len().max(1);
-                self.repeat(Some(asked), message, left, ask).await
+                let delay = HEDGE_DELAY * before;
+                tokio::time::sleep(delay.min(timeout)).await;
+                let remaining = timeout.saturating_sub(delay);
+                let node = first.wrapping_add(next) % self.endpoints.len().max(1);
+                self.retry(Some(node), message, remaining, invoke).await
             })
             .collect();
-        // Once several are asked, one may refuse what another has carried out, as where its files are older.
-        let mut refused = Status::unavailable("no node was asked");
-        let worth = |status: &Status| (is_final(status), error_detail(status).is_some());
-        while let Some(answer) = asking.next().await {
-            match answer {
-                Ok(answer) => return Ok(answer),
-                Err(status) if is_final(&status) && began.elapsed() < COMPANY => return Err(status),
-                Err(status) if worth(&status) >= worth(&refused) => refused = status,
+        // Once several nodes have the request, one may reject what another has executed, for
+        // example because its certificate files are older. So wait for all of them.
+        let mut best_error = Status::unavailable("the request was not sent to any node");
+        let rank = |status: &Status| (is_permanent(status), error_detail(status).is_some());
+        while let Some(response) = in_flight.next().await {
+            match response {
+                Ok(response) => return Ok(response),
+                Err(status) if is_permanent(&status) && started.elapsed() < HEDGE_DELAY => return Err(status),
+                Err(status) if rank(&status) >= rank(&best_error) => best_error = status,
                 Err(_) => {}
             }
         }
-        Err(refused)
+        Err(best_error)
     }
 
-    /// The same of a request that a stream answers: the time is for its beginning.
+    /// Opens a server stream, with the same retries as [`Pool::call`]. The timeout applies only to
+    /// opening the stream.
     ///
     /// # Errors
-    /// The status of the last attempt.
-    pub async fn follow<M: ServerStreaming>(
+    /// Fails in the same cases as [`Pool::call`].
+    pub async fn subscribe<M: ServerStreaming>(
         &self,
         message: &M,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Streaming<M::Reply>, Status> {
-        let ask = |mut grpc: Grpc<Channel>, request| async move {
+        let invoke = |mut grpc: Grpc<Channel>, request| async move {
             let codec = ProstCodec::<M, M::Reply>::default();
             grpc.server_streaming(request, path(M::RPC), codec).await
         };
-        self.repeat(None, message, within, ask).await
+        self.retry(None, message, timeout, invoke).await
     }
 
-    /// Begins with the node that is asked next. An order that stops something is repeated once for each node: that begins with
-    /// its `own`, and stays there once it was turned away, since the next may be silent.
-    async fn repeat<M, T, F, Fut>(
+    /// Runs the retry loop, starting with the preferred node.
+    ///
+    /// A stop command runs one loop per node, and each loop starts with its `assigned` node. If
+    /// that node drops the handshake, the loop keeps retrying it, because the other nodes may be
+    /// unresponsive.
+    async fn retry<M, T, F, Fut>(
         &self,
-        own: Option<usize>,
+        assigned: Option<usize>,
         message: &M,
-        within: Duration,
-        ask: F,
+        timeout: Duration,
+        invoke: F,
     ) -> Result<T, Status>
     where
         M: Clone,
         F: Fn(Grpc<Channel>, Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + within;
-        let (mut first, mut stays, mut backoff) = (own, None, BACKOFF_FIRST);
-        // What a node said is worth more than that another could not be reached.
-        let mut told: Option<Status> = None;
+        let deadline = Instant::now() + timeout;
+        let (mut first, mut pinned, mut backoff) = (assigned, None, BACKOFF_INITIAL);
+        // An error from a node is more informative than a later failure to reach another node.
+        let mut node_error: Option<Status> = None;
         loop {
-            let chosen = first.take().or(stays);
-            let asked = chosen.unwrap_or_else(|| self.current.load(Ordering::Relaxed));
-            let (opened, channel) = self.connection(asked);
-            let left = deadline.saturating_duration_since(Instant::now());
-            let patience = if self.endpoints.len() > 1 {
-                (left / PATIENCE_PART).max(PATIENCE_LEAST).min(left)
+            let chosen = first.take().or(pinned);
+            let node = chosen.unwrap_or_else(|| self.current.load(Ordering::Relaxed));
+            let (opened, channel) = self.connection(node);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let attempt_timeout = if self.endpoints.len() > 1 {
+                (remaining / ATTEMPT_TIMEOUT_DIVISOR).max(ATTEMPT_TIMEOUT_MIN).min(remaining)
             } else {
-                left
+                remaining
             };
             let mut request = Request::new(message.clone());
-            request.set_timeout(patience);
+            request.set_timeout(attempt_timeout);
             let mut grpc = Grpc::new(channel);
-            let asking = async {
-                let unreachable = |error| Status::unknown(format!("not ready: {}", causes(&error)));
+            let in_flight = async {
+                let unreachable = |error| Status::unknown(format!("the connection is not ready: {}", causes(&error)));
                 grpc.ready().await.map_err(unreachable)?;
-                ask(grpc, request).await
+                invoke(grpc, request).await
             };
-            let status = match tokio::time::timeout(patience, asking).await {
-                Ok(Ok(answer)) => {
+            let status = match tokio::time::timeout(attempt_timeout, in_flight).await {
+                Ok(Ok(response)) => {
                     if chosen.is_some() {
-                        self.current.store(asked, Ordering::Relaxed);
+                        self.current.store(node, Ordering::Relaxed);
                     }
-                    return Ok(answer.into_inner());
+                    return Ok(response.into_inner());
                 }
                 Ok(Err(status)) if status.code() == Code::Unauthenticated && self.opened_since(opened) => {
                     continue;
                 }
-                Ok(Err(status)) if is_final(&status) => return Err(status),
+                Ok(Err(status)) if is_permanent(&status) => return Err(status),
                 Ok(Err(status)) => status,
-                Err(_elapsed) => Status::unavailable("no answer in time"),
+                Err(_elapsed) => Status::unavailable("request timed out"),
             };
-            self.turn_from(asked, &status);
-            if own == Some(asked) && was_turned_away(&status) {
-                (stays, backoff) = (own, INSIST);
+            self.fail_over(node, &status);
+            if assigned == Some(node) && is_handshake_dropped(&status) {
+                (pinned, backoff) = (assigned, HANDSHAKE_RETRY_INTERVAL);
             }
             let status = match error_detail(&status) {
                 Some(_) => {
-                    told = Some(status.clone());
+                    node_error = Some(status.clone());
                     status
                 }
                 None => Status::new(
                     status.code(),
-                    format!("{}: {}", self.endpoint(asked), said(&status)),
+                    format!("{}: {}", self.endpoint(node), describe(&status)),
                 ),
             };
             if Instant::now() + backoff >= deadline {
-                return Err(told.unwrap_or(status));
+                return Err(node_error.unwrap_or(status));
             }
             tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_LAST);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Moves on from a node that could not answer: to the leader it names, else to the next.
-    fn turn_from(&self, asked: usize, status: &Status) {
+    /// Switches from a node that failed to the leader that its error names, or otherwise to the
+    /// next node.
+    fn fail_over(&self, node: usize, status: &Status) {
         let leader = error_detail(status)
             .and_then(|error| error.leader)
             .map(|leader| leader.grpc_addr);
         let named = leader.and_then(|leader| self.endpoints.iter().position(|endpoint| *endpoint == leader));
         let next = named
-            .filter(|named| *named != asked)
-            .unwrap_or(asked.wrapping_add(1) % self.endpoints.len().max(1));
-        // Another task may have moved already: then its choice stands.
+            .filter(|named| *named != node)
+            .unwrap_or(node.wrapping_add(1) % self.endpoints.len().max(1));
+        // If another task has already switched nodes, keep its choice.
         let _moved = self
             .current
-            .compare_exchange(asked, next, Ordering::Relaxed, Ordering::Relaxed);
+            .compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     fn endpoint(&self, index: usize) -> &str {
@@ -341,35 +362,37 @@ impl Pool {
     }
 }
 
-/// Whether asking again cannot help.
-fn is_final(status: &Status) -> bool {
+/// Returns whether the error is permanent, so that retrying cannot help.
+fn is_permanent(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => false,
-        // A transport that broke under a request surfaces as unknown, without any detail of ours.
+        // A connection failure during a request also has these codes, but no Haltgate error detail.
         Code::Unknown | Code::Internal => error_detail(status).is_some(),
         _ => true,
     }
 }
 
-fn was_turned_away(status: &Status) -> bool {
+fn is_handshake_dropped(status: &Status) -> bool {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
-    errors.any(|error| error.kind() == TURNED_AWAY)
+    errors.any(|error| error.kind() == HANDSHAKE_DROPPED)
 }
 
-/// The `haltgate-error` detail that every refusal of a node carries.
+/// Extracts the structured `haltgate-error` detail that a node attaches to every error. Returns
+/// `None` for errors that did not come from a node, such as connection failures.
 pub fn error_detail(status: &Status) -> Option<Error> {
     let bytes = status.metadata().get_bin("haltgate-error-bin")?.to_bytes().ok()?;
     Error::decode(bytes).ok()
 }
 
-/// A status that no node gave, in words. A certificate that is refused ends a connection after its handshake.
-fn said(status: &Status) -> String {
+/// Describes an error that did not come from a node. In TLS 1.3, a rejected client certificate
+/// appears as a connection that closes after the handshake.
+fn describe(status: &Status) -> String {
     match status.source() {
-        Some(why) if status.message() == "transport error" => format!(
-            "the connection was closed: a node does so where it does not accept the certificate (revoked, expired, or of \
-             another authority: `haltgate pki inspect` tells; use another), and when it stops: {}",
-            causes(why)
+        Some(cause) if status.message() == "transport error" => format!(
+            "the connection was closed, either because the node is shutting down or because it rejected the client \
+             certificate as revoked, expired or untrusted (check it with `haltgate pki inspect`): {}",
+            causes(cause)
         ),
         Some(_) | None => status.message().to_owned(),
     }
@@ -380,14 +403,15 @@ fn path(rpc: Rpc) -> PathAndQuery {
 }
 
 fn causes(error: &dyn std::error::Error) -> String {
-    let mut words = error.to_string();
+    let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {
-        words.push_str(": ");
-        // Some name a page for programmers.
-        let said = next.to_string();
-        words.push_str(said.split(": https://").next().unwrap_or_default());
+        text.push_str(": ");
+        // Some library errors end with a link to developer documentation, which does not help
+        // users.
+        let cause_text = next.to_string();
+        text.push_str(cause_text.split(": https://").next().unwrap_or_default());
         cause = next.source();
     }
-    words
+    text
 }

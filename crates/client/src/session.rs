@@ -1,4 +1,4 @@
-//! A tool call that runs only when it may.
+//! Guarded sessions, which run a tool only after the cluster has allowed the call.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -13,75 +13,80 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::client::{Client, Registration};
 use crate::id::{nonce, request_id};
-use crate::watch::keep_watching;
+use crate::watch::run_watch_loop;
 
-/// The reason of a denial that no cluster gave: none could be asked.
+/// The reason for a local denial when no node could provide a verdict.
 pub const UNAVAILABLE: &str = "daemon_unavailable";
 
-/// A heartbeat that often keeps a session from going stale while its agent thinks (SP/1.0 §4.5).
-const HEARTBEAT: Duration = Duration::from_secs(30);
+/// The heartbeat interval, which keeps an idle session from becoming stale (SP/1.0 §4.5).
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A session whose calls ask first. As long as it lives it sends heartbeats, and follows what stops it.
+/// A session that requests a verdict before each tool call. Create one with [`Client::guarded`].
+///
+/// It sends heartbeats and watches for halts in background tasks until it is dropped. Dropping it
+/// does not end the session in the cluster; use [`Client::end_session`] for that.
 #[derive(Debug)]
 pub struct GuardedSession {
     client: Arc<Client>,
     session: String,
     calls: AtomicU64,
-    beating: JoinHandle<()>,
-    watching: JoinHandle<()>,
-    /// Why what runs has to stop.
+    heartbeat_task: JoinHandle<()>,
+    watch_task: JoinHandle<()>,
+    /// The reason why running tools must stop, if there is one.
     stop: watch::Receiver<Option<String>>,
 }
 
 impl Drop for GuardedSession {
     fn drop(&mut self) {
-        self.beating.abort();
-        self.watching.abort();
+        self.heartbeat_task.abort();
+        self.watch_task.abort();
     }
 }
 
-async fn beat(client: Arc<Client>, session: String) {
+async fn run_heartbeat_loop(client: Arc<Client>, session: String) {
     loop {
-        tokio::time::sleep(HEARTBEAT).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let heartbeat = sp::Heartbeat {
             session_id: session.clone(),
             ..sp::Heartbeat::default()
         };
-        // One that is lost is followed by the next: three in a row make a session stale.
-        let _lost = client.heartbeat(&heartbeat).await;
+        // A failure is harmless, because a session becomes stale only after three missed
+        // heartbeats.
+        let _ = client.heartbeat(&heartbeat).await;
     }
 }
 
-/// One tool call, as it is asked for.
+/// A tool call to pass to [`GuardedSession::run`].
 #[derive(Debug, Clone)]
 pub struct Call {
     tool: String,
     params: Value,
     estimate: Option<NanoUsd>,
-    patience: Option<Duration>,
+    approval_timeout: Option<Duration>,
 }
 
 impl Call {
-    /// Names a tool and its parameters, a JSON object.
+    /// Creates a call to `tool`. The parameters must be a JSON object.
     pub fn new(tool: impl Into<String>, params: Value) -> Self {
         Self {
             tool: tool.into(),
             params,
             estimate: None,
-            patience: None,
+            approval_timeout: None,
         }
     }
 
-    /// Waits so long for people where they are asked, and goes on as they decide.
+    /// Waits up to `timeout` for an approver if the verdict is HITL. By default, such a call
+    /// returns [`RunError::Hitl`] immediately.
     #[must_use]
-    pub fn wait_for_approval(self, within: Duration) -> Self {
+    pub fn wait_for_approval(self, timeout: Duration) -> Self {
         Self {
-            patience: Some(within),
+            approval_timeout: Some(timeout),
             ..self
         }
     }
 
-    /// Says what the call is expected to cost; without it the guard's default prices it.
+    /// Sets the estimated cost. Without an estimate, the guard's default applies.
     #[must_use]
     pub fn estimated(self, cost: NanoUsd) -> Self {
         Self {
@@ -91,25 +96,29 @@ impl Call {
     }
 }
 
-/// Why a call did not run, or that it ran and failed by itself.
+/// The reason why [`GuardedSession::run`] did not return the tool's output.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum RunError<E> {
-    /// Denied by the cluster, or here because none answered (`daemon_unavailable`).
+    /// The tool did not run. `reason` is the cluster's denial reason, [`UNAVAILABLE`] if no node
+    /// responded, or the lowercase error code if a node rejected the request.
     #[error("denied: {reason}")]
     Denied { reason: String },
-    /// A person decides: ask again with the same call later.
-    #[error("waits for a person: {reason}")]
+    /// The tool did not run because the call requires approval for the given `reason`. The approval
+    /// request `approval_id` is pending; retry the same call later.
+    #[error("approval required: {reason}")]
     Hitl { reason: String, approval_id: String },
-    /// It was allowed and ran, and was stopped and reported as failed.
+    /// The tool started, but was canceled for the given `reason`, such as a halt. The call was
+    /// reported as failed.
     #[error("aborted: {reason}")]
     Aborted { reason: String },
-    /// It was allowed and ran; this is its own error.
+    /// The tool ran and returned this error.
     #[error(transparent)]
     Tool(E),
 }
 
 impl<E> RunError<E> {
-    /// The normative reason, where the call did not run, or not to its end.
+    /// Returns the reason string, or `None` if the error came from the tool itself.
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Denied { reason } | Self::Hitl { reason, .. } | Self::Aborted { reason } => Some(reason),
@@ -118,7 +127,7 @@ impl<E> RunError<E> {
     }
 }
 
-/// What a tool gives back when it has run: its value, and what it cost where that is known.
+/// The result of a tool, with its actual cost if that is known.
 #[derive(Debug, Clone)]
 pub struct ToolOutput<T> {
     value: T,
@@ -126,12 +135,12 @@ pub struct ToolOutput<T> {
 }
 
 impl<T> ToolOutput<T> {
-    /// A value whose cost is not known: the call is charged at its estimate.
+    /// Wraps a value whose cost is unknown. The call is charged at its estimate.
     pub fn new(value: T) -> Self {
         Self { value, cost: None }
     }
 
-    /// Says what the call cost.
+    /// Sets the actual cost of the call.
     #[must_use]
     pub fn cost(self, cost: NanoUsd) -> Self {
         Self {
@@ -142,7 +151,7 @@ impl<T> ToolOutput<T> {
 }
 
 impl Client {
-    /// Opens a session whose calls are guarded.
+    /// Registers a session and starts its background tasks.
     pub async fn guarded(self, registration: &Registration) -> Result<GuardedSession, tonic::Status> {
         let session = self.register(registration).await?;
         Ok(GuardedSession::new(self, session.session_id))
@@ -152,42 +161,45 @@ impl Client {
 impl GuardedSession {
     pub(crate) fn new(client: Client, session: String) -> Self {
         let client = Arc::new(client);
-        let beating = tokio::spawn(beat(Arc::clone(&client), session.clone()));
-        let (told, stop) = watch::channel(None);
-        let watching = tokio::spawn(keep_watching(Arc::clone(&client), session.clone(), told));
+        let heartbeat_task = tokio::spawn(run_heartbeat_loop(Arc::clone(&client), session.clone()));
+        let (stop_sender, stop) = watch::channel(None);
+        let watch_task = tokio::spawn(run_watch_loop(Arc::clone(&client), session.clone(), stop_sender));
         Self {
             client,
             session,
             calls: AtomicU64::new(0),
-            beating,
-            watching,
+            heartbeat_task,
+            watch_task,
             stop,
         }
     }
 
+    /// Returns the session ID.
     pub fn session(&self) -> &str {
         &self.session
     }
 
+    /// Returns the underlying client.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Asks, runs the tool on ALLOW and only then, and reports how it ended. A halt drops the tool where it waits next,
-    /// and reports that.
+    /// Requests a verdict, runs the tool if the verdict is ALLOW, and reports the outcome.
     ///
-    /// The tool gets its parameters back; it says in `Done` what it cost.
+    /// The tool receives the parameters that were allowed, which an approver may have edited. It
+    /// returns its value and cost in a [`ToolOutput`]. If the session is halted while the tool is
+    /// running, the tool's future is dropped at its next await point.
     ///
     /// # Errors
-    /// The call was not allowed, and did not run; or it ran and failed.
+    /// Fails if the call was not allowed, if it was aborted, or if the tool failed.
     pub async fn run<T, E, F, Fut>(&self, call: Call, tool: F) -> Result<T, RunError<E>>
     where
         E: Error,
         F: FnOnce(Value) -> Fut,
         Fut: Future<Output = Result<ToolOutput<T>, E>>,
     {
-        let patience = call.patience;
-        let question = Question {
+        let approval_timeout = call.approval_timeout;
+        let prepared = PreparedCall {
             request: sp::PreExecRequest {
                 session_id: self.session.clone(),
                 call_number: self.next_number(0),
@@ -200,7 +212,7 @@ impl GuardedSession {
             },
             params: call.params,
         };
-        let Question { request, params } = self.permitted(question, patience).await?;
+        let PreparedCall { request, params } = self.authorize(prepared, approval_timeout).await?;
         let number = request.call_number;
         let mut stop = self.stop.clone();
         let outcome = tokio::select! {
@@ -208,7 +220,7 @@ impl GuardedSession {
             reason = stopped(&mut stop) => Err(RunError::Aborted { reason }),
         };
         let (cost, error) = match &outcome {
-            Ok(done) => (done.cost, String::new()),
+            Ok(output) => (output.cost, String::new()),
             Err(error) => (None, error.to_string()),
         };
         let report = sp::PostExecNotification {
@@ -221,12 +233,13 @@ impl GuardedSession {
             request_id: request_id(),
             ..sp::PostExecNotification::default()
         };
-        // A report that is lost leaves the hold, which is charged when it expires.
-        let _lost = self.client.post_exec(&report).await;
-        outcome.map(|done| done.value)
+        // If the report is lost, the hold remains and is charged when it expires.
+        let _ = self.client.post_exec(&report).await;
+        outcome.map(|output| output.value)
     }
 
-    /// The next free number, beyond what people suggested.
+    /// Reserves the next unused call number that is not less than `at_least`, which is the number
+    /// suggested for a successor.
     fn next_number(&self, at_least: u64) -> u64 {
         let next = |last: u64| Some(last.saturating_add(1).max(at_least));
         let last = self
@@ -235,62 +248,64 @@ impl GuardedSession {
         next(last.unwrap_or(u64::MAX)).unwrap_or(u64::MAX)
     }
 
-    /// Asks until the call may run, and gives the call that may: people may have put another in its place.
-    async fn permitted<E>(
+    /// Requests a verdict, waiting for approval if necessary. Returns the allowed call, which is a
+    /// successor if an approver edited the parameters.
+    async fn authorize<E>(
         &self,
-        mut question: Question,
-        patience: Option<Duration>,
-    ) -> Result<Question, RunError<E>> {
+        mut prepared: PreparedCall,
+        approval_timeout: Option<Duration>,
+    ) -> Result<PreparedCall, RunError<E>> {
         loop {
-            let answer = match self.client.pre_exec(question.request.clone()).await {
-                Ok(answer) => answer,
+            let response = match self.client.pre_exec(prepared.request.clone()).await {
+                Ok(response) => response,
                 Err(status) => {
                     return Err(RunError::Denied {
                         reason: local_reason(&status),
                     });
                 }
             };
-            match (answer.verdict(), patience) {
-                (sp::Verdict::Allow, _) => return Ok(question),
-                (sp::Verdict::Hitl, Some(within)) => {
-                    question = self.decided(question, &answer, within).await?;
+            match (response.verdict(), approval_timeout) {
+                (sp::Verdict::Allow, _) => return Ok(prepared),
+                (sp::Verdict::Hitl, Some(timeout)) => {
+                    prepared = self.await_approval(prepared, &response, timeout).await?;
                 }
                 (sp::Verdict::Hitl, None) => {
                     return Err(RunError::Hitl {
-                        reason: answer.reason,
-                        approval_id: answer.approval_id,
+                        reason: response.reason,
+                        approval_id: response.approval_id,
                     });
                 }
-                // No verdict is not a permission.
+                // Fail closed if the verdict is missing.
                 (sp::Verdict::Deny | sp::Verdict::Unspecified, _) => {
                     return Err(RunError::Denied {
-                        reason: answer.reason,
+                        reason: response.reason,
                     });
                 }
             }
         }
     }
 
-    /// Waits for people, and gives what has to be asked then: the same call, or the one they put in its place.
-    async fn decided<E>(
+    /// Waits for an approver's decision. Returns the call to submit next, which is either the
+    /// original call or its successor.
+    async fn await_approval<E>(
         &self,
-        question: Question,
-        held: &sp::PreExecResponse,
-        within: Duration,
-    ) -> Result<Question, RunError<E>> {
-        let approval = held.approval_id.as_str();
-        let Ok(decided) = self.client.wait_approval(&self.session, approval, within).await else {
+        prepared: PreparedCall,
+        pending: &sp::PreExecResponse,
+        timeout: Duration,
+    ) -> Result<PreparedCall, RunError<E>> {
+        let approval = pending.approval_id.as_str();
+        let Ok(decision) = self.client.wait_approval(&self.session, approval, timeout).await else {
             return Err(RunError::Hitl {
-                reason: held.reason.clone(),
+                reason: pending.reason.clone(),
                 approval_id: approval.to_owned(),
             });
         };
         let request = sp::PreExecRequest {
             approval_id: approval.to_owned(),
-            ..question.request
+            ..prepared.request
         };
-        match decided.successor {
-            Some(successor) if decided.status == i32::from(sp::ApprovalStatus::Modified) => {
+        match decision.successor {
+            Some(successor) if decision.status == i32::from(sp::ApprovalStatus::Modified) => {
                 let params = serde_json::from_slice(&successor.params_json).map_err(|_| RunError::Denied {
                     reason: UNAVAILABLE.to_owned(),
                 })?;
@@ -301,23 +316,24 @@ impl GuardedSession {
                     request_id: request_id(),
                     ..request
                 };
-                Ok(Question { request, params })
+                Ok(PreparedCall { request, params })
             }
-            // The answer to the same request says what became of it.
-            Some(_) | None => Ok(Question { request, ..question }),
+            // Resubmit the original request. Its verdict will reflect the decision.
+            Some(_) | None => Ok(PreparedCall { request, ..prepared }),
         }
     }
 }
 
-/// A question and the parameters that its tool gets.
-struct Question {
+/// A PreExec request and the parameters to pass to the tool.
+struct PreparedCall {
     request: sp::PreExecRequest,
     params: Value,
 }
 
-/// Ends when the session has to stop what runs; never, where nobody can say so any more.
+/// Completes when the session's running tools must stop. It never completes if the watch task has
+/// ended.
 async fn stopped(stop: &mut watch::Receiver<Option<String>>) -> String {
-    // The borrow ends before anything waits: a guarded run can be spawned.
+    // Release the borrow before the next await, so that the future is `Send`.
     let reason = stop.wait_for(Option::is_some).await.map(|reason| reason.clone());
     match reason {
         Ok(reason) => reason.unwrap_or_default(),
@@ -325,7 +341,8 @@ async fn stopped(stop: &mut watch::Receiver<Option<String>>) -> String {
     }
 }
 
-/// The reason that stands for an error: what the daemon refused as wrong stays visible, an outage is one word.
+/// Maps an RPC error to a denial reason. A rejected request keeps its error code, and every kind of
+/// outage becomes [`UNAVAILABLE`].
 fn local_reason(status: &tonic::Status) -> String {
     match crate::pool::error_detail(status) {
         Some(error) if error.code != "DAEMON_UNAVAILABLE" => error.code.to_lowercase(),

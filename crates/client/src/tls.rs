@@ -1,5 +1,8 @@
-//! What a client shows and whom it trusts: TLS 1.3, and at the other end a node of the same trust domain. Any other
-//! certificate of the same authority is no node: a tenant's agent could answer ALLOW.
+//! Mutual TLS 1.3 for the client.
+//!
+//! The server must present a node certificate from the client's own SPIFFE trust domain. Checking
+//! only the issuer would not be enough: the same CA issues certificates to tenants, so an agent
+//! could impersonate a node and return ALLOW.
 
 use std::fmt;
 use std::io;
@@ -26,43 +29,52 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 const ALPN: &[u8] = b"h2";
-/// The error of a connection that was taken, and closed before its handshake was over.
-pub(crate) const TURNED_AWAY: io::ErrorKind = io::ErrorKind::ResourceBusy;
+/// The error kind for a connection that was accepted and then closed during the TLS handshake.
+pub(crate) const HANDSHAKE_DROPPED: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
-/// The PEM files of one identity.
+/// The paths of the PEM files for one identity. The files are read again for each new connection,
+/// so they can be renewed while the client is running.
 #[derive(Debug, Clone)]
 pub struct Credentials {
-    /// The authorities that the cluster's certificates must come from.
+    /// The CA certificates that the nodes' certificates must chain to.
     pub ca: PathBuf,
+    /// The client's certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
+    /// The client's private key.
     pub key: PathBuf,
 }
 
-/// Why no client could be made; fix the configuration.
+/// An error in the client's configuration.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum OpenError {
+    /// The file at `path` cannot be read because of the I/O error `source`.
     #[error("{}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("{}: {why}", .path.display())]
-    Malformed { path: PathBuf, why: String },
-    #[error("{endpoint:?} is no address: {why}")]
-    Endpoint { endpoint: String, why: String },
-    #[error("no endpoint was given")]
+    /// The certificate or key at `path` is unusable for the given `reason`.
+    #[error("{}: {reason}", .path.display())]
+    Malformed { path: PathBuf, reason: String },
+    /// The address `endpoint` is invalid for the given `reason`.
+    #[error("invalid endpoint {endpoint:?}: {reason}")]
+    Endpoint { endpoint: String, reason: String },
+    /// The list of endpoints is empty.
+    #[error("at least one endpoint is required")]
     NoEndpoint,
 }
 
-/// One state of the files, told from another by length and time; links are followed, as Kubernetes swaps one.
-pub(crate) type Files = [Option<(SystemTime, u64)>; 3];
+/// The modification time and size of each file, for detecting changes. Symbolic links are followed,
+/// because Kubernetes updates secrets by swapping a link.
+pub(crate) type FileVersions = [Option<(SystemTime, u64)>; 3];
 
 impl Credentials {
-    pub(crate) fn files(&self) -> Files {
+    pub(crate) fn file_versions(&self) -> FileVersions {
         [&self.ca, &self.cert, &self.key].map(|path| {
-            let about = std::fs::metadata(path).ok()?;
-            Some((about.modified().ok()?, about.len()))
+            let metadata = std::fs::metadata(path).ok()?;
+            Some((metadata.modified().ok()?, metadata.len()))
         })
     }
 
-    /// Reads the files as they are now.
+    /// Builds a TLS configuration from the current contents of the files.
     pub(crate) fn tls(&self) -> Result<ClientConfig, OpenError> {
         let mut roots = RootCertStore::empty();
         for authority in certificates(&self.ca)? {
@@ -89,24 +101,25 @@ impl Credentials {
         Ok(config)
     }
 
-    /// The trust domain of the certificate, and whom it names there. The cluster's nodes are of the same domain.
+    /// Returns the trust domain and the identity path from the certificate's SPIFFE ID.
     ///
     /// # Errors
-    /// The file cannot be read, or names nobody.
+    /// Fails if the certificate cannot be read or has no SPIFFE ID.
     pub fn name(&self) -> Result<(String, String), OpenError> {
-        let named = certificates(&self.cert)?.first().and_then(|own| name(own));
+        let named = certificates(&self.cert)?.first().and_then(|leaf| name(leaf));
         named.ok_or_else(|| {
             malformed(
                 &self.cert,
-                "the certificate has no name like spiffe://DOMAIN/org/ORG/agent/AGENT",
+                "the certificate has no SPIFFE ID, such as spiffe://DOMAIN/org/ORG/agent/AGENT",
             )
         })
     }
 
-    /// Signs with the certificate's key. TLS signs nothing that begins as an order does.
+    /// Signs an admin command with the certificate's key. It is safe to share the key with TLS,
+    /// because TLS never signs a message with the same prefix.
     ///
     /// # Errors
-    /// The key cannot be read.
+    /// Fails if the key cannot be read or has an unsupported type.
     pub fn sign(&self, statement: &Statement) -> Result<Vec<u8>, OpenError> {
         use SignatureScheme::{ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ED25519, RSA_PSS_SHA256};
         let key = ring::sign::any_supported_type(&self.private_key()?)
@@ -118,7 +131,7 @@ impl Credentials {
             RSA_PSS_SHA256,
         ]);
         let signer =
-            signer.ok_or_else(|| malformed(&self.key, "no order is signed with a key of this kind"))?;
+            signer.ok_or_else(|| malformed(&self.key, "this key type cannot sign commands; use ECDSA, Ed25519 or RSA"))?;
         signer
             .sign(statement.to_string().as_bytes())
             .map_err(|error| malformed(&self.key, error))
@@ -128,12 +141,13 @@ impl Credentials {
         PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|error| malformed(&self.key, error))
     }
 
-    /// Connects to `host:port`, with the files as they are now: a connection made later shows the newest certificate.
+    /// Connects to `host:port`. It reads the files again, so each connection uses the newest
+    /// certificate.
     pub(crate) async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
         let config = self.tls().map_err(io::Error::other)?;
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        // For whoever routes by it on the way; the verifier knows nodes by their own names.
+        // The host name is only for SNI routing. The verifier identifies nodes by their SPIFFE IDs.
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
         let tcp = TcpStream::connect(address).await?;
         tcp.set_nodelay(true)?;
@@ -141,12 +155,12 @@ impl Credentials {
         connected.map_err(
             |error| match error.get_ref().and_then(|error| error.downcast_ref()) {
                 Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForName)) => {
-                    io::Error::other("whoever answers there shows no node's certificate")
+                    io::Error::other("the server's certificate does not identify a Haltgate node in this trust domain")
                 }
                 None if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => io::Error::new(
-                    TURNED_AWAY,
-                    "closed during the handshake: a node does so where too many are under way from this address, and \
-                     a proxy where it reaches no node",
+                    HANDSHAKE_DROPPED,
+                    "connection closed during the handshake: the node has too many pending handshakes from this \
+                     address, or a proxy could not reach any node",
                 ),
                 _ => error,
             },
@@ -154,7 +168,7 @@ impl Credentials {
     }
 }
 
-/// Takes any node of one trust domain, and nobody else.
+/// A server certificate verifier that accepts only the nodes of one trust domain.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: RootCertStore,
@@ -171,7 +185,7 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        wire::cert_chain_limit::check(intermediates).map_err(|long| OtherError(Arc::new(long)))?;
+        wire::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,
@@ -211,7 +225,8 @@ impl ServerCertVerifier for NodeVerifier {
     }
 }
 
-/// The URI names of a certificate; none where it cannot be read.
+/// Returns a certificate's URI subject alternative names. The list is empty if the certificate is
+/// malformed.
 fn names(der: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else {
         return Vec::new();
@@ -228,13 +243,14 @@ fn names(der: &[u8]) -> Vec<String> {
         .collect()
 }
 
-fn name(own: &[u8]) -> Option<(String, String)> {
-    let names = names(own);
+fn name(leaf: &[u8]) -> Option<(String, String)> {
+    let names = names(leaf);
     let (domain, path) = names.first()?.strip_prefix("spiffe://")?.split_once('/')?;
     Some((domain.to_owned(), path.to_owned()))
 }
 
-/// Tells `spiffe://DOMAIN/node/ID`, a number from 1 in its one form.
+/// Returns whether `name` is `spiffe://DOMAIN/node/ID`, where `ID` is a positive integer in
+/// canonical form.
 fn is_node(domain: &str, name: &str) -> bool {
     let id = name
         .strip_prefix("spiffe://")
@@ -249,7 +265,7 @@ fn is_node(domain: &str, name: &str) -> bool {
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, OpenError> {
     let found = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
     match found.map_err(|error| malformed(path, error))? {
-        found if found.is_empty() => Err(malformed(path, "holds no certificate")),
+        found if found.is_empty() => Err(malformed(path, "the file contains no certificate")),
         found => Ok(found),
     }
 }
@@ -261,10 +277,10 @@ fn read(path: &Path) -> Result<Vec<u8>, OpenError> {
     })
 }
 
-fn malformed(path: &Path, why: impl fmt::Display) -> OpenError {
+fn malformed(path: &Path, reason: impl fmt::Display) -> OpenError {
     OpenError::Malformed {
         path: path.to_owned(),
-        why: why.to_string(),
+        reason: reason.to_string(),
     }
 }
 
@@ -281,7 +297,7 @@ mod tests {
 
     use super::{NodeVerifier, name};
 
-    /// An authority, and what it signs.
+    /// A test CA's issuer and its self-signed certificate.
     struct Authority(Issuer<'static, KeyPair>, CertificateDer<'static>);
 
     impl Authority {
@@ -306,20 +322,20 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_of_the_own_trust_domain_is_a_server() {
+    fn verifier_accepts_only_nodes_of_the_same_trust_domain() {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let (authority, other) = (Authority::new(), Authority::new());
         let mut roots = RootCertStore::empty();
         roots.add(authority.1.clone()).unwrap();
-        let own = authority.issue(&["spiffe://haltgate/org/acme/agent/bot-1"], &[ClientAuth]);
+        let leaf = authority.issue(&["spiffe://haltgate/org/acme/agent/bot-1"], &[ClientAuth]);
         let verifier = NodeVerifier {
             roots,
             provider: ring::default_provider(),
-            domain: name(&own).unwrap().0,
+            domain: name(&leaf).unwrap().0,
         };
-        let verify = |shown: &CertificateDer<'_>| {
+        let verify = |certificate: &CertificateDer<'_>| {
             let host = ServerName::try_from("127.0.0.1").unwrap();
-            verifier.verify_server_cert(shown, &[], &host, &[], UnixTime::now())
+            verifier.verify_server_cert(certificate, &[], &host, &[], UnixTime::now())
         };
         let both = [ClientAuth, ServerAuth];
         let node = "spiffe://haltgate/node/1";
@@ -327,15 +343,16 @@ mod tests {
         assert!(verify(&other.issue(&[node], &both)).is_err(), "another authority");
         assert!(
             verify(&authority.issue(&[node], &[ClientAuth])).is_err(),
-            "for clients only"
+            "a client-only certificate must be rejected"
         );
-        for (further, taken) in [(4, true), (5, false)] {
-            let (own, further) = (authority.issue(&[node], &both), vec![other.1.clone(); further]);
+        for (intermediates, accepted) in [(4, true), (5, false)] {
+            let (leaf, intermediates) = (authority.issue(&[node], &both), vec![other.1.clone(); intermediates]);
             let host = ServerName::try_from("127.0.0.1").unwrap();
-            let verified = verifier.verify_server_cert(&own, &further, &host, &[], UnixTime::now());
-            assert_eq!(verified.is_ok(), taken);
+            let verified = verifier.verify_server_cert(&leaf, &intermediates, &host, &[], UnixTime::now());
+            assert_eq!(verified.is_ok(), accepted);
         }
-        // Earlier releases gave everybody both uses.
+        // A certificate that permits server authentication must still have exactly one valid node
+        // ID.
         for uris in [
             &[][..],
             &["spiffe://haltgate/org/acme/agent/bot-1"],
@@ -347,9 +364,9 @@ mod tests {
             &["spiffe://other/node/1"],
             &[node, "spiffe://haltgate/org/acme/agent/bot-1"],
         ] {
-            let refused = verify(&authority.issue(uris, &both));
+            let result = verify(&authority.issue(uris, &both));
             assert_eq!(
-                refused.err(),
+                result.err(),
                 Some(CertificateError::NotValidForName.into()),
                 "{uris:?}"
             );

@@ -1,20 +1,20 @@
-//! What the cluster tells an agent without being asked: stops, and what became of its approvals.
+//! The streaming agent RPCs, which deliver halts and approval decisions.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as sp;
 
 use crate::client::Client;
 
-/// The pause before a lost stream is opened again.
-const AGAIN: Duration = Duration::from_millis(500);
+/// The delay before reopening a stream that has ended or failed.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Client {
-    /// Follows what stops some sessions: what stands, then each change.
+    /// Subscribes to control events, such as halts, for the given sessions. The stream delivers the
+    /// current state and then every change.
     pub async fn watch_control(
         &self,
         sessions: &[String],
@@ -22,84 +22,61 @@ impl Client {
         let request = sp::WatchControlRequest {
             session_ids: sessions.to_vec(),
         };
-        self.pool().follow(&request, self.patience()).await
+        self.pool.subscribe(&request, self.rpc_timeout).await
     }
 
-    /// Waits until people have decided about a held call, or until it is over without them.
+    /// Waits until an approval request is decided or ends without a decision. Reconnects after
+    /// transient failures.
     ///
     /// # Errors
-    /// There is no such approval; or nobody decided in this time: DEADLINE_EXCEEDED.
+    /// Returns `DEADLINE_EXCEEDED` if the request is still pending after `timeout`. Also fails on
+    /// permanent errors, such as an unknown approval ID.
     pub async fn wait_approval(
         &self,
         session: &str,
         approval: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<sp::WaitApprovalResponse, Status> {
-        let deadline = Instant::now() + within;
         let request = sp::WaitApprovalRequest {
             session_id: session.to_owned(),
             approval_id: approval.to_owned(),
         };
         let waiting = async {
             loop {
-                match self.follow_approval(&request).await {
+                match self.read_approval_stream(&request).await {
                     Ok(Some(decided)) => return Ok(decided),
-                    Err(status) if !is_passing(&status) => return Err(status),
-                    Ok(None) | Err(_) => tokio::time::sleep(AGAIN).await,
+                    Err(status) if !is_transient(&status) => return Err(status),
+                    Ok(None) | Err(_) => tokio::time::sleep(RECONNECT_INTERVAL).await,
                 }
             }
         };
-        match tokio::time::timeout_at(deadline, waiting).await {
-            Ok(decided) => decided,
-            Err(_elapsed) => Err(Status::deadline_exceeded("nobody has decided yet")),
-        }
+        let timed_out = |_| Status::deadline_exceeded("timed out waiting for an approval decision");
+        tokio::time::timeout(timeout, waiting).await.map_err(timed_out)?
     }
 
-    /// Reads one stream to its end; none, where it ended or broke before a decision: a certificate may have been renewed
-    /// meanwhile, and whoever asks again is told what is final.
-    async fn follow_approval(
+    /// Reads one stream until it delivers a final status. Returns `None` if the stream ends or
+    /// fails first. The caller then reconnects, possibly with a renewed certificate, and any
+    /// permanent error is reported at that point.
+    async fn read_approval_stream(
         &self,
         request: &sp::WaitApprovalRequest,
     ) -> Result<Option<sp::WaitApprovalResponse>, Status> {
-        let mut stream = self.pool().follow(request, self.patience()).await?;
-        while let Ok(Some(told)) = stream.message().await {
-            match told.status() {
+        let mut stream = self.pool.subscribe(request, self.rpc_timeout).await?;
+        while let Ok(Some(event)) = stream.message().await {
+            match event.status() {
                 sp::ApprovalStatus::Pending
                 | sp::ApprovalStatus::Deferred
                 | sp::ApprovalStatus::Escalated
                 | sp::ApprovalStatus::Unspecified => {}
-                _ => return Ok(Some(told)),
+                _ => return Ok(Some(event)),
             }
         }
         Ok(None)
     }
-
-    /// Uses a ticket up. Only `redeemed` means that the call may run.
-    ///
-    /// # Errors
-    /// The status of the last attempt: the call must not run.
-    pub async fn redeem(&self, authorization: &[u8], request_id: &str) -> Result<sp::RedeemResponse, Status> {
-        let request = sp::RedeemRequest {
-            authorization: authorization.to_vec(),
-            request_id: request_id.to_owned(),
-        };
-        self.pool().call(&request, self.deadline_of_calls()).await
-    }
-
-    /// Asks whether a ticket could be redeemed now; changes nothing, and promises nothing.
-    pub async fn verify_authorization(
-        &self,
-        authorization: &[u8],
-    ) -> Result<sp::VerifyAuthorizationResponse, Status> {
-        let request = sp::VerifyAuthorizationRequest {
-            authorization: authorization.to_vec(),
-        };
-        self.pool().call(&request, self.patience()).await
-    }
 }
 
-/// An outage, or a node that stops: another may answer.
-fn is_passing(status: &Status) -> bool {
+/// Returns whether the error indicates an outage or a shutdown, so that a retry may succeed.
+fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
         tonic::Code::Unavailable
@@ -109,20 +86,22 @@ fn is_passing(status: &Status) -> bool {
     )
 }
 
-/// Keeps the reason up to date for which a session has to stop what runs; none while it may go on.
-pub(crate) async fn keep_watching(client: Arc<Client>, session: String, stop: watch::Sender<Option<String>>) {
+/// Publishes to `stop` the reason why the session's running tools must stop, or `None` while they
+/// may continue. Runs until the task is aborted.
+pub(crate) async fn run_watch_loop(client: Arc<Client>, session: String, stop: watch::Sender<Option<String>>) {
     let sessions = [session];
     loop {
         if let Ok(mut stream) = client.watch_control(&sessions).await {
-            while let Ok(Some(told)) = stream.message().await {
-                match told.kind() {
+            while let Ok(Some(event)) = stream.message().await {
+                match event.kind() {
                     sp::ControlKind::Halt | sp::ControlKind::Abort => {
-                        stop.send_replace(Some(told.reason));
+                        stop.send_replace(Some(event.reason));
                     }
                     sp::ControlKind::Resume => {
                         stop.send_replace(None);
                     }
-                    // What runs under a pause may end; the next call is asked for.
+                    // A pause lets running tools finish. It affects only the verdict of the next
+                    // call.
                     sp::ControlKind::Pause
                     | sp::ControlKind::Ready
                     | sp::ControlKind::Approval
@@ -130,6 +109,6 @@ pub(crate) async fn keep_watching(client: Arc<Client>, session: String, stop: wa
                 }
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RECONNECT_INTERVAL).await;
     }
 }

@@ -1,5 +1,10 @@
-//! Nodes as processes of this machine: one way to start and end them, for the demo, the benchmark and the tests of real
-//! processes. Their files come from `haltgate local-cluster`.
+//! Runs Haltgate nodes as child processes on the local machine.
+//!
+//! The demo, the benchmark and the process tests all use this crate to start and stop nodes. The
+//! configuration files come from `haltgate local-cluster`. Methods identify a node by its
+//! zero-based index, while log files and messages number the nodes from 1.
+
+#![deny(missing_docs)]
 
 use std::fs::OpenOptions;
 use std::hash::{BuildHasher as _, RandomState};
@@ -11,15 +16,15 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// Lines of a node's log that are shown where something went wrong.
+/// The number of log lines to include in an error report.
 const LOG_LINES: usize = 20;
-/// A node that has neither started nor refused after so long hangs.
-const START_WITHIN: Duration = Duration::from_secs(120);
+/// The time after which a node that has neither become ready nor exited is considered hung.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The nodes of one cluster. Dropping them ends those that run, and nothing else.
+/// The nodes of one local cluster. Dropping this value kills the processes that it started.
 #[derive(Debug)]
 pub struct Nodes {
-    /// Where their logs are.
+    /// The directory for the nodes' log files.
     dir: PathBuf,
     nodes: Vec<Node>,
 }
@@ -32,7 +37,7 @@ struct Node {
 }
 
 impl Nodes {
-    /// Nodes that this binary runs with these configurations; none is started yet.
+    /// Defines one node per configuration file, without starting any. Logs are written to `dir`.
     pub fn new(dir: &Path, binary: &Path, configs: impl IntoIterator<Item = PathBuf>) -> Self {
         let node = |config| Node {
             binary: binary.to_owned(),
@@ -45,46 +50,51 @@ impl Nodes {
         }
     }
 
+    /// Returns the number of nodes, whether or not they are running.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
+    /// Returns whether there are no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    pub fn runs(&self, place: usize) -> bool {
-        self.process(place).is_some()
+    /// Returns whether the node was started and has not been killed or waited for since.
+    pub fn is_running(&self, index: usize) -> bool {
+        self.process(index).is_some()
     }
 
-    /// The process of a node that was started, though it may have ended by itself.
-    pub fn process(&self, place: usize) -> Option<&Child> {
-        self.nodes.get(place)?.process.as_ref()
+    /// Returns the process of a started node. The process may have exited on its own.
+    pub fn process(&self, index: usize) -> Option<&Child> {
+        self.nodes.get(index)?.process.as_ref()
     }
 
-    /// From its next start on, a node is run by another binary.
-    pub fn run_by(&mut self, place: usize, binary: &Path) {
-        if let Some(node) = self.nodes.get_mut(place) {
+    /// Sets the binary that the node uses from its next start.
+    pub fn set_binary(&mut self, index: usize, binary: &Path) {
+        if let Some(node) = self.nodes.get_mut(index) {
             binary.clone_into(&mut node.binary);
         }
     }
 
-    /// Starts a node, under another program (such as `strace -f`) where one is given, and waits until it listens.
+    /// Starts a node and waits until it is listening. If `wrapper` is not empty, the node runs
+    /// under that command, such as `strace -f`.
     ///
     /// # Errors
-    /// It ended before, or hangs (`TimedOut`); with the end of what it logged.
-    pub fn start(&mut self, place: usize, under: &[&str]) -> io::Result<()> {
+    /// Fails if the node exits before it is ready, or with `TimedOut` if it hangs. The error
+    /// includes the end of the node's log.
+    pub fn start(&mut self, index: usize, wrapper: &[&str]) -> io::Result<()> {
         let log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(self.log(place))?;
-        let Some(node) = self.nodes.get_mut(place) else {
+            .open(self.log(index))?;
+        let Some(node) = self.nodes.get_mut(index) else {
             return Err(io::Error::other(format!(
-                "there is no node {}",
-                place.saturating_add(1)
+                "node {} does not exist",
+                index.saturating_add(1)
             )));
         };
-        let mut command = match under.split_first() {
+        let mut command = match wrapper.split_first() {
             None => Command::new(&node.binary),
             Some((program, arguments)) => {
                 let mut command = Command::new(program);
@@ -94,75 +104,77 @@ impl Nodes {
         };
         command.arg("server").arg("--config").arg(&node.config);
         let mut process = command.stdout(Stdio::piped()).stderr(log).spawn()?;
-        let (stdout, (say, said)) = (process.stdout.take(), mpsc::channel());
-        // It ends with the process at the latest.
-        std::thread::spawn(move || say.send(stdout.and_then(|out| BufReader::new(out).lines().next())));
-        let (kind, what) = match said.recv_timeout(START_WITHIN) {
+        let (stdout, (sender, receiver)) = (process.stdout.take(), mpsc::channel());
+        // The thread ends after the first line or when the process exits.
+        std::thread::spawn(move || sender.send(stdout.and_then(|out| BufReader::new(out).lines().next())));
+        let (kind, message) = match receiver.recv_timeout(START_TIMEOUT) {
             Ok(Some(Ok(line))) if line == "ready" => {
                 node.process = Some(process);
                 return Ok(());
             }
-            Ok(_) => (io::ErrorKind::Other, "it did not start"),
-            Err(_) => (io::ErrorKind::TimedOut, "it hung at its start"),
+            // The injected-bug search matches "did not start"; see the store's `injected_bugs.rs`.
+            Ok(_) => (io::ErrorKind::Other, "the node did not start"),
+            Err(_) => (io::ErrorKind::TimedOut, "the node hung during startup"),
         };
-        let _ended_already = process.kill();
+        let _ = process.kill();
         process.wait()?;
-        Err(io::Error::new(kind, format!("{what}\n{}", self.log_end(place))))
+        Err(io::Error::new(kind, format!("{message}\n{}", self.log_tail(index))))
     }
 
-    /// SIGKILL; nothing where it does not run.
+    /// Kills a node with SIGKILL and waits for it to exit. Does nothing if the node is not running.
     ///
     /// # Errors
-    /// The system refuses.
-    pub fn kill(&mut self, place: usize) -> io::Result<()> {
-        match self.nodes.get_mut(place).and_then(|node| node.process.take()) {
+    /// Fails if the operating system cannot signal or wait for the process.
+    pub fn kill(&mut self, index: usize) -> io::Result<()> {
+        match self.nodes.get_mut(index).and_then(|node| node.process.take()) {
             Some(mut process) => process.kill().and_then(|()| process.wait()).map(drop),
             None => Ok(()),
         }
     }
 
-    /// Waits until a node has ended, and says how; none where it was not started.
-    pub fn wait(&mut self, place: usize) -> Option<ExitStatus> {
-        self.nodes.get_mut(place)?.process.take()?.wait().ok()
+    /// Waits for a node to exit and returns its exit status, or `None` if it was not started.
+    pub fn wait(&mut self, index: usize) -> Option<ExitStatus> {
+        self.nodes.get_mut(index)?.process.take()?.wait().ok()
     }
 
-    /// The end of what a node logged, under its name.
-    pub fn log_end(&self, place: usize) -> String {
-        let text = std::fs::read_to_string(self.log(place)).unwrap_or_default();
+    /// Returns the last lines of a node's log under a heading with the node's number.
+    pub fn log_tail(&self, index: usize) -> String {
+        let text = std::fs::read_to_string(self.log(index)).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        let end = lines
+        let tail = lines
             .get(lines.len().saturating_sub(LOG_LINES)..)
             .unwrap_or_default();
-        format!("--- node {} ---\n{}", place.saturating_add(1), end.join("\n"))
+        format!("--- node {} ---\n{}", index.saturating_add(1), tail.join("\n"))
     }
 
-    fn log(&self, place: usize) -> PathBuf {
-        self.dir.join(format!("node-{}.log", place.saturating_add(1)))
+    fn log(&self, index: usize) -> PathBuf {
+        self.dir.join(format!("node-{}.log", index.saturating_add(1)))
     }
 }
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        for place in 0..self.len() {
-            let _ended_already = self.kill(place);
+        for index in 0..self.len() {
+            let _ = self.kill(index);
         }
     }
 }
 
-/// Below those that Linux gives to whoever connects: one of these could be taken before its node starts, or while it is down.
+/// The ports to choose from. They are below Linux's ephemeral range, because an outgoing connection
+/// could take an ephemeral port while its node is not running.
 const PORTS: Range<u16> = 10_000..32_768;
 
-/// Ports that are free now, all different.
+/// Returns `count` distinct ports that are currently free.
 ///
 /// # Errors
-/// There are not so many.
-pub fn free_ports(number: usize) -> io::Result<Vec<u16>> {
-    // Others look at the same time, and begin elsewhere.
-    let chance = usize::try_from(RandomState::new().hash_one(())).unwrap_or_default();
-    let all = PORTS.cycle().skip(chance % PORTS.len()).take(PORTS.len());
+/// Fails if there are not enough free ports.
+pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
+    // Start at a random offset, so that concurrent searches are unlikely to pick the same ports.
+    let offset = usize::try_from(RandomState::new().hash_one(())).unwrap_or_default();
+    let all = PORTS.cycle().skip(offset % PORTS.len()).take(PORTS.len());
     let free = all.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
-    let free: Vec<u16> = free.take(number).collect();
-    match free.len() == number {
+    let free: Vec<u16> = free.take(count).collect();
+    match free.len() == count {
         true => Ok(free),
         false => Err(io::ErrorKind::AddrNotAvailable.into()),
     }

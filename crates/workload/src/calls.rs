@@ -1,18 +1,24 @@
+//! The call generator.
+//!
+//! Each connection has its own seeded pseudorandom sequence. 95% of the calls go to healthy
+//! sessions and must be allowed. The rest go to sessions in which they must be denied.
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Sessions that may go on.
-pub const HEALTHY: u64 = 10_000;
-/// Sessions of each other pool.
-pub const OTHERS: u64 = 100;
-/// Call numbers that setting up may have used.
-pub const PREPARED: u64 = 10;
+/// The number of sessions in the healthy pool.
+const HEALTHY_SESSIONS: u64 = 10_000;
+/// The number of sessions in each of the other pools.
+const OTHER_SESSIONS: u64 = 100;
+/// The call numbers up to this one are reserved for preparing the sessions.
+const SETUP_CALLS: u64 = 10;
 
-/// Room for the call numbers of one repeat: the jump limit leaves four on one server.
-const CALLS_OF_A_REPEAT: u64 = 250_000;
+/// The call numbers reserved for each repetition of the benchmark. The server's limit on gaps
+/// between call numbers allows four repetitions.
+const CALLS_PER_REPEAT: u64 = 250_000;
 const TOOLS: [&str; 8] = [
     "web_search",
     "read_file",
@@ -24,47 +30,57 @@ const TOOLS: [&str; 8] = [
     "list_dir",
 ];
 
-/// Which state a session is in before the run.
+/// A group of sessions that are in the same state before the benchmark starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
+    /// Sessions whose calls are allowed. They receive 95% of the calls.
     Healthy,
+    /// Sessions without remaining budget. They receive 2% of the calls.
     Exhausted,
+    /// Sessions whose circuit breaker has tripped. They receive 2% of the calls.
     Tripped,
+    /// Sessions whose calls reuse a nonce. They receive 1% of the calls.
     Replay,
 }
 
 impl Pool {
+    /// All pools.
     pub const ALL: [Self; 4] = [Self::Healthy, Self::Exhausted, Self::Tripped, Self::Replay];
 
+    /// Returns the number of sessions in the pool.
     pub const fn sessions(self) -> u64 {
         match self {
-            Self::Healthy => HEALTHY,
-            Self::Exhausted | Self::Tripped | Self::Replay => OTHERS,
+            Self::Healthy => HEALTHY_SESSIONS,
+            Self::Exhausted | Self::Tripped | Self::Replay => OTHER_SESSIONS,
         }
     }
 }
 
-/// One call to be decided; its estimated cost is always 0.001 USD.
+/// One tool call. Its estimated cost is always 0.001 USD.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
+    /// The pool of the calling session, which determines the expected verdict.
     pub pool: Pool,
-    /// The session's number within its pool.
+    /// The index of the session within its pool.
     pub session: u64,
+    /// The call number within the session.
     pub number: u64,
+    /// The nonce, which is unique except in the replay pool.
     pub nonce: u64,
+    /// The name of the tool.
     pub tool: &'static str,
-    /// Canonical JSON.
+    /// The parameters as canonical JSON.
     pub params: String,
 }
 
-/// Call numbers of the sessions that all connections share.
+/// The call counters of the sessions that all connections share.
 #[derive(Debug)]
-pub struct Shared {
+pub struct SharedCounters {
     next: [[AtomicU64; 100]; 3],
     hot: AtomicU64,
 }
 
-impl Default for Shared {
+impl Default for SharedCounters {
     fn default() -> Self {
         Self {
             next: std::array::from_fn(|_| std::array::from_fn(|_| AtomicU64::new(0))),
@@ -73,7 +89,7 @@ impl Default for Shared {
     }
 }
 
-/// One connection's calls, in the order that the workload fixes.
+/// The generator for one connection's calls.
 #[derive(Debug, Clone)]
 pub struct Calls {
     state: u64,
@@ -82,15 +98,17 @@ pub struct Calls {
     run_id: u64,
     sequence: u64,
     base: u64,
-    /// Calls made in the healthy sessions that this connection owns.
-    own: BTreeMap<u64, u64>,
-    /// Every healthy call is of the first session.
+    /// The number of calls made in each healthy session that this connection owns.
+    owned_counters: BTreeMap<u64, u64>,
+    /// Whether all healthy calls use the first session, to measure contention.
     hot: bool,
-    shared: Arc<Shared>,
+    shared: Arc<SharedCounters>,
 }
 
 impl Calls {
-    pub fn new(connection: u64, connections: u64, repeat: u64, hot: bool, shared: Arc<Shared>) -> Self {
+    /// Creates the generator for the zero-based `connection` out of `connections`. `repeat` numbers
+    /// the repetition from 1. If `hot` is set, all healthy calls use one session.
+    pub fn new(connection: u64, connections: u64, repeat: u64, hot: bool, shared: Arc<SharedCounters>) -> Self {
         let state = repeat.wrapping_mul(0x9E37_79B9_7F4A_7C15)
             ^ connection.wrapping_add(1).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -99,18 +117,18 @@ impl Calls {
             state,
             connection,
             connections,
-            // Differs from the last run's on the same server, and is never 0.
+            // The run ID keeps nonces distinct from those of the previous run. It is never 0.
             run_id: (seconds.wrapping_mul(5).wrapping_add(repeat) & 0x7fff).max(1),
             sequence: 0,
-            base: CALLS_OF_A_REPEAT.saturating_mul(repeat.saturating_sub(1)),
-            own: BTreeMap::new(),
+            base: CALLS_PER_REPEAT.saturating_mul(repeat.saturating_sub(1)),
+            owned_counters: BTreeMap::new(),
             hot,
             shared,
         }
     }
 
-    /// splitmix64.
-    fn draw(&mut self) -> u64 {
+    /// Returns the next value of the SplitMix64 generator.
+    fn next_random(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.state;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -118,10 +136,10 @@ impl Calls {
         z ^ (z >> 31)
     }
 
-    /// The next call; there is always one.
-    #[expect(clippy::should_implement_trait, reason = "an iterator may end")]
+    /// Generates the next call.
+    #[expect(clippy::should_implement_trait, reason = "the sequence is infinite, so an Option would always be Some")]
     pub fn next(&mut self) -> Call {
-        let (x, y) = (self.draw(), self.draw());
+        let (x, y) = (self.next_random(), self.next_random());
         self.sequence = self.sequence.wrapping_add(1);
         let pool = match x % 100 {
             0..=94 => Pool::Healthy,
@@ -133,22 +151,22 @@ impl Calls {
             Pool::Replay => 1,
             _ => self.run_id << 48 | self.connection << 36 | self.sequence,
         };
-        let other = (x >> 16) % OTHERS;
-        let stride = (HEALTHY / self.connections).max(1);
+        let other = (x >> 16) % OTHER_SESSIONS;
+        let stride = (HEALTHY_SESSIONS / self.connections).max(1);
         let (session, shared) = match pool {
             Pool::Healthy if self.hot => (0, Some(&self.shared.hot)),
             Pool::Healthy => (
-                (((x >> 16) % stride) * self.connections + self.connection) % HEALTHY,
+                (((x >> 16) % stride) * self.connections + self.connection) % HEALTHY_SESSIONS,
                 None,
             ),
-            Pool::Exhausted => (other, self.shared.of(0, other)),
-            Pool::Tripped => (other, self.shared.of(1, other)),
-            Pool::Replay => (other, self.shared.of(2, other)),
+            Pool::Exhausted => (other, self.shared.counter(0, other)),
+            Pool::Tripped => (other, self.shared.counter(1, other)),
+            Pool::Replay => (other, self.shared.counter(2, other)),
         };
         let before = match shared {
             Some(counter) => counter.fetch_add(1, Ordering::Relaxed),
             None => {
-                let calls = self.own.entry(session).or_insert(0);
+                let calls = self.owned_counters.entry(session).or_insert(0);
                 *calls = calls.saturating_add(1);
                 calls.saturating_sub(1)
             }
@@ -159,7 +177,7 @@ impl Calls {
             session,
             number: self
                 .base
-                .saturating_add(PREPARED)
+                .saturating_add(SETUP_CALLS)
                 .saturating_add(before)
                 .saturating_add(1),
             nonce,
@@ -172,8 +190,8 @@ impl Calls {
     }
 }
 
-impl Shared {
-    fn of(&self, pool: usize, session: u64) -> Option<&AtomicU64> {
+impl SharedCounters {
+    fn counter(&self, pool: usize, session: u64) -> Option<&AtomicU64> {
         self.next.get(pool)?.get(usize::try_from(session).ok()?)
     }
 }
@@ -181,7 +199,7 @@ impl Shared {
 fn params(y: u64, unique: u64) -> String {
     let object = (unique & 0xffff_ffff) ^ ((unique >> 36) & 0xffff_ffff);
     let mut text = String::with_capacity(112);
-    // Writing into a string cannot fail.
+    // Writing to a `String` cannot fail.
     let _written = write!(
         text,
         "{{\"limit\":50,\"path\":\"/data/tenant-{:04}/object-{object:08x}.json\",\"query\":\"{unique:016x}\",\"source\":\"authorize-v1\"}}",
@@ -194,7 +212,7 @@ fn params(y: u64, unique: u64) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use super::{Calls, Pool, Shared, params};
+    use super::{Calls, Pool, SharedCounters, params};
 
     #[test]
     fn parameters_are_111_bytes_and_canonical() {
@@ -211,8 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn the_pools_have_their_shares_and_sessions_one_caller() {
-        let mut calls = Calls::new(3, 64, 1, false, Arc::new(Shared::default()));
+    fn healthy_calls_are_95_percent_and_use_owned_sessions() {
+        let mut calls = Calls::new(3, 64, 1, false, Arc::new(SharedCounters::default()));
         let mut healthy = 0;
         for _ in 0..10_000 {
             let call = calls.next();

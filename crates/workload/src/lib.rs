@@ -1,30 +1,41 @@
-//! The workload authorize-v1 (docs/internals/benchmark-method.md): which calls come on which connection, and what came of them.
-//! `haltgate bench` sends them to Haltgate, the binary `authorize` beside this file to systems of others.
+//! The `authorize-v1` benchmark workload (see `docs/internals/benchmark-method.md`).
+//!
+//! This crate generates the calls for each connection and collects the measurements.
+//! `haltgate bench` sends the calls to Haltgate. For comparison, this package's `authorize` binary
+//! sends the same calls to Redis or etcd.
+
+#![deny(missing_docs)]
 
 mod calls;
 mod measured;
 
 use std::time::{Duration, Instant};
 
-pub use calls::{Call, Calls, HEALTHY, OTHERS, PREPARED, Pool, Shared};
-pub use measured::Measured;
+pub use calls::{Call, Calls, Pool, SharedCounters};
+pub use measured::Measurements;
 
-/// Whoever decides the calls.
+/// A connection to the system under test.
 pub trait Decider: Send {
-    /// Has one call decided: whether it may run, and in a word why; no verdict at all where nothing is decided.
-    fn decide(&mut self, call: Call) -> impl Future<Output = Result<Option<Verdict>, String>> + Send;
+    /// The error for a call that did not receive a response.
+    type Error: std::error::Error + Send;
+
+    /// Sends one call and returns its verdict. Returns `None` if the target makes no decisions, as
+    /// in the echo baseline.
+    fn decide(&mut self, call: Call) -> impl Future<Output = Result<Option<Verdict>, Self::Error>> + Send;
 }
 
-/// An answer.
+/// The decision of the system under test for one call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
+    /// Whether the call may run.
     pub allows: bool,
+    /// The reason string, such as `budget_exhausted`.
     pub reason: String,
 }
 
-/// A closed loop: asks each call once the one before was answered.
-pub async fn ask(decider: &mut impl Decider, calls: &mut Calls, start: Instant, end: Instant) -> Measured {
-    let mut measured = Measured::default();
+/// Sends calls one at a time until `end`. Calls that are sent before `start` are the warm-up.
+pub async fn run_closed_loop(decider: &mut impl Decider, calls: &mut Calls, start: Instant, end: Instant) -> Measurements {
+    let mut measured = Measurements::default();
     loop {
         let (call, due) = (calls.next(), Instant::now());
         if due >= end {
@@ -32,10 +43,10 @@ pub async fn ask(decider: &mut impl Decider, calls: &mut Calls, start: Instant, 
         }
         let pool = call.pool;
         match decider.decide(call).await {
-            Ok(verdict) => measured.take(pool, verdict, due, start),
-            Err(why) => {
-                measured.error(why);
-                // An error that comes back at once would spin.
+            Ok(verdict) => measured.record(pool, verdict, due, start),
+            Err(error) => {
+                measured.record_error(error);
+                // Avoid a busy loop if calls fail immediately.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }

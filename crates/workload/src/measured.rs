@@ -1,26 +1,34 @@
+//! Counters and latency percentiles for a benchmark run.
+
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use crate::{Pool, Verdict};
 
-/// What came of a run.
+/// The measurements of one connection, or of a whole run after merging.
 #[derive(Debug, Default)]
-pub struct Measured {
+pub struct Measurements {
+    /// The number of calls that were allowed after the warm-up.
     pub allowed: u64,
+    /// The number of calls that were denied after the warm-up.
     pub denied: u64,
-    /// Verdicts that the workload does not expect.
+    /// The number of verdicts that differ from the expected verdict.
     pub mismatches: u64,
+    /// The number of calls that failed.
     pub errors: u64,
+    /// A description of the first error or mismatch.
     pub first_error: Option<String>,
     latencies_us: Vec<u64>,
-    /// Of calls of an open loop that were too many.
-    refusals_us: Vec<u64>,
+    /// The latencies of open-loop calls that were rejected because of overload.
+    rejections_us: Vec<u64>,
 }
 
-impl Measured {
-    /// Checks an answer, and counts it where its call was due after the warm-up.
-    pub fn take(&mut self, pool: Pool, verdict: Option<Verdict>, since: Instant, start: Instant) {
+impl Measurements {
+    /// Checks the verdict of a call that was due at `since`. The call is counted only if it was due
+    /// after the warm-up, which ends at `start`.
+    pub fn record(&mut self, pool: Pool, verdict: Option<Verdict>, since: Instant, start: Instant) {
         let allows = verdict.as_ref().is_none_or(|verdict| verdict.allows);
-        // A warm-up that goes wrong spoils the run as well.
+        // A wrong verdict invalidates the run even during the warm-up.
         if let Some(verdict) = verdict.filter(|verdict| verdict.allows != (pool == Pool::Healthy)) {
             self.mismatches = self.mismatches.saturating_add(1);
             self.first_error
@@ -38,42 +46,45 @@ impl Measured {
         self.latencies_us.push(microseconds(since));
     }
 
-    /// Counts a call that found no room, where it was due after the warm-up.
-    pub fn refused(&mut self, since: Instant, start: Instant) {
-        self.refusals_us
+    /// Records a call that was rejected because of overload, unless it was due during the warm-up.
+    pub fn record_rejection(&mut self, since: Instant, start: Instant) {
+        self.rejections_us
             .extend((since >= start).then(|| microseconds(since)));
     }
 
-    pub fn error(&mut self, why: String) {
+    /// Records a failed call.
+    pub fn record_error(&mut self, error: impl Display) {
         self.errors = self.errors.saturating_add(1);
-        self.first_error.get_or_insert(why);
+        self.first_error.get_or_insert_with(|| error.to_string());
     }
 
-    pub fn add(&mut self, other: Self) {
+    /// Adds the measurements of another connection.
+    pub fn merge(&mut self, other: Self) {
         self.allowed = self.allowed.saturating_add(other.allowed);
         self.denied = self.denied.saturating_add(other.denied);
         self.mismatches = self.mismatches.saturating_add(other.mismatches);
         self.errors = self.errors.saturating_add(other.errors);
         self.first_error = self.first_error.take().or(other.first_error);
         self.latencies_us.extend(other.latencies_us);
-        self.refusals_us.extend(other.refusals_us);
+        self.rejections_us.extend(other.rejections_us);
     }
 
-    /// Verdicts of either kind.
+    /// Returns the number of verdicts after the warm-up.
     pub const fn count(&self) -> u64 {
         self.allowed.saturating_add(self.denied)
     }
 
-    /// A run counts only where every verdict was right.
-    pub const fn counts(&self) -> bool {
+    /// Returns whether the run produced at least one verdict, and no errors or wrong verdicts.
+    pub const fn is_valid(&self) -> bool {
         self.mismatches == 0 && self.errors == 0 && self.count() > 0
     }
 
-    /// Figures of a run that took so long, as JSON: verdicts a second, latencies in milliseconds.
-    pub fn figures(mut self, window: Duration) -> serde_json::Map<String, serde_json::Value> {
+    /// Summarizes a run that lasted for `window` as JSON, with the throughput in verdicts per
+    /// second and latencies in milliseconds.
+    pub fn summary(mut self, window: Duration) -> serde_json::Map<String, serde_json::Value> {
         self.latencies_us.sort_unstable();
-        self.refusals_us.sort_unstable();
-        let figures = serde_json::json!({
+        self.rejections_us.sort_unstable();
+        let summary = serde_json::json!({
             "ops_s": self.count() / window.as_secs().max(1),
             "p50_ms": percentile(&self.latencies_us, 50),
             "p90_ms": percentile(&self.latencies_us, 90),
@@ -81,15 +92,15 @@ impl Measured {
             "max_ms": percentile(&self.latencies_us, 100),
             "allowed": self.allowed,
             "denied": self.denied,
-            "refused": self.refusals_us.len(),
-            "refused_p50_ms": percentile(&self.refusals_us, 50),
-            "refused_p99_ms": percentile(&self.refusals_us, 99),
+            "refused": self.rejections_us.len(),
+            "refused_p50_ms": percentile(&self.rejections_us, 50),
+            "refused_p99_ms": percentile(&self.rejections_us, 99),
             "mismatches": self.mismatches,
             "errors": self.errors,
             "first_error": self.first_error,
         });
-        match figures {
-            serde_json::Value::Object(figures) => figures,
+        match summary {
+            serde_json::Value::Object(summary) => summary,
             _ => serde_json::Map::new(),
         }
     }
@@ -99,7 +110,7 @@ fn microseconds(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// In milliseconds, of sorted microseconds.
+/// Returns a percentile in milliseconds, given sorted latencies in microseconds.
 fn percentile(sorted: &[u64], percent: usize) -> Option<serde_json::Number> {
     let last = sorted.len().saturating_sub(1);
     let us = sorted.get(last.saturating_mul(percent) / 100)?;

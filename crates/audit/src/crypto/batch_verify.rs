@@ -1,9 +1,12 @@
-//! Many Ed25519 signatures of one key, checked in one equation: each costs a fifth of what it costs alone.
+//! Batch verification of Ed25519 signatures that were made with one key.
 //!
-//! The equation is that of RFC 8032, 5.1.7, with the cofactor: `[8][s]B = [8]R + [8][k]A`, and R of small order is refused.
-//! For many, each side is summed,
-//! every signature times a number of 128 bits that whoever signed could not choose: it comes from a digest over all of
-//! them. Alone or together, a signature is taken or refused alike, on every node.
+//! Verifying a signature in a batch costs about a fifth as much as verifying it alone.
+//!
+//! This module uses the cofactored equation from RFC 8032, section 5.1.7,
+//! `[8][s]B = [8]R + [8][k]A`, and rejects an `R` of small order. It multiplies each signature's
+//! equation by a 128-bit coefficient and checks the sum. The coefficients are derived from a hash
+//! of the whole batch, so the signer cannot choose them and all nodes compute the same result. The
+//! cofactor ensures that a signature is accepted in a batch exactly if it is accepted alone.
 
 use std::iter::once;
 
@@ -13,12 +16,12 @@ use curve25519_dalek::scalar::Scalar;
 use curve25519_dalek::traits::{IsIdentity as _, VartimeMultiscalarMul as _};
 use sha2::{Digest as _, Sha512};
 
-/// Separates the numbers of this equation from all else that is hashed.
+/// The domain separator for deriving the coefficients.
 const LABEL: &[u8] = b"haltgate signatures together v1\n";
 
-/// Tells whether a key made all of these signatures, each over its message.
+/// Returns whether every `(message, signature)` pair is valid for the key `public`.
 pub(crate) fn all_verify(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> bool {
-    let read = |(message, signature): &(&[u8], &[u8; 64])| Signed::read(public, message, signature);
+    let read = |(message, signature): &(&[u8], &[u8; 64])| Terms::read(public, message, signature);
     let (Some(key), Some(all)) = (
         CompressedEdwardsY(*public).decompress(),
         signed.iter().map(read).collect::<Option<Vec<_>>>(),
@@ -26,40 +29,40 @@ pub(crate) fn all_verify(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> bo
         return false;
     };
     let mut digest = Sha512::new_with_prefix(LABEL);
-    for one in &all {
-        digest.update(one.k.as_bytes());
-        digest.update(one.s.as_bytes());
+    for terms in &all {
+        digest.update(terms.k.as_bytes());
+        digest.update(terms.s.as_bytes());
     }
     let seed = digest.finalize();
-    let factor = |number: u64| {
+    let coefficient = |number: u64| {
         let digest = Sha512::new_with_prefix(seed).chain_update(number.to_be_bytes());
         let digest: [u8; 64] = digest.finalize().into();
         let half = digest.first_chunk().copied().unwrap_or_default();
         Scalar::from(u128::from_le_bytes(half))
     };
-    let factors: Vec<Scalar> = (0..).map(factor).take(all.len()).collect();
-    let sum = |of: fn(&Signed) -> Scalar| -> Scalar {
+    let coefficients: Vec<Scalar> = (0..).map(coefficient).take(all.len()).collect();
+    let sum = |select: fn(&Terms) -> Scalar| -> Scalar {
         all.iter()
-            .zip(&factors)
-            .map(|(one, factor)| of(one) * factor)
+            .zip(&coefficients)
+            .map(|(terms, coefficient)| select(terms) * coefficient)
             .sum()
     };
-    let scalars = [-sum(|one| one.s), sum(|one| one.k)]
+    let scalars = [-sum(|terms| terms.s), sum(|terms| terms.k)]
         .into_iter()
-        .chain(factors.iter().copied());
-    let points = once(B).chain(once(key)).chain(all.iter().map(|one| one.r));
+        .chain(coefficients.iter().copied());
+    let points = once(B).chain(once(key)).chain(all.iter().map(|terms| terms.r));
     let left = EdwardsPoint::vartime_multiscalar_mul(scalars, points);
     left.mul_by_cofactor().is_identity()
 }
 
-/// One signature over a message, as the equation has it.
-struct Signed {
+/// The terms that one signature contributes to the verification equation.
+struct Terms {
     r: EdwardsPoint,
     s: Scalar,
     k: Scalar,
 }
 
-impl Signed {
+impl Terms {
     fn read(public: &[u8; 32], message: &[u8], signature: &[u8; 64]) -> Option<Self> {
         let (bytes, s) = (signature.first_chunk()?, signature.last_chunk()?);
         let r = Some(bytes)
@@ -77,10 +80,11 @@ impl Signed {
     }
 }
 
-/// Whether a point's encoding is the one that RFC 8032 takes: its y, without the sign of x, is below 2^255 − 19.
+/// Returns whether a point's encoding is canonical. RFC 8032 requires the y coordinate, without the
+/// sign bit of x, to be less than 2^255 − 19.
 fn is_reduced(encoded: &[u8; 32]) -> bool {
-    let [least, rest @ .., most] = encoded;
-    *least < 0xed || rest.iter().any(|byte| *byte != 0xff) || most & 0x7f != 0x7f
+    let [low, rest @ .., high] = encoded;
+    *low < 0xed || rest.iter().any(|byte| *byte != 0xff) || high & 0x7f != 0x7f
 }
 
 #[cfg(test)]
@@ -92,7 +96,7 @@ mod tests {
 
     use super::all_verify;
 
-    /// Messages of different lengths, and a key's signatures over them.
+    /// Returns messages of different lengths with their signatures.
     fn signed(key: &SigningKey, count: usize) -> Vec<(Vec<u8>, [u8; 64])> {
         let message = |number: usize| vec![u8::try_from(number % 256).unwrap(); number % 300];
         (0..count)
@@ -109,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn one_flipped_bit_anywhere_spoils_all() {
+    fn any_flipped_bit_fails_the_batch() {
         let key = SigningKey::from_bytes(&[7; 32]);
         for count in [0, 1, 2, 17, 300] {
             assert!(verify(&key, &signed(&key, count)), "{count}");
@@ -128,10 +132,11 @@ mod tests {
     }
 
     #[test]
-    fn points_of_small_order_and_other_encodings_are_refused() {
+    fn small_order_and_noncanonical_points_are_rejected() {
         let key = SigningKey::from_bytes(&[7; 32]);
         let public = key.verifying_key().to_bytes();
-        // 1 and 2^255 - 18 are one point, the neutral one, whose nonce is 0.
+        // y = 1 and y = 2^255 - 18 both encode the identity point, which corresponds to the nonce
+        // 0.
         let (mut neutral, mut other) = ([0; 32], [0xff; 32]);
         neutral[0] = 1;
         (other[0], other[31]) = (0xee, 0x7f);
@@ -143,10 +148,10 @@ mod tests {
         }
     }
 
-    /// Only who has the key can make these. Taken together at times and refused alone, they would spoil an export of
-    /// what every node had taken.
+    /// Only the key's owner can craft signatures with a torsion component. If a batch accepted one
+    /// that single verification rejects, a log that every node accepted would fail its audit.
     #[test]
-    fn what_is_taken_together_is_taken_alone() {
+    fn batch_and_single_verification_agree() {
         let key = SigningKey::from_bytes(&[7; 32]);
         let public = key.verifying_key().to_bytes();
         let others = signed(&key, 9);

@@ -1,23 +1,30 @@
+//! The set of public keys that may sign an audit log.
+//!
+//! Key registrations, rotations and retirements are audit entries. A verifier can therefore start
+//! with one trusted key and learn the others from the log. A retired key remains in the ring,
+//! because its earlier signatures must still verify.
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use base64ct::{Base64, Encoding as _};
-use ed25519_dalek::VerifyingKey;
 use minicbor::{Decode, Encode};
 
 use crate::canonical::length;
 use crate::crypto::batch_verify::all_verify;
-use crate::crypto::signer::{Signer, key_id, verifies};
+use crate::crypto::signer::{Signer, is_valid_key, key_id, verifies};
 use crate::entry::{Entry, Kind};
 use crate::error::Error;
 
-/// Most keys of one chain, retired ones included: some hundred rotations of each of a few nodes.
+/// The maximum number of keys for one chain, including retired keys. It allows several hundred
+/// rotations for each node of a small cluster.
 pub const KEYS_MAX: u64 = 4096;
 
-/// Separates key rotations from everything else that is signed.
+/// The domain separator for key rotation signatures.
 const ROTATION_LABEL: &[u8] = b"haltgate audit key rotation v1\n";
 
-/// The public keys that may sign a chain, by key id. One rests in replicated state; an auditor brings another.
+/// The public keys that may sign a chain, indexed by key ID. The cluster stores one key ring in its
+/// replicated state, and an auditor builds a separate one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRing {
     #[n(0)]
@@ -25,22 +32,26 @@ pub struct KeyRing {
 }
 
 decision::stored! {
-    /// One public key, whose it is and how long it counts.
+    /// A public key with its owner and the range of entries for which it is valid.
     pub struct PublicKey {
+        /// The ID that [`key_id`] derives from the key.
         0 key_id: String,
+        /// The Ed25519 public key.
         #[cbor(with = "minicbor::bytes")]
         1 public: [u8; 32],
-        /// The node that holds the secret half.
+        /// The node that has the private key.
         2 node: String,
-        /// Sequence of the entry that registered it; 0 for a key given from outside the chain.
+        /// The sequence number of the entry that registered the key, or 0 if the key was supplied
+        /// from outside the chain.
         3 registered_at: u64,
-        /// Sequence of the entry that replaced it: it signs no entry after that one.
+        /// The sequence number of the entry that rotated or retired the key. The key may not sign
+        /// later entries.
         4 retired_at: Option<u64>,
     }
 }
 
 impl KeyRing {
-    /// Adds a key that is trusted from outside the chain, or changes nothing if it is there.
+    /// Adds a trusted key that was obtained outside the chain. Adding a key again is not an error.
     pub fn trust(&mut self, public: [u8; 32], node: impl Into<String>) -> Result<(), Error> {
         self.insert(PublicKey {
             key_id: key_id(&public),
@@ -51,7 +62,8 @@ impl KeyRing {
         })
     }
 
-    /// Takes in the key that an entry registers or rotates; other kinds change nothing (docs/internals/specification.md 16).
+    /// Applies the key registration, rotation or retirement that an entry records. Entries of other
+    /// kinds are ignored (specification, section 16).
     pub fn learn(&mut self, entry: &Entry) -> Result<(), Error> {
         match entry.kind {
             Kind::KeyRegistered | Kind::KeyRotated => {}
@@ -65,7 +77,7 @@ impl KeyRing {
         self.change(&change, &entry.chain_id, entry.sequence)
     }
 
-    /// Registers or rotates a key at this sequence of the chain; an error leaves the ring as it was.
+    /// Registers or rotates a key at the given sequence number. On error, the ring is unchanged.
     pub fn change(&mut self, change: &KeyChange, chain_id: &str, sequence: u64) -> Result<(), Error> {
         let key = PublicKey {
             key_id: key_id(&change.public),
@@ -92,7 +104,8 @@ impl KeyRing {
         Ok(())
     }
 
-    /// Ends a key: it signs no entry after this one. One that has ended stays as it is.
+    /// Retires a key so that it may not sign entries after `sequence`. Fails if the key is unknown
+    /// or was retired at an earlier entry.
     pub fn retire(&mut self, key_id: &str, sequence: u64) -> Result<(), Error> {
         self.signing(key_id, sequence)?;
         if let Some(key) = self.keys.get_mut(key_id) {
@@ -101,7 +114,8 @@ impl KeyRing {
         Ok(())
     }
 
-    /// Gives the key that may sign entries up to and including this sequence, or says why it may not.
+    /// Returns the key if it may sign the entries up to and including `to`. Fails if the key is
+    /// unknown or was retired before that entry.
     pub fn signing(&self, key_id: &str, to: u64) -> Result<&PublicKey, Error> {
         let key = self.keys.get(key_id).ok_or_else(|| Error::UnknownKey {
             key_id: key_id.to_owned(),
@@ -115,7 +129,7 @@ impl KeyRing {
         }
     }
 
-    /// Gives the keys in the order of their ids.
+    /// Iterates over the keys in key ID order.
     pub fn iter(&self) -> impl Iterator<Item = &PublicKey> {
         self.keys.values()
     }
@@ -125,17 +139,18 @@ impl KeyRing {
             Some(present) if present.public != key.public => {
                 return Err(Error::KeyIdTaken { key_id: key.key_id });
             }
-            // A key that was replaced does not come back; one that is there already is no change.
+            // Registering a known key again is allowed, unless the key has been retired.
             Some(_) => {
                 self.signing(&key.key_id, key.registered_at)?;
-                // One from outside has its place in the chain now; its end is the one that was known.
-                if let Some(given) = self
+                // An externally supplied key takes on the registration from the chain, but keeps
+                // any known retirement.
+                if let Some(external) = self
                     .keys
                     .get_mut(&key.key_id)
                     .filter(|key| key.registered_at == 0)
                 {
-                    *given = PublicKey {
-                        retired_at: given.retired_at,
+                    *external = PublicKey {
+                        retired_at: external.retired_at,
                         ..key
                     };
                 }
@@ -146,7 +161,7 @@ impl KeyRing {
         if u64::try_from(self.keys.len()).unwrap_or(u64::MAX) >= KEYS_MAX {
             return Err(Error::TooManyKeys { max: KEYS_MAX });
         }
-        if VerifyingKey::from_bytes(&key.public).map_or(true, |parsed| parsed.is_weak()) {
+        if !is_valid_key(&key.public) {
             return Err(Error::InvalidKey { key_id: key.key_id });
         }
         self.keys.insert(key.key_id.clone(), key);
@@ -159,30 +174,36 @@ impl PublicKey {
         verifies(&self.public, message, signature)
     }
 
-    /// Tells whether this key made all of these signatures, each over its message; by the same rules for one as for many.
+    /// Returns whether every `(message, signature)` pair is valid for this key. The result for a
+    /// signature does not depend on the size of the batch.
     pub(crate) fn verifies_all(&self, signed: &[(&[u8], &[u8; 64])]) -> bool {
         all_verify(&self.public, signed)
     }
 }
 
-/// What the `detail` of a KeyRegistered or KeyRotated entry says; [`fmt::Display`] writes it, `parse` reads it.
+/// A key registration or rotation, as recorded in the `detail` of a `KeyRegistered` or `KeyRotated`
+/// entry. [`fmt::Display`] writes the text, and [`KeyChange::parse`] reads it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
+    /// The new public key.
     pub public: [u8; 32],
+    /// The node that has the new private key.
     pub node: String,
-    /// The key that the new one replaces; `None` registers one more.
+    /// The key that is being rotated out, or `None` for a registration.
     pub replaces: Option<Replaced>,
 }
 
-/// The old key's consent to its replacement.
+/// The old key's authorization of a rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replaced {
+    /// The ID of the old key.
     pub key_id: String,
+    /// The old key's signature over the chain ID, the new key and the node.
     pub signature: [u8; 64],
 }
 
 impl KeyChange {
-    /// Registers one more key for a node.
+    /// Creates the registration of an additional key for a node.
     pub fn register(public: [u8; 32], node: impl Into<String>) -> Self {
         Self {
             public,
@@ -191,7 +212,8 @@ impl KeyChange {
         }
     }
 
-    /// Replaces `old` by another key, signed by `old`; it holds in this chain only.
+    /// Creates a rotation from `old` to `public`. It is signed by `old` and is valid only for the
+    /// given chain.
     pub fn rotate(old: &Signer, public: [u8; 32], node: impl Into<String>, chain_id: &str) -> Self {
         let node = node.into();
         let signature = old.sign(&rotation_message(chain_id, &public, &node));
@@ -205,7 +227,8 @@ impl KeyChange {
         }
     }
 
-    /// Reads `public=… node=…` or `public=… replaces=… signature=… node=…`; keys and signatures are base64.
+    /// Parses `public=… node=…` or `public=… replaces=… signature=… node=…`. The public key and the
+    /// signature are Base64.
     pub fn parse(detail: &str) -> Result<Self, Error> {
         Self::read(detail).ok_or(Error::KeyChangeMalformed)
     }
@@ -250,7 +273,7 @@ impl fmt::Display for KeyChange {
     }
 }
 
-/// Reads exactly N bytes of padded base64.
+/// Decodes padded Base64 that contains exactly `N` bytes.
 pub(crate) fn from_base64<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0_u8; N];
     let read = Base64::decode(text, &mut bytes).ok()?.len();
@@ -280,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn key_changes_read_back_the_same() {
+    fn key_changes_round_trip_through_text() {
         let (old, new) = (Signer::from_seed(&[1; 32]), Signer::from_seed(&[2; 32]));
         for change in [
             KeyChange::register(new.public(), "node a"),
@@ -294,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotated_key_signs_up_to_its_rotation_and_the_new_one_after_it() {
+    fn rotated_key_is_valid_only_up_to_its_rotation() {
         let (old, new) = (Signer::from_seed(&[1; 32]), Signer::from_seed(&[2; 32]));
         let mut ring = ring_with(&old);
         ring.change(&KeyChange::rotate(&old, new.public(), "a", "chain"), "chain", 9)
@@ -311,16 +334,16 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_needs_the_old_keys_signature_for_this_chain_node_and_key() {
+    fn rotation_signature_binds_chain_node_and_key() {
         let (old, new) = (Signer::from_seed(&[1; 32]), Signer::from_seed(&[2; 32]));
-        let stranger = Signer::from_seed(&[3; 32]);
+        let outsider = Signer::from_seed(&[3; 32]);
         let good = KeyChange::rotate(&old, new.public(), "a", "chain");
         let other_node = KeyChange {
             node: "b".into(),
             ..good.clone()
         };
         let other_key = KeyChange {
-            public: stranger.public(),
+            public: outsider.public(),
             ..good.clone()
         };
         let other_chain = KeyChange::rotate(&old, new.public(), "a", "other");
@@ -329,18 +352,18 @@ mod tests {
             assert_eq!(ring.change(&change, "chain", 9), Err(Error::KeyChangeSignature));
             assert_eq!(ring, ring_with(&old));
         }
-        let unknown = KeyChange::rotate(&stranger, new.public(), "a", "chain");
-        let refused = ring_with(&old).change(&unknown, "chain", 9);
+        let unknown = KeyChange::rotate(&outsider, new.public(), "a", "chain");
+        let result = ring_with(&old).change(&unknown, "chain", 9);
         assert_eq!(
-            refused,
+            result,
             Err(Error::UnknownKey {
-                key_id: stranger.key_id().into()
+                key_id: outsider.key_id().into()
             })
         );
     }
 
     #[test]
-    fn a_rotated_key_does_not_come_back() {
+    fn rotated_key_cannot_be_registered_again() {
         let (old, new) = (Signer::from_seed(&[1; 32]), Signer::from_seed(&[2; 32]));
         let mut ring = ring_with(&old);
         ring.change(&KeyChange::rotate(&old, new.public(), "a", "chain"), "chain", 9)
@@ -361,12 +384,12 @@ mod tests {
     }
 
     #[test]
-    fn weak_and_malformed_public_keys_are_refused() {
+    fn weak_and_malformed_public_keys_are_rejected() {
         let mut identity = [0; 32];
         identity[0] = 1;
         for public in [[0; 32], identity] {
-            let refused = KeyRing::default().trust(public, "a");
-            assert!(matches!(refused, Err(Error::InvalidKey { .. })));
+            let result = KeyRing::default().trust(public, "a");
+            assert!(matches!(result, Err(Error::InvalidKey { .. })));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Values of facts in words.
+//! Human-readable formatting of fact values. This text is not hashed.
 
 use decision::facts::{Mode, Shortfall};
 use decision::policy::Hits;
@@ -7,81 +7,81 @@ use decision::{
     Signals, Status, Terminal, Transition, Keyword,
 };
 
-pub(super) trait Shown {
-    fn shown(&self) -> String;
+pub(super) trait Describe {
+    fn describe(&self) -> String;
 }
 
-impl<T: Shown> Shown for Option<T> {
-    fn shown(&self) -> String {
-        self.as_ref().map_or_else(|| "none".to_owned(), T::shown)
+impl<T: Describe> Describe for Option<T> {
+    fn describe(&self) -> String {
+        self.as_ref().map_or_else(|| "none".to_owned(), T::describe)
     }
 }
 
-impl<T: Shown> Shown for Vec<T> {
-    fn shown(&self) -> String {
-        self.iter().map(T::shown).collect::<Vec<_>>().join(", ")
+impl<T: Describe> Describe for Vec<T> {
+    fn describe(&self) -> String {
+        self.iter().map(T::describe).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// A row reads: types, and what is shown of a value of them.
-macro_rules! shown {
-    ($($($type:ty),+ => |$it:ident| $words:expr;)*) => {$($(
-        impl Shown for $type {
-            fn shown(&self) -> String {
-                let $it = self;
-                $words.to_string()
+/// Implements [`Describe`]. Each row lists one or more types and an expression that formats them.
+macro_rules! describe {
+    ($($($type:ty),+ => |$value:ident| $text:expr;)*) => {$($(
+        impl Describe for $type {
+            fn describe(&self) -> String {
+                let $value = self;
+                $text.to_string()
             }
         }
     )+)*};
 }
 
-shown! {
-    &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |it| it;
-    Hits => |it| match it.unevaluable {
-        0 => places(it.matching),
-        unjudged => format!("{} unjudged {}", places(it.matching), places(unjudged)),
+describe! {
+    &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
+    Hits => |value| match value.unevaluable {
+        0 => indexes(value.matching),
+        unjudged => format!("{} not evaluated {}", indexes(value.matching), indexes(unjudged)),
     };
-    bool => |it| if *it { "yes" } else { "no" };
-    NanoUsd => |it| format_args!("{it} USD");
-    // Billionths of a whole are written like those of a dollar.
-    PerBillion => |it| NanoUsd::new(it.parts().into());
-    BudgetFacts => |it| format_args!("{} of {} USD left", it.available, it.initial);
-    ProbabilisticDraw => |it| format_args!("{} of 2^32, jitter {}", it.drawn, it.jitter.shown());
-    Rule => |it| format_args!("{it:?}");
-    RuleSet => |it| Vec::from_iter(Rule::ALL.iter().copied().filter(|rule| it.contains(*rule))).shown();
-    Mode => |it| match it {
+    bool => |value| if *value { "yes" } else { "no" };
+    NanoUsd => |value| format_args!("{value} USD");
+    // A fraction in billionths has the same decimal format as an amount in nano-USD.
+    PerBillion => |value| NanoUsd::new(value.parts().into());
+    BudgetFacts => |value| format_args!("{} of {} USD left", value.available, value.initial);
+    ProbabilisticDraw => |value| format_args!("{} of 2^32, jitter {}", value.drawn, value.jitter.describe());
+    Rule => |value| format_args!("{value:?}");
+    RuleSet => |value| Vec::from_iter(Rule::ALL.iter().copied().filter(|rule| value.contains(*rule))).describe();
+    Mode => |value| match value {
         Mode::Enforce => "enforce",
         Mode::Observe => "observe",
     };
-    HitlRule => |it| match it {
+    HitlRule => |value| match value {
         HitlRule::Never => "never".to_owned(),
         HitlRule::OnDeny => "on deny".to_owned(),
-        HitlRule::OnThreshold(part) => format!("at {} of the budget and below", part.shown()),
+        HitlRule::OnThreshold(fraction) => format!("when at most {} of the budget remains", fraction.describe()),
         HitlRule::Always => "always".to_owned(),
     };
-    Status => |it| match it {
+    Status => |value| match value {
         Status::Active => "active",
-        Status::Paused { decided: true, .. } => "paused, and a person has decided",
+        Status::Paused { decided: true, .. } => "paused, approval decided",
         Status::Paused { is_pending_call: true, .. } => "paused for this call",
         Status::Paused { .. } => "paused",
         Status::Terminated => "terminated",
         Status::Stale => "stale",
     };
-    Transition => |it| format_args!(
-        "{} of nonce {}, arguments {}; successor: nonce {}, arguments {}; over: {}",
-        it.decision,
-        it.original_nonce.shown(),
-        it.original_digest.shown(),
-        it.successor_nonce.shown(),
-        it.successor_digest.shown(),
-        it.terminal.shown(),
+    Transition => |value| format_args!(
+        "{} for nonce {}, arguments {}; successor: nonce {}, arguments {}; terminal state: {}",
+        value.decision,
+        value.original_nonce.describe(),
+        value.original_digest.describe(),
+        value.successor_nonce.describe(),
+        value.successor_digest.describe(),
+        value.terminal.describe(),
     );
 }
 
-/// The places of rules in their guard, counted from 0.
-fn places(bits: u64) -> String {
+/// Formats a bit mask of policy rules as a list of zero-based indexes.
+fn indexes(bits: u64) -> String {
     format!(
         "{:?}",
-        Vec::from_iter((0..u64::BITS).filter(|place| bits >> place & 1 == 1))
+        Vec::from_iter((0..u64::BITS).filter(|index| bits >> index & 1 == 1))
     )
 }

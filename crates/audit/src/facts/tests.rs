@@ -20,9 +20,9 @@ fn golden(text: &str) -> Bytes {
     unhex(&text.replace(' ', "")).unwrap().into()
 }
 
-/// The bytes were written by hand, from docs/internals/specification.md 16.4.
+/// The expected bytes were written by hand from section 16.4 of the specification.
 #[test]
-fn a_verdict_has_these_bytes_and_reads_back() {
+fn verdict_facts_match_golden_bytes() {
     let enforced = Facts {
         nonce: Some(7),
         budget: Some(BudgetFacts {
@@ -59,8 +59,8 @@ fn a_verdict_has_these_bytes_and_reads_back() {
         policy_denied: Some("r"),
         ..enforced.clone()
     };
-    let grounds = DecisionInputs {
-        about: CallMetadata {
+    let inputs = DecisionInputs {
+        metadata: CallMetadata {
             guards: vec![Digest::new([1; 32])],
             model: Some("m"),
             ..CallMetadata::default()
@@ -74,9 +74,9 @@ fn a_verdict_has_these_bytes_and_reads_back() {
          bf 0801 0cf4 18186172 ff",
         "01".repeat(32)
     ));
-    assert_eq!(hex(&grounds.bytes(Some(7), None)), hex(&bytes));
+    assert_eq!(hex(&inputs.bytes(Some(7), None)), hex(&bytes));
     let entry = entry(Kind::Verdict, bytes);
-    assert_eq!(DecisionInputs::of(&entry), Some(grounds));
+    assert_eq!(DecisionInputs::from_entry(&entry), Some(inputs));
     let lines = lines(&entry).unwrap();
     for (name, value) in [("on_deny_rules", "P2"), ("observed_policy_denied", "r")] {
         assert!(lines.contains(&(name.to_owned(), value.to_owned())), "{lines:?}");
@@ -84,8 +84,8 @@ fn a_verdict_has_these_bytes_and_reads_back() {
 }
 
 #[test]
-fn settlements_and_registrations_have_these_bytes() {
-    let used = Usage {
+fn settlement_and_registration_facts_match_golden_bytes() {
+    let usage = Usage {
         basis: Some(CostSource::Priced),
         success: Some(false),
         model: "m",
@@ -97,7 +97,7 @@ fn settlements_and_registrations_have_these_bytes() {
         Kind::Settlement,
         golden("01 bf 0001 01f4 02616d 0319012c 0502 ff"),
     );
-    assert_eq!(Usage::of(&settled), Some(used));
+    assert_eq!(Usage::from_entry(&settled), Some(usage));
     let software = Software {
         framework: "f".to_owned(),
         ..Software::default()
@@ -106,25 +106,25 @@ fn settlements_and_registrations_have_these_bytes() {
 }
 
 #[test]
-fn facts_have_one_spelling() {
-    let reads = |text| DecisionInputs::of(&entry(Kind::Verdict, golden(text))).is_some();
-    assert!(reads("01 bfff bf 0105 04f5 ff"));
-    for (text, what) in [
+fn noncanonical_facts_are_rejected() {
+    let decodes = |text| DecisionInputs::from_entry(&entry(Kind::Verdict, golden(text))).is_some();
+    assert!(decodes("01 bfff bf 0105 04f5 ff"));
+    for (text, case) in [
         ("02 bfff bf 0105 04f5 ff", "another version"),
-        ("01 bfff bf 04f5 0105 ff", "another order"),
-        ("01 bfff bf 0105 0105 ff", "twice"),
-        ("01 bfff bf 011805 ff", "a longer number"),
-        ("01 bfff bf 04f4 ff", "what is assumed"),
-        ("01 bfff bf 18fff5 ff", "an unknown fact"),
-        ("01 bfff bf 0105 ff 00", "more"),
-        ("01 bfff bf 0105", "less"),
+        ("01 bfff bf 04f5 0105 ff", "fields out of order"),
+        ("01 bfff bf 0105 0105 ff", "duplicate field"),
+        ("01 bfff bf 011805 ff", "non-minimal integer"),
+        ("01 bfff bf 04f4 ff", "value equal to the baseline"),
+        ("01 bfff bf 18fff5 ff", "unknown field"),
+        ("01 bfff bf 0105 ff 00", "trailing bytes"),
+        ("01 bfff bf 0105", "truncated"),
     ] {
-        assert!(!reads(text), "{what}");
+        assert!(!decodes(text), "{case}");
     }
 }
 
 #[test]
-fn an_entry_without_facts_is_hashed_and_stored_as_before() {
+fn absent_facts_add_no_bytes_to_an_entry() {
     let with = entry(Kind::Verdict, golden("01"));
     let without = Entry {
         facts: None,

@@ -1,4 +1,4 @@
-//! An order with its signature, and all that leads from there to a certificate.
+//! Command signatures, and the proofs that connect them to a user's certificate.
 
 use std::fmt;
 
@@ -9,27 +9,34 @@ use minicbor::bytes::ByteVec;
 use super::Statement;
 use crate::crypto::signer::Signer;
 
-/// A person's certificate and those between it and an authority: they stand in the entry of each order.
+/// The maximum total size of a user's certificate and its intermediate certificates. They are
+/// stored in the audit entry of every signed command.
 pub const CHAIN_BYTES_MAX: usize = 8 << 10;
 
 decision::stored! {
-    /// What travels with a command. The words that it is over are made again from the command.
+    /// The signature that accompanies a command. The signed text is not included, because the
+    /// verifier rebuilds it from the command.
     pub struct Signature {
+        /// The time of signing, according to the signer's clock.
         0 at: Timestamp,
+        /// The signature.
         #[cbor(with = "minicbor::bytes")]
         1 bytes: Vec<u8>,
-        /// DER, the person's own first; none where a browser's key signed.
+        /// The DER certificate chain, starting with the user's certificate. It is empty if a
+        /// browser key made the signature.
         2 certificates: Vec<ByteVec>,
     }
 }
 
-/// The key of a link to the console, or of a browser's session. It follows from the secret that the browser keeps; the cluster
-/// keeps another digest of that.
+/// Derives the signing key of a console sign-in link or a browser session from the secret that the
+/// browser stores. The cluster stores a different digest of the secret, from which this key cannot
+/// be derived.
 pub fn browser_key(secret: &str) -> Signer {
     Signer::from_seed(Digest::sha256(format!("haltgate browser key v1\n{secret}").as_bytes()).as_bytes())
 }
 
 impl Signature {
+    /// Signs a statement with a [`browser_key`].
     pub fn of_browser(key: &Signer, statement: &Statement) -> Self {
         Self {
             at: statement.at,
@@ -39,25 +46,28 @@ impl Signature {
     }
 }
 
-/// Shows by itself who ordered what.
+/// Self-contained evidence that a user issued a command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Proof {
-    /// The certificate's key signed the first. Each but the last opened the console, and names the key that signed the next.
+    /// The statements and their signatures. The certificate's key signs the first statement. Every
+    /// statement except the last is an `OpenConsole` command that names the key that signs the
+    /// next.
     pub signed: Vec<(Statement, Vec<u8>)>,
+    /// The DER certificate chain, starting with the user's certificate.
     pub certificates: Vec<ByteVec>,
 }
 
 impl Proof {
-    /// Reads what `Display` wrote.
+    /// Parses the text that `Display` writes. Returns `None` unless it is in canonical form.
     pub fn parse(text: &str) -> Option<Self> {
         let (mut proof, mut statement) = (Self::default(), String::new());
         for line in text.split_inclusive('\n') {
-            let bytes = |digits: &str| Base64::decode_vec(digits.trim_end()).ok();
+            let bytes = |encoded: &str| Base64::decode_vec(encoded.trim_end()).ok();
             match line.split_once(' ')? {
-                ("certificate", digits) => proof.certificates.push(bytes(digits)?.into()),
-                ("signature", digits) => {
+                ("certificate", encoded) => proof.certificates.push(bytes(encoded)?.into()),
+                ("signature", encoded) => {
                     let signed = Statement::parse(&std::mem::take(&mut statement))?;
-                    proof.signed.push((signed, bytes(digits)?));
+                    proof.signed.push((signed, bytes(encoded)?));
                 }
                 _ => statement.push_str(line),
             }

@@ -3,7 +3,7 @@ use proptest::prelude::proptest;
 
 use super::{AdminCommand, CommandKind, Proof, Statement, TrustStore, browser_key};
 
-/// Made by openssl, with keys that nobody has any more.
+/// These fixtures were created with `openssl`. Their private keys were discarded.
 const AUTHORITIES: &str = include_str!("golden/authorities.txt");
 const PROOFS: [&str; 4] = [
     include_str!("golden/p256.txt"),
@@ -12,26 +12,26 @@ const PROOFS: [&str; 4] = [
     include_str!("golden/ed25519.txt"),
 ];
 
-fn authorities() -> TrustStore {
-    TrustStore::of(&AdminCommand::parse(AUTHORITIES).unwrap()).unwrap()
+fn trust_store() -> TrustStore {
+    TrustStore::from_command(&AdminCommand::parse(AUTHORITIES).unwrap()).unwrap()
 }
 
 #[test]
-fn what_is_signed_is_golden_and_each_kind_of_key_signs() {
-    let order = AdminCommand::new(CommandKind::Release)
+fn golden_proofs_verify_for_every_key_type() {
+    let command = AdminCommand::new(CommandKind::Release)
         .with("request", "r1")
         .with("reason", "100% sure\nagain");
     let statement = Statement {
         cluster: "c1".into(),
         by: "cluster/admin/ada".into(),
         at: Timestamp::from_nanos(1_798_311_629_000_000_000),
-        order: order.with("scope", "global").with("incident_id", ""),
+        command: command.with("scope", "global").with("incident_id", ""),
     };
-    assert_eq!(authorities().order().to_string(), AUTHORITIES);
+    assert_eq!(trust_store().to_command().to_string(), AUTHORITIES);
     for text in PROOFS {
         let proof = Proof::parse(text).unwrap();
         assert_eq!(proof.signed[0].0, statement);
-        assert_eq!(authorities().check(&proof).unwrap()[0], "serial/a1b");
+        assert_eq!(trust_store().check(&proof).unwrap()[0], "serial/a1b");
     }
     assert_eq!(
         hex(&browser_key("secret").public()),
@@ -40,21 +40,21 @@ fn what_is_signed_is_golden_and_each_kind_of_key_signs() {
 }
 
 #[test]
-fn no_letter_of_a_proof_can_be_another() {
-    let (text, authorities) = (PROOFS[0], authorities());
-    for place in 0..text.len() {
+fn any_modified_byte_invalidates_a_proof() {
+    let (text, trust_store) = (PROOFS[0], trust_store());
+    for index in 0..text.len() {
         let mut bytes = text.as_bytes().to_vec();
-        bytes[place] ^= 1;
+        bytes[index] ^= 1;
         let changed = Proof::parse(str::from_utf8(&bytes).unwrap());
         assert!(
-            changed.is_none_or(|proof| authorities.check(&proof).is_err()),
-            "byte {place}"
+            changed.is_none_or(|proof| trust_store.check(&proof).is_err()),
+            "byte {index}"
         );
     }
 }
 
 #[test]
-fn who_need_not_sign_is_a_person_or_a_role() {
+fn signing_exemptions_must_name_a_user_or_role() {
     let rows = [
         ("org/acme/approver/ada", true),
         ("org/acme/approver/*", true),
@@ -65,20 +65,20 @@ fn who_need_not_sign_is_a_person_or_a_role() {
         ("node/1", false),
         ("", false),
     ];
-    for (name, is_good) in rows {
+    for (name, is_valid) in rows {
         let row = TrustStore {
             signing_exempt: vec![name.into()],
-            ..authorities()
+            ..trust_store()
         };
-        assert_eq!(row.check_form().is_ok(), is_good, "{name}");
+        assert_eq!(row.check_form().is_ok(), is_valid, "{name}");
     }
 }
 
 proptest! {
     #[test]
-    fn no_value_makes_a_line_of_its_own(reason in "(%|%25|%0A|0A|25|\n|\r| |scope global|signature AA==){0,6}") {
+    fn values_cannot_inject_lines(reason in "(%|%25|%0A|0A|25|\n|\r| |scope global|signature AA==){0,6}") {
         let mut proof = Proof::parse(PROOFS[0]).unwrap();
-        proof.signed[0].0.order = AdminCommand::new(CommandKind::Release).with("reason", reason);
+        proof.signed[0].0.command = AdminCommand::new(CommandKind::Release).with("reason", reason);
         assert_eq!(Proof::parse(&proof.to_string()), Some(proof));
     }
 }

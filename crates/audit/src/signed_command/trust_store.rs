@@ -1,26 +1,29 @@
-//! Whose certificates sign orders, and whether a proof leads to one of them.
+//! The certificate authorities (CAs) for signed commands, and the verification of proofs.
 
 use core::time::Duration;
 
 use base64ct::{Base64, Encoding as _};
 use decision::{Digest, hex, unhex};
-use minicbor::bytes::ByteVec;
+use minicbor::total_size::ByteVec;
 use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert, ring};
 
 use super::{AdminCommand, CHAIN_BYTES_MAX, CommandKind, Proof, Statement};
 use crate::crypto::signer::verifies;
 
-/// The authorities' certificates together: a dozen usual ones, and an order that names them stays among the small commands.
+/// The maximum total size of the CA certificates. It fits about a dozen typical certificates and
+/// keeps the command that sets them within the size limit for small commands.
 pub const AUTHORITIES_BYTES_MAX: usize = 16 << 10;
-/// Names of people who need not sign; one with `*` stands for many.
+/// The maximum number of signing exemptions. A pattern that ends in `*` counts as one.
 pub const SIGNING_EXEMPT_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 256;
-/// A certificate opens a link, the link a session, and the session orders.
-const SIGNED_MAX: usize = 3;
+/// The maximum number of statements in a proof: a certificate authorizes a sign-in link, the link
+/// authorizes a console session, and the session signs the command.
+const STATEMENTS_MAX: usize = 3;
 
-/// INVARIANT: every replica accepts the same signatures. One more way to sign is another version of the rules.
-static WAYS: &[&dyn SignatureVerificationAlgorithm] = &[
+/// INVARIANT: Every replica must accept the same signatures, so adding an algorithm requires a new
+/// state machine version.
+static ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     ring::ECDSA_P256_SHA256,
     ring::ECDSA_P256_SHA384,
     ring::ECDSA_P384_SHA256,
@@ -35,121 +38,141 @@ static WAYS: &[&dyn SignatureVerificationAlgorithm] = &[
 ];
 
 decision::stored! {
-    /// Who says who people are, where they order something. The same on every replica, as files of nodes are not.
+    /// The CAs and settings for verifying signed commands. They are stored in the replicated state,
+    /// because configuration files can differ between nodes.
     pub struct TrustStore {
+        /// The SPIFFE trust domain of the users' certificates.
         0 trust_domain: String,
-        /// DER.
+        /// The CA certificates in DER format.
         1 certificates: Vec<ByteVec>,
-        /// An order that is not signed is refused.
+        /// Whether unsigned commands are rejected.
         2 required: bool,
-        /// But of these people, who come through a provider or Slack: a name, or the beginning of names and `*`.
+        /// The users who may send unsigned commands, such as those who sign in through an identity
+        /// provider or Slack. Each item is an identity, or a prefix followed by `*`.
         3 signing_exempt: Vec<String>,
     }
 }
 
-/// Why a proof shows nothing. The words are hashed with the refusal, so they are ours and no library's.
+/// The reason why a proof is invalid.
+///
+/// These messages are hashed into the audit log, so they must not include text from a library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
-    #[error("its certificate cannot be read, or is too large")]
+    /// The certificate chain is missing, malformed or larger than [`CHAIN_BYTES_MAX`].
+    #[error("the signer's certificate is malformed or too large")]
     Unreadable,
+    /// Certificate path validation failed.
     #[error(
-        "its certificate is of none of the cluster's authorities, or not valid then: see `haltgate command-signing show`"
+        "the signer's certificate was not issued by a command-signing CA or was not valid at the time of signing; \
+         run `haltgate command-signing show` to list the CAs"
     )]
     Untrusted,
-    #[error("its certificate is somebody else's")]
+    /// The certificate does not name the user in the statement.
+    #[error("the signer's certificate belongs to a different identity")]
     OtherPerson,
-    #[error("its signature is not of this order")]
+    /// A signature does not match its statement.
+    #[error("the signature is not valid for this command")]
     Signature,
-    #[error("no sign-in of this person leads to the key that signed it")]
+    /// The delegation from the certificate to the browser key is broken or too long.
+    #[error("the signing key was not authorized by a console sign-in of this user")]
     SignIn,
 }
 
+/// The reason why a [`TrustStore`] is malformed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TrustStoreError {
+    /// The CA certificates are missing, malformed or too large.
+    #[error("expected one or more valid CA certificates of at most {AUTHORITIES_BYTES_MAX} bytes in total")]
+    Certificates,
+    /// There are too many exemptions, or one of them does not name a user or a role.
+    #[error("expected at most {SIGNING_EXEMPT_MAX} signing exemptions, such as org/acme/approver/ada or org/acme/approver/*")]
+    Exemptions,
+    /// The trust domain is empty or too long.
+    #[error("the trust domain must be 1 to {NAME_BYTES_MAX} bytes")]
+    TrustDomain,
+}
 impl TrustStore {
+    /// Validates the trust store before it is stored.
+    ///
     /// # Errors
-    /// What no row may have.
-    pub fn check_form(&self) -> Result<(), String> {
+    /// Fails if the certificates, the exemptions or the trust domain are malformed or too large.
+    pub fn check_form(&self) -> Result<(), TrustStoreError> {
         let is_authority =
             |der: &ByteVec| anchor_from_trusted_cert(&CertificateDer::from(der.as_slice())).is_ok();
-        if !(1..=AUTHORITIES_BYTES_MAX).contains(&bytes(&self.certificates))
+        if !(1..=AUTHORITIES_BYTES_MAX).contains(&total_size(&self.certificates))
             || !self.certificates.iter().all(is_authority)
         {
-            return Err(format!(
-                "the authorities must be certificates, one at least, and {AUTHORITIES_BYTES_MAX} bytes together at most"
-            ));
+            return Err(TrustStoreError::Certificates);
         }
         let is_short = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
-        let is_named = |name: &String| {
-            let whole = name.strip_suffix('*').map(|start| format!("{start}x"));
-            is_short(name) && super::person(whole.as_ref().unwrap_or(name)).is_some()
+        let is_user = |name: &String| {
+            let example = name.strip_suffix('*').map(|start| format!("{start}x"));
+            is_short(name) && super::person(example.as_ref().unwrap_or(name)).is_some()
         };
-        if self.signing_exempt.len() > SIGNING_EXEMPT_MAX || !self.signing_exempt.iter().all(is_named) {
-            return Err(format!(
-                "who need not sign must be at most {SIGNING_EXEMPT_MAX} names such as org/acme/approver/ada or org/acme/approver/*"
-            ));
+        if self.signing_exempt.len() > SIGNING_EXEMPT_MAX || !self.signing_exempt.iter().all(is_user) {
+            return Err(TrustStoreError::Exemptions);
         }
-        match is_short(&self.trust_domain) {
-            true => Ok(()),
-            false => Err(format!("the trust domain must be 1 to {NAME_BYTES_MAX} bytes")),
-        }
+        is_short(&self.trust_domain).then_some(()).ok_or(TrustStoreError::TrustDomain)
     }
 
-    /// Says whether a node's word is not enough for this order of this person.
-    pub fn demand(&self, verb: CommandKind, by: &str) -> bool {
-        let names = |name: &String| {
+    /// Returns whether the user `by` must sign this kind of command. If not, it is enough that a
+    /// node authenticated the user.
+    pub fn requires_signature(&self, verb: CommandKind, by: &str) -> bool {
+        let matches = |name: &String| {
             name.strip_suffix('*')
                 .map_or(name == by, |start| by.starts_with(start))
         };
         match verb {
             CommandKind::SetAuthorities => true,
-            // Who has no key there can look, and stop.
+            // A user without a signing key may still open the console to view state and stop
+            // agents.
             CommandKind::OpenConsole => false,
-            _ => self.required && !self.signing_exempt.iter().any(names),
+            _ => self.required && !self.signing_exempt.iter().any(matches),
         }
     }
 
-    /// Under whom an order has to hold: the present ones, and those that it names, so that no admin shuts the door from outside.
-    /// Where a node's word is enough for everything, the present ones have no say in who follows them.
-    pub fn judges<'a>(present: Option<&'a Self>, next: Option<&'a Self>) -> impl Iterator<Item = &'a Self> {
-        let present = present.filter(|present| present.required || next.is_none());
-        present.into_iter().chain(next)
+    /// Returns the trust stores against which a command must verify.
+    ///
+    /// A command that replaces the CAs must also verify against the `next` ones, so that admins
+    /// cannot lock themselves out. If the `current` trust store does not require signatures, such a
+    /// command is verified against `next` only.
+    pub fn applicable<'a>(current: Option<&'a Self>, next: Option<&'a Self>) -> impl Iterator<Item = &'a Self> {
+        let current = current.filter(|current| current.required || next.is_none());
+        current.into_iter().chain(next)
     }
 
-    /// Gives what a proof's certificate can be revoked by. It is judged at the time of the last statement.
+    /// Verifies a proof and returns the revocation keys of its certificate. The certificate must be
+    /// valid at the time of the last statement.
     ///
     /// # Errors
-    /// Whom it names did not sign it, as far as these authorities can tell.
+    /// Fails unless the proof shows, under these CAs, that the named user signed the command.
     pub fn check(&self, proof: &Proof) -> Result<Vec<String>, SignatureError> {
         let (Some((first, signature)), Some((last, _))) = (proof.signed.first(), proof.signed.last()) else {
             return Err(SignatureError::Signature);
         };
-        let chain = Vec::from_iter(
-            proof
-                .certificates
-                .iter()
-                .map(|der| CertificateDer::from(der.as_slice())),
-        );
-        let fits = bytes(&proof.certificates) <= CHAIN_BYTES_MAX;
-        let (der, between) = chain
+        let chain = parse_chain(&proof.certificates);
+        let fits = total_size(&proof.certificates) <= CHAIN_BYTES_MAX;
+        let (der, intermediates) = chain
             .split_first()
             .filter(|_| fits)
             .ok_or(SignatureError::Unreadable)?;
-        let own = EndEntityCert::try_from(der).map_err(|_| SignatureError::Unreadable)?;
-        self.trust(&own, between, last)?;
+        let leaf = EndEntityCert::try_from(der).map_err(|_| SignatureError::Unreadable)?;
+        self.check_certificate(&leaf, intermediates, last)?;
         let text = first.to_string();
-        if !WAYS
+        if !ALGORITHMS
             .iter()
-            .any(|way| own.verify_signature(*way, text.as_bytes(), signature).is_ok())
+            .any(|algorithm| leaf.verify_signature(*algorithm, text.as_bytes(), signature).is_ok())
         {
             return Err(SignatureError::Signature);
         }
-        if proof.signed.len() > SIGNED_MAX {
+        if proof.signed.len() > STATEMENTS_MAX {
             return Err(SignatureError::SignIn);
         }
         for ((before, _), (next, signature)) in proof.signed.iter().zip(proof.signed.iter().skip(1)) {
-            let goes_on = before.order.verb == CommandKind::OpenConsole
+            let delegates = before.command.verb == CommandKind::OpenConsole
                 && before.by == next.by
                 && before.cluster == next.cluster;
-            let key = before.order.values("key").next().filter(|_| goes_on);
+            let key = before.command.values("key").next().filter(|_| delegates);
             let key = key
                 .and_then(|key| unhex(key)?.try_into().ok())
                 .ok_or(SignatureError::SignIn)?;
@@ -157,33 +180,29 @@ impl TrustStore {
                 return Err(SignatureError::Signature);
             }
         }
-        Ok(marks(der))
+        Ok(revocation_keys(der))
     }
 
-    fn trust(
+    fn check_certificate(
         &self,
-        own: &EndEntityCert<'_>,
-        between: &[CertificateDer<'_>],
+        leaf: &EndEntityCert<'_>,
+        intermediates: &[CertificateDer<'_>],
         statement: &Statement,
     ) -> Result<(), SignatureError> {
-        let known = Vec::from_iter(
-            self.certificates
-                .iter()
-                .map(|der| CertificateDer::from(der.as_slice())),
-        );
+        let known = parse_chain(&self.certificates);
         let anchors = Vec::from_iter(known.iter().filter_map(|der| anchor_from_trusted_cert(der).ok()));
         let at = UnixTime::since_unix_epoch(Duration::from_nanos(statement.at.nanos()));
-        own.verify_for_usage(WAYS, &anchors, between, at, KeyUsage::client_auth(), None, None)
+        leaf.verify_for_usage(ALGORITHMS, &anchors, intermediates, at, KeyUsage::client_auth(), None, None)
             .map_err(|_| SignatureError::Untrusted)?;
         let name = format!("spiffe://{}/{}", self.trust_domain, statement.by);
-        match own.valid_uri_names().eq([name.as_str()]) {
+        match leaf.valid_uri_names().eq([name.as_str()]) {
             true => Ok(()),
             false => Err(SignatureError::OtherPerson),
         }
     }
 
-    /// The order that makes them the cluster's.
-    pub fn order(&self) -> AdminCommand {
+    /// Returns the command that installs this trust store.
+    pub fn to_command(&self) -> AdminCommand {
         AdminCommand::new(CommandKind::SetAuthorities)
             .with("trust_domain", &self.trust_domain)
             .with_each(
@@ -194,37 +213,43 @@ impl TrustStore {
             .with_each("signing_exempt", &self.signing_exempt)
     }
 
-    /// Those that an order names.
-    pub fn of(order: &AdminCommand) -> Option<Self> {
-        (order.verb == CommandKind::SetAuthorities).then_some(())?;
-        let certificates = order
+    /// Extracts the trust store from a `SetAuthorities` command. Returns `None` for other or
+    /// malformed commands.
+    pub fn from_command(command: &AdminCommand) -> Option<Self> {
+        (command.verb == CommandKind::SetAuthorities).then_some(())?;
+        let certificates = command
             .values("authority")
-            .map(|digits| Some(Base64::decode_vec(digits).ok()?.into()));
+            .map(|encoded| Some(Base64::decode_vec(encoded).ok()?.into()));
         Some(Self {
-            trust_domain: order.values("trust_domain").next()?.to_owned(),
+            trust_domain: command.values("trust_domain").next()?.to_owned(),
             certificates: certificates.collect::<Option<_>>()?,
-            required: order.values("require_signed_commands").next()?.parse().ok()?,
-            signing_exempt: order.values("signing_exempt").map(str::to_owned).collect(),
+            required: command.values("require_signed_commands").next()?.parse().ok()?,
+            signing_exempt: command.values("signing_exempt").map(str::to_owned).collect(),
         })
     }
 }
 
-fn bytes(certificates: &[ByteVec]) -> usize {
-    // An empty one takes room, too.
+fn parse_chain(certificates: &[ByteVec]) -> Vec<CertificateDer<'_>> {
+    certificates.iter().map(|der| der.as_slice().into()).collect()
+}
+fn total_size(certificates: &[ByteVec]) -> usize {
+    // The minimum size bounds the number of certificates, because even an empty one uses memory.
     certificates.iter().map(|der| der.len().max(64)).sum()
 }
 
-/// What a certificate can be revoked by besides its name: its serial number, and its public key (docs/internals/specification.md 3).
-pub fn marks(der: &[u8]) -> Vec<String> {
+/// Returns the keys by which a certificate can be revoked, apart from its identity: its serial
+/// number and its public key digest (specification, section 3). The list is empty if the
+/// certificate is malformed.
+pub fn revocation_keys(der: &[u8]) -> Vec<String> {
     let der = CertificateDer::from(der);
     let Ok(certificate) = EndEntityCert::try_from(&der) else {
         return Vec::new();
     };
     let key = Digest::sha256(&certificate.subject_public_key_info());
-    vec![serial_mark(certificate.serial()), format!("spki/{key}")]
+    vec![serial_revocation_key(certificate.serial()), format!("spki/{key}")]
 }
 
-/// A serial number as it is revoked by.
-pub fn serial_mark(raw: &[u8]) -> String {
+/// Formats a certificate's serial number as a revocation key.
+pub fn serial_revocation_key(raw: &[u8]) -> String {
     format!("serial/{}", hex(raw).trim_start_matches('0'))
 }

@@ -1,3 +1,5 @@
+//! Checkpoints, which are signed Merkle tree heads in the C2SP tlog-checkpoint format.
+
 use base64ct::{Base64, Encoding as _};
 
 use crate::crypto::keyring::{KeyRing, PublicKey};
@@ -5,36 +7,38 @@ use crate::crypto::signer::Signer;
 use crate::error::Error;
 use crate::transparency::signed_note::{ED25519, NoteSignature, is_name, key_hash, verifier_key};
 
-/// Longest note that is read, bytes; C2SP asks for no more and it holds some 600 signatures.
+/// The maximum size of a note in bytes. It meets C2SP's requirements and fits about 600 signatures.
 pub const NOTE_BYTES_MAX: usize = 65_536;
-/// Most signature lines of a note: every replica and some witnesses.
+/// The maximum number of signature lines in a note, enough for every replica and several witnesses.
 pub const NOTE_SIGNATURES_MAX: usize = 64;
 
 const ORIGIN: &str = "haltgate/";
 const HEAD: &str = "head ";
 
 decision::stored! {
-    /// A statement of how long the chain is and what is in it, signed by nodes (docs/internals/specification.md 16).
+    /// A signed commitment to the length and contents of a chain (specification, section 16).
     ///
-    /// As text it is a C2SP signed note (tlog-checkpoint): the origin `haltgate/<chain id>`, the size, the Merkle root,
-    /// the extension line `head <hash>`, an empty line, and signature lines whose key name is the origin. Hashes are
-    /// base64.
+    /// Its text form is a C2SP signed note. The lines are the origin `haltgate/<chain ID>`, the
+    /// size, the Merkle root, the extension `head <hash>`, an empty line and the signatures. Nodes
+    /// use the origin as their key name. Hashes are Base64.
     pub struct Checkpoint {
+        /// The ID of the chain.
         0 chain_id: String,
-        /// Number of entries: the sequence of the last one.
+        /// The number of entries, which is also the sequence number of the last entry.
         1 size: u64,
-        /// [`Frontier::root`](crate::transparency::merkle::Frontier::root) over the hashes of these entries.
+        /// The Merkle [root](crate::Frontier::root) over the hashes of these entries.
         #[cbor(with = "minicbor::bytes")]
         2 root: [u8; 32],
-        /// Hash of the last entry.
+        /// The hash of the last entry.
         #[cbor(with = "minicbor::bytes")]
         3 head: [u8; 32],
+        /// The signatures of nodes and the cosignatures of witnesses.
         4 signatures: Vec<NoteSignature>,
     }
 }
 
 impl Checkpoint {
-    /// Makes an unsigned checkpoint; errors where the chain id cannot stand in a note.
+    /// Creates an unsigned checkpoint. Fails if the chain ID is not a valid key name for a note.
     pub fn new(chain_id: &str, size: u64, root: [u8; 32], head: [u8; 32]) -> Result<Self, Error> {
         if !is_name(chain_id) {
             return Err(Error::ChainIdUnusable {
@@ -50,12 +54,13 @@ impl Checkpoint {
         })
     }
 
-    /// Adds a node's signature, once a key.
+    /// Signs the checkpoint, unless it already has a signature by this key.
     pub fn sign(&mut self, signer: &Signer) {
         self.add(self.signed_by(signer));
     }
 
-    /// Makes a node's signature without adding it: what a replica that agrees sends to the others.
+    /// Returns a signature without adding it. A replica that agrees with a checkpoint sends this
+    /// signature to the other nodes.
     pub fn signed_by(&self, signer: &Signer) -> NoteSignature {
         let key_hash = key_hash(&self.origin(), ED25519, &signer.public());
         let signature = signer.sign(self.body().as_bytes()).to_vec();
@@ -66,7 +71,8 @@ impl Checkpoint {
         }
     }
 
-    /// Adds a signature that was made elsewhere over the same body, once a key.
+    /// Adds a signature over the same body without verifying it. The signature is ignored if its
+    /// key has already signed or if the note is full.
     pub fn add(&mut self, signature: NoteSignature) {
         let same =
             |other: &NoteSignature| other.name == signature.name && other.key_hash == signature.key_hash;
@@ -75,9 +81,13 @@ impl Checkpoint {
         }
     }
 
-    /// Gives the ids of the known keys that signed, at least one; errors where one of their signatures is wrong.
+    /// Verifies the signatures and returns the IDs of the known keys that signed.
     ///
-    /// Signatures of unknown keys are passed over, as C2SP asks; a key retired before `size` counts as unknown.
+    /// Signatures by unknown keys are ignored, as C2SP requires. A key that was retired before
+    /// entry `size` is treated as unknown.
+    ///
+    /// # Errors
+    /// Fails if no known key has signed, or if the signature of a known key is invalid.
     pub fn verify(&self, ring: &KeyRing) -> Result<Vec<String>, Error> {
         Ok(self
             .signed(ring)?
@@ -86,7 +96,7 @@ impl Checkpoint {
             .collect())
     }
 
-    /// The same keys, each once, with their lines.
+    /// Like [`Checkpoint::verify`], but returns each distinct key with its signature line.
     pub fn signed<'k>(&self, ring: &'k KeyRing) -> Result<Vec<(&'k PublicKey, &NoteSignature)>, Error> {
         let origin = self.origin();
         let body = self.body();
@@ -115,14 +125,14 @@ impl Checkpoint {
         }
     }
 
-    /// Gives the text that is signed, up to and including its last line break.
+    /// Returns the text that is signed, including its final newline.
     pub fn body(&self) -> String {
         let root = Base64::encode_string(&self.root);
         let head = Base64::encode_string(&self.head);
         format!("{}\n{}\n{root}\n{HEAD}{head}\n", self.origin(), self.size)
     }
 
-    /// Gives the whole signed note.
+    /// Returns the complete signed note.
     pub fn to_note(&self) -> String {
         let mut note = self.body();
         note.push('\n');
@@ -130,29 +140,30 @@ impl Checkpoint {
         note
     }
 
-    /// Reads a signed note in exactly the form [`Checkpoint::to_note`] writes; it verifies nothing.
+    /// Parses a note in exactly the form that [`Checkpoint::to_note`] writes. It does not verify
+    /// the signatures.
     pub fn parse(note: &str) -> Result<Self, Error> {
         if note.len() > NOTE_BYTES_MAX {
-            return Err(malformed("too long"));
+            return Err(malformed("the note is too long"));
         }
-        let (body, signatures) = note.split_once("\n\n").ok_or(malformed("no empty line"))?;
+        let (body, signatures) = note.split_once("\n\n").ok_or(malformed("missing empty line after the body"))?;
         let mut lines = body.split('\n');
-        let mut line = || lines.next().ok_or(malformed("four lines are needed"));
-        let chain_id = line()?.strip_prefix(ORIGIN).ok_or(malformed("unknown origin"))?;
+        let mut line = || lines.next().ok_or(malformed("the body has fewer than four lines"));
+        let chain_id = line()?.strip_prefix(ORIGIN).ok_or(malformed("the origin does not start with haltgate/"))?;
         let size = line()?
             .parse()
             .map_err(|_| malformed("the size is not a number"))?;
         let root = hash(line()?)?;
-        let head = hash(line()?.strip_prefix(HEAD).ok_or(malformed("no head hash"))?)?;
+        let head = hash(line()?.strip_prefix(HEAD).ok_or(malformed("missing head hash"))?)?;
         let mut checkpoint = Self::new(chain_id, size, root, head)?;
         for line in signatures
             .strip_suffix('\n')
-            .ok_or(malformed("no signature"))?
+            .ok_or(malformed("missing signature"))?
             .split('\n')
         {
             checkpoint
                 .signatures
-                .push(NoteSignature::parse(line).ok_or(malformed("not a signature line"))?);
+                .push(NoteSignature::parse(line).ok_or(malformed("invalid signature line"))?);
         }
         if checkpoint.signatures.len() > NOTE_SIGNATURES_MAX {
             return Err(malformed("too many signatures"));
@@ -160,16 +171,16 @@ impl Checkpoint {
         if checkpoint.to_note() == note {
             Ok(checkpoint)
         } else {
-            Err(malformed("not in its one form"))
+            Err(malformed("the note is not in canonical form"))
         }
     }
 
-    /// A node's key as other C2SP programs want it.
+    /// Formats a node's key as a C2SP verifier key, for use with other tools.
     pub fn verifier_key(&self, key: &PublicKey) -> String {
         verifier_key(&self.origin(), ED25519, &key.public)
     }
 
-    /// The first line of a chain's checkpoints.
+    /// Returns the origin, which is the first line of every checkpoint of a chain.
     pub fn origin_of(chain_id: &str) -> String {
         format!("{ORIGIN}{chain_id}")
     }
@@ -184,11 +195,11 @@ impl Checkpoint {
 }
 
 fn hash(text: &str) -> Result<[u8; 32], Error> {
-    crate::crypto::keyring::from_base64(text).ok_or(malformed("a hash is not 32 bytes of base64"))
+    crate::crypto::keyring::from_base64(text).ok_or(malformed("a hash is not 32 bytes in Base64"))
 }
 
-fn malformed(why: &'static str) -> Error {
-    Error::CheckpointMalformed { why }
+fn malformed(reason: &'static str) -> Error {
+    Error::CheckpointMalformed { reason }
 }
 
 #[cfg(test)]
@@ -208,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_has_the_golden_bytes_that_openssl_made_and_reads_back_the_same() {
+    fn note_matches_openssl_output_and_round_trips() {
         let (checkpoint, signer, ring) = signed();
         let note = checkpoint.to_note();
         let golden = [
@@ -230,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_statement_breaks_the_signature() {
+    fn signature_covers_every_field() {
         let (checkpoint, signer, ring) = signed();
         let wrong = Err(Error::CheckpointSignature {
             key_id: signer.key_id().to_owned(),
@@ -250,7 +261,7 @@ mod tests {
         for flipped in [size, root, head] {
             assert_eq!(flipped.verify(&ring), wrong);
         }
-        // The chain is in the key hash too, so the signature is nobody's.
+        // The key hash includes the chain ID, so the signature no longer matches any known key.
         let chain = Checkpoint {
             chain_id: "other".into(),
             ..checkpoint
@@ -259,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_of_strangers_are_passed_over_and_never_enough() {
+    fn signatures_by_unknown_keys_are_ignored() {
         let (mut checkpoint, signer, ring) = signed();
         checkpoint.sign(&Signer::from_seed(&[2; 32]));
         checkpoint.sign(&signer);
@@ -270,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_key_signs_no_later_checkpoint() {
+    fn retired_key_cannot_sign_later_checkpoints() {
         let (checkpoint, signer, mut ring) = signed();
         let change = KeyChange::rotate(&signer, Signer::from_seed(&[2; 32]).public(), "a", "prod-1");
         ring.change(&change, "prod-1", 11).unwrap();
@@ -278,10 +289,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_note_is_refused() {
+    fn malformed_notes_are_rejected() {
         let note = signed().0.to_note();
         let long = " ".repeat(NOTE_BYTES_MAX + 1);
-        for (what, text) in [
+        for (case, text) in [
             ("nothing", String::new()),
             ("too long", long),
             (
@@ -297,7 +308,7 @@ mod tests {
             ("cut signature", note[..note.len() - 10].to_owned()),
             ("extra line", note.replacen("\n\n", "\nmore\n\n", 1)),
         ] {
-            assert!(Checkpoint::parse(&text).is_err(), "{what}");
+            assert!(Checkpoint::parse(&text).is_err(), "{case}");
         }
         for chain_id in ["", "a b", "a+b", "a\nb"] {
             assert!(

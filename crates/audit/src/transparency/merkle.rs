@@ -1,3 +1,5 @@
+//! An append-only Merkle tree over the entry hashes, as defined in RFC 6962, section 2.1.
+
 mod proof;
 
 use minicbor::{Decode, Encode};
@@ -5,22 +7,25 @@ use sha2::{Digest as _, Sha256};
 
 pub use proof::{Prover, extends, includes};
 
-/// The right edge of an RFC 6962 Merkle tree over entry hashes: enough to append and to give the root.
+/// The right edge of a Merkle tree, which is all that is needed to append leaves and compute the
+/// root.
 ///
-/// The data of a leaf is the entry's canonical hash (32 bytes), so a leaf is SHA-256(0x00 ‖ hash) and a proof
-/// never needs an entry's bytes. It rests in replicated state: at most 64 nodes of 32 bytes.
+/// The leaf data is the entry's 32-byte canonical hash, so a leaf is SHA-256(0x00 ‖ hash) and
+/// proofs do not need the entries themselves. The frontier is stored in the replicated state and
+/// has at most 64 nodes of 32 bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Frontier {
-    /// Number of leaves.
+    /// The number of leaves.
     #[n(0)]
     size: u64,
-    /// Roots of the complete subtrees from left to right: one for each bit set in `size`, the largest first.
+    /// The roots of the complete subtrees, largest first. There is one for each bit that is set in
+    /// `size`.
     #[cbor(n(1), with = "crate::cbor_array")]
     subtrees: Vec<[u8; 32]>,
 }
 
 impl Frontier {
-    /// Number of entries in the tree.
+    /// Returns the number of entries in the tree.
     pub fn size(&self) -> u64 {
         self.size
     }
@@ -30,7 +35,7 @@ impl Frontier {
         self.push_data(entry_hash);
     }
 
-    /// Gives the Merkle tree hash of RFC 6962 §2.1; SHA-256 of nothing for the empty tree.
+    /// Returns the Merkle tree hash. For an empty tree, it is the SHA-256 hash of the empty string.
     pub fn root(&self) -> [u8; 32] {
         let joined = self
             .subtrees
@@ -41,7 +46,8 @@ impl Frontier {
         joined.unwrap_or_else(|| Sha256::digest([]).into())
     }
 
-    /// The largest earlier tree of at most so many entries that is still known.
+    /// Drops the smallest subtrees until at most `size` leaves remain. The result is the largest
+    /// such earlier tree that this frontier can reconstruct.
     #[must_use]
     pub fn back_to(mut self, size: u64) -> Self {
         while self.size > size {
@@ -53,7 +59,8 @@ impl Frontier {
 
     fn push_data(&mut self, data: &[u8]) {
         let mut node = leaf_hash(data);
-        // Each low bit set in the size is a subtree as large as the node: they join, as in a carry.
+        // Each trailing one bit in the size is a subtree as large as `node`. They merge like
+        // carries in binary addition.
         for _ in 0..self.size.trailing_ones() {
             if let Some(left) = self.subtrees.pop() {
                 node = node_hash(&left, &node);
@@ -64,7 +71,7 @@ impl Frontier {
     }
 }
 
-/// Gives the hash of a leaf, SHA-256(0x00 ‖ data).
+/// Returns the hash of a leaf, SHA-256(0x00 ‖ data).
 pub fn leaf_hash(data: &[u8]) -> [u8; 32] {
     Sha256::new()
         .chain_update([0])
@@ -73,7 +80,7 @@ pub fn leaf_hash(data: &[u8]) -> [u8; 32] {
         .into()
 }
 
-/// Gives the hash of an inner node, SHA-256(0x01 ‖ left ‖ right).
+/// Returns the hash of an inner node, SHA-256(0x01 ‖ left ‖ right).
 pub fn node_hash(left: &[u8; 32], right: &[u8; 32]) -> [u8; 32] {
     Sha256::new()
         .chain_update([1])
@@ -85,6 +92,7 @@ pub fn node_hash(left: &[u8; 32], right: &[u8; 32]) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
+    use decision::hex;
     use super::{Frontier, leaf_hash, node_hash};
 
     pub const LEAVES: [&[u8]; 8] = [
@@ -100,12 +108,8 @@ mod tests {
         ],
     ];
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     #[test]
-    fn roots_are_those_published_for_certificate_transparency() {
+    fn roots_match_certificate_transparency_vectors() {
         let roots = [
             "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
             "6e340b9cffb37a989ca544e6bb780a2c78901d3fb33738768511a30617afa01d",
@@ -126,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_frontier_gives_the_root_of_the_whole_tree_at_every_size() {
+    fn frontier_root_matches_full_tree_at_every_size() {
         fn tree(leaves: &[[u8; 32]]) -> [u8; 32] {
             if leaves.len() == 1 {
                 return leaf_hash(&leaves[0]);

@@ -1,4 +1,5 @@
-//! Signature lines and keys of C2SP signed notes, and the cosignatures of witnesses (tlog-cosignature).
+//! Signature lines and verifier keys for C2SP signed notes, including witness cosignatures (C2SP
+//! tlog-cosignature).
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,23 +10,27 @@ use decision::{Digest, hex};
 use crate::crypto::signer::{Signer, verifies};
 use crate::error::Error;
 
-/// The types of signatures: Ed25519 over the text, and over a time and the text.
+/// The signature type for Ed25519 over the note's text.
 pub(crate) const ED25519: u8 = 1;
+/// The signature type for Ed25519 over a timestamp and the note's text.
 const COSIGNATURE: u8 = 4;
 
 decision::stored! {
-    /// One signature line of a note; lines of strangers are kept as they came.
+    /// One signature line of a note. Lines from unknown keys are preserved unchanged.
     pub struct NoteSignature {
+        /// The name of the key.
         0 name: String,
+        /// The first four bytes of a hash over the key's name, type and public key.
         #[cbor(with = "minicbor::bytes")]
         1 key_hash: [u8; 4],
-        /// What follows the key hash; 64 bytes for Ed25519.
+        /// The bytes after the key hash. An Ed25519 signature has 64 bytes.
         #[cbor(with = "minicbor::bytes")]
         2 signature: Vec<u8>,
     }
 }
 
 impl NoteSignature {
+    /// Parses a signature line without its trailing newline.
     pub fn parse(line: &str) -> Option<Self> {
         let (name, blob) = line.strip_prefix("\u{2014} ")?.split_once(' ')?;
         let blob = Base64::decode_vec(blob).ok()?;
@@ -38,7 +43,7 @@ impl NoteSignature {
     }
 }
 
-/// With its line break.
+/// Writes the line, including its trailing newline.
 impl fmt::Display for NoteSignature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let blob = [self.key_hash.as_slice(), &self.signature].concat();
@@ -46,18 +51,18 @@ impl fmt::Display for NoteSignature {
     }
 }
 
-/// Tells whether a key can have this name.
+/// Returns whether `name` is a valid key name.
 pub(crate) fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c.is_control() || c == '+')
 }
 
-/// What a signature line says of its key besides the name.
+/// Computes the hash that, together with the name, identifies a key in a signature line.
 pub(crate) fn key_hash(name: &str, kind: u8, public: &[u8; 32]) -> [u8; 4] {
     let [a, b, c, d, ..] = *Digest::sha256(&[name.as_bytes(), &[b'\n', kind], public].concat()).as_bytes();
     [a, b, c, d]
 }
 
-/// A key as C2SP writes it: name, key hash, and type with key.
+/// Formats a C2SP verifier key as `NAME+HASH+KEY`, where `KEY` includes the signature type.
 pub(crate) fn verifier_key(name: &str, kind: u8, public: &[u8; 32]) -> String {
     let typed = Base64::encode_string(&[&[kind], public.as_slice()].concat());
     format!("{name}+{}+{typed}", hex(&key_hash(name, kind, public)))
@@ -69,7 +74,7 @@ fn read_verifier_key(text: &str, kind: u8) -> Option<(&str, [u8; 32])> {
     (verifier_key(name, kind, &public) == text).then_some((name, public))
 }
 
-/// The name and public key of a witness; as text, a verifier key.
+/// The name and public key of a witness. Its text form is a C2SP verifier key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WitnessKey {
     name: String,
@@ -77,6 +82,8 @@ pub struct WitnessKey {
 }
 
 impl WitnessKey {
+    /// Creates a witness key. Fails if the name is empty or contains whitespace, a control
+    /// character or `+`.
     pub fn new(name: &str, public: [u8; 32]) -> Result<Self, Error> {
         let key = Self {
             name: name.to_owned(),
@@ -85,11 +92,13 @@ impl WitnessKey {
         is_name(name).then_some(key).ok_or(Error::WitnessKeyMalformed)
     }
 
+    /// Returns the name of the witness.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Finds this witness's cosignature of a checkpoint's body, and its time in seconds since 1970.
+    /// Finds and verifies this witness's cosignature of a checkpoint body. Returns the line and its
+    /// timestamp in seconds since the Unix epoch.
     pub fn cosignature<'l>(
         &self,
         body: &str,
@@ -98,12 +107,12 @@ impl WitnessKey {
         let verified = |line: &'l NoteSignature| {
             let (time, signature) = line.signature.split_first_chunk()?;
             let time = u64::from_be_bytes(*time);
-            verifies(&self.public, &timed(time, body), signature).then_some((line, time))
+            verifies(&self.public, &cosigned_message(time, body), signature).then_some((line, time))
         };
-        let own = lines
+        let line = lines
             .iter()
             .find(|line| line.name == self.name && line.key_hash == self.hash());
-        own.and_then(verified).ok_or_else(|| Error::NotCosigned {
+        line.and_then(verified).ok_or_else(|| Error::NotCosigned {
             name: self.name.clone(),
         })
     }
@@ -112,7 +121,7 @@ impl WitnessKey {
         NoteSignature {
             name: self.name.clone(),
             key_hash: self.hash(),
-            signature: [time.to_be_bytes().as_slice(), &signer.sign(&timed(time, body))].concat(),
+            signature: [time.to_be_bytes().as_slice(), &signer.sign(&cosigned_message(time, body))].concat(),
         }
     }
 
@@ -121,7 +130,7 @@ impl WitnessKey {
     }
 }
 
-fn timed(time: u64, body: &str) -> Vec<u8> {
+fn cosigned_message(time: u64, body: &str) -> Vec<u8> {
     format!("cosignature/v1\ntime {time}\n{body}").into_bytes()
 }
 
@@ -145,7 +154,7 @@ mod tests {
     use super::{ED25519, NoteSignature, Signer, WitnessKey, key_hash, read_verifier_key, verifies};
 
     #[test]
-    fn the_example_of_c2sp_signed_note_verifies() {
+    fn c2sp_signed_note_example_verifies() {
         let key = "example.com/foo+530d903a+AekyeRrm56hApGFkyQR4ZCbV54Id2LKaANYcrnKv3U2k";
         let line = "— example.com/foo Uw2QOkn8srV1yJGh2VYRlL1Tnagv1YEq6TfXppzi2ONncAlTgK7Ztg1ERYNZXsYjOBH3mFXmRKuwHjG1Yu72IneyaQM=";
         let ((name, public), line) = (
@@ -161,12 +170,12 @@ mod tests {
             b"This is an example message.\n",
             &line.signature
         ));
-        assert!(key.parse::<WitnessKey>().is_err(), "it is a log's key");
+        assert!(key.parse::<WitnessKey>().is_err(), "a log's key must not parse as a witness key");
     }
 
-    /// Over the message of the example in C2SP tlog-cosignature, which gives no key.
+    /// The body comes from the example in C2SP tlog-cosignature, which does not include a key.
     #[test]
-    fn a_cosignature_has_the_bytes_that_openssl_made_and_no_others() {
+    fn cosignature_matches_openssl_output_and_detects_changes() {
         let body = "example.com/behind-the-sofa\n20852163\nCsUYapGGPo4dkMgIAUqom/Xajj7h2fB2MPA3j2jxq2I=\n";
         let key: WitnessKey = "w+a01f4db1+BP0XJDhaoMdbZPt4zWAvodmR/ev3axPFjtcC6sg16fYY"
             .parse()

@@ -1,4 +1,8 @@
-//! Proofs as they travel (C2SP tlog-proof, tlog-witness), and what a witness signs (docs/internals/specification.md 16.5).
+//! The text formats for inclusion proofs (C2SP tlog-proof) and witness requests (C2SP
+//! tlog-witness), and the logic of a witness (specification, section 16.5).
+//!
+//! A witness runs outside the cluster and remembers the last checkpoint that it cosigned. It
+//! cosigns a new one only with a consistency proof, so it never endorses a fork or a rollback.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,27 +18,30 @@ use crate::transparency::merkle::{Frontier, extends, includes};
 use crate::transparency::signed_note::WitnessKey;
 
 const PROOF: &str = "c2sp.org/tlog-proof@v1\n";
-/// Hashes of one proof, by C2SP.
+/// The maximum number of hashes in a proof, as specified by C2SP.
 const HASHES_MAX: usize = 63;
 
-/// Shows that one entry is in a checkpoint.
+/// A proof that a checkpoint includes one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inclusion {
-    /// Travels with it; nothing vouches for it.
+    /// Additional data that accompanies the proof. It is not authenticated.
     pub extra: Vec<u8>,
-    /// The entry's sequence, less one.
+    /// The zero-based leaf index, which is the entry's sequence number minus one.
     pub index: u64,
+    /// The sibling hashes from the leaf up to the root.
     pub hashes: Vec<[u8; 32]>,
+    /// The checkpoint whose root the proof leads to.
     pub checkpoint: Checkpoint,
 }
 
 impl Inclusion {
+    /// Parses the text that `Display` writes. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.strip_prefix(PROOF)?;
         let (extra, text) = text
             .strip_prefix("extra ")
-            .map_or(Some(("", text)), |it| it.split_once('\n'))?;
-        let (index, hashes, note) = read(text.strip_prefix("index ")?)?;
+            .map_or(Some(("", text)), |rest| rest.split_once('\n'))?;
+        let (index, hashes, note) = parse_proof(text.strip_prefix("index ")?)?;
         Some(Self {
             extra: Base64::decode_vec(extra).ok()?,
             index,
@@ -43,8 +50,9 @@ impl Inclusion {
         })
     }
 
-    /// Says nothing of who signed the checkpoint.
-    pub fn shows(&self, entry: &Entry) -> bool {
+    /// Returns whether the checkpoint includes `entry`. The caller must verify the checkpoint's
+    /// signatures separately.
+    pub fn proves(&self, entry: &Entry) -> bool {
         entry.chain_id == self.checkpoint.chain_id
             && entry.sequence.checked_sub(1) == Some(self.index)
             && includes(
@@ -62,16 +70,17 @@ impl fmt::Display for Inclusion {
         if !self.extra.is_empty() {
             writeln!(f, "extra {}", Base64::encode_string(&self.extra))?;
         }
-        write!(f, "index {}", written(self.index, &self.hashes, &self.checkpoint))
+        write!(f, "index {}", format_proof(self.index, &self.hashes, &self.checkpoint))
     }
 }
 
-/// Asks a witness that has seen `old` entries to go on to a checkpoint.
+/// Formats a request to cosign `checkpoint` for a witness whose latest checkpoint has `old`
+/// entries. `hashes` is the consistency proof between the two.
 pub fn request(old: u64, hashes: &[[u8; 32]], checkpoint: &Checkpoint) -> String {
-    format!("old {}", written(old, hashes, checkpoint))
+    format!("old {}", format_proof(old, hashes, checkpoint))
 }
 
-fn written(number: u64, hashes: &[[u8; 32]], checkpoint: &Checkpoint) -> String {
+fn format_proof(number: u64, hashes: &[[u8; 32]], checkpoint: &Checkpoint) -> String {
     let hashes: String = hashes
         .iter()
         .map(|hash| Base64::encode_string(hash) + "\n")
@@ -79,7 +88,7 @@ fn written(number: u64, hashes: &[[u8; 32]], checkpoint: &Checkpoint) -> String 
     format!("{number}\n{hashes}\n{}", checkpoint.to_note())
 }
 
-fn read(text: &str) -> Option<(u64, Vec<[u8; 32]>, &str)> {
+fn parse_proof(text: &str) -> Option<(u64, Vec<[u8; 32]>, &str)> {
     let (head, note) = text.split_once("\n\n")?;
     let mut lines = head.split('\n');
     let digits = lines.next()?;
@@ -92,73 +101,83 @@ fn read(text: &str) -> Option<(u64, Vec<[u8; 32]>, &str)> {
     (number.to_string() == digits && lines.next().is_none()).then_some((number, hashes, note))
 }
 
-/// Cosigns the checkpoints of one chain, as long as each goes on from the one before.
+/// Cosigns the checkpoints of one chain, provided that each one extends the previous one.
 #[derive(Debug)]
 pub struct Witness {
+    /// The witness's name and public key.
     pub key: WitnessKey,
+    /// The witness's private key.
     pub signer: Signer,
+    /// The ID of the chain that the witness monitors.
     pub chain_id: String,
-    /// How many nodes must have signed.
+    /// The minimum number of distinct nodes that must have signed a checkpoint.
     pub signers: usize,
 }
 
-/// Why a witness does not cosign.
+/// The reason why a witness refuses to cosign a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Declined {
-    #[error("this is no request to add a checkpoint")]
+pub enum WitnessError {
+    /// The request cannot be parsed, or its old size exceeds the checkpoint's size.
+    #[error("malformed add-checkpoint request")]
     Malformed,
-    #[error("this witness follows another chain")]
+    /// The checkpoint has an unexpected origin.
+    #[error("this witness monitors a different chain")]
     OtherChain,
-    #[error("too few nodes have signed it with keys that this witness knows")]
+    /// The checkpoint lacks enough valid signatures by current keys of distinct nodes.
+    #[error("too few nodes have signed the checkpoint with keys that this witness knows")]
     Unsigned,
-    /// It has seen so many entries, not as many as the request says.
+    /// The witness's latest checkpoint has this size, which differs from the old size in the
+    /// request. C2SP requires the response to contain only the number.
     #[error("{0}")]
-    Has(u64),
-    #[error("the proof does not lead from the last checkpoint to this one")]
+    SizeMismatch(u64),
+    /// The checkpoint does not extend the witness's latest checkpoint.
+    #[error("the consistency proof does not connect the previous checkpoint to this one")]
     Inconsistent,
 }
 
 impl Witness {
-    /// Gives the request's checkpoint with the signatures that were verified and, last, its own.
+    /// Handles an add-checkpoint request. Returns the checkpoint with the verified node signatures,
+    /// followed by the witness's cosignature with the Unix time `seconds`.
     ///
-    /// INVARIANT: the caller makes that the `latest`, durably, before it shows it or takes the next request.
+    /// INVARIANT: The caller must durably store the result as `latest` before it responds or
+    /// handles another request.
     pub fn add(
         &self,
         keys: &KeyRing,
         latest: Option<&Checkpoint>,
         request: &str,
         seconds: u64,
-    ) -> Result<Checkpoint, Declined> {
+    ) -> Result<Checkpoint, WitnessError> {
         let (old, proof, note) = request
             .strip_prefix("old ")
-            .and_then(read)
-            .ok_or(Declined::Malformed)?;
+            .and_then(parse_proof)
+            .ok_or(WitnessError::Malformed)?;
         if note.lines().next() != Some(&Checkpoint::origin_of(&self.chain_id)) {
-            return Err(Declined::OtherChain);
+            return Err(WitnessError::OtherChain);
         }
-        let mut new = Checkpoint::parse(note).map_err(|_| Declined::Malformed)?;
-        let mut signed = new.signed(keys).map_err(|_| Declined::Unsigned)?;
+        let mut new = Checkpoint::parse(note).map_err(|_| WitnessError::Malformed)?;
+        let mut signed = new.signed(keys).map_err(|_| WitnessError::Unsigned)?;
         let mut nodes = BTreeSet::new();
         signed.retain(|(key, _)| key.retired_at.is_none() && nodes.insert(&key.node));
         if signed.len() < self.signers.max(1) {
-            return Err(Declined::Unsigned);
+            return Err(WitnessError::Unsigned);
         }
         if old > new.size {
-            return Err(Declined::Malformed);
+            return Err(WitnessError::Malformed);
         }
         let seen = latest.map_or((0, Frontier::default().root()), Checkpoint::tree);
         if old != seen.0 {
-            return Err(Declined::Has(seen.0));
+            return Err(WitnessError::SizeMismatch(seen.0));
         }
         let has_other_head = latest.is_some_and(|latest| old == new.size && latest.head != new.head);
         if has_other_head || !extends(new.tree(), seen, &proof) {
-            return Err(Declined::Inconsistent);
+            return Err(WitnessError::Inconsistent);
         }
-        let own = self.key.cosign(&self.signer, &new.body(), seconds);
+        let cosignature = self.key.cosign(&self.signer, &new.body(), seconds);
         new.signatures = signed
             .into_iter()
             .map(|(_, line)| line.clone())
-            .chain([own])
+            .chain([cosignature])
             .collect();
         Ok(new)
     }

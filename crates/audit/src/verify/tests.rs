@@ -14,8 +14,9 @@ use crate::transparency::merkle::Frontier;
 
 const CHAIN: &str = "chain-1";
 
-/// Entries 1–12: 1 genesis, 2 registers b, 5 rotates a to c, the others are verdicts.
-/// Seals: 1–3 by a, 4–5 by a, 6–8 by c, 9–10 by b; 11 and 12 are not sealed.
+/// A chain of 12 entries. Entry 1 is the genesis, entry 2 registers key b, entry 5 rotates key a to
+/// c, and the others are verdicts. Key a seals 1–3 and 4–5, key c seals 6–8, and key b seals 9–10.
+/// Entries 11 and 12 are unsealed.
 #[derive(Clone)]
 struct Chain {
     entries: Vec<Entry>,
@@ -76,7 +77,7 @@ fn chain() -> Chain {
     }
 }
 
-fn checkpoint_of(entries: &[Entry], signer: &Signer) -> Checkpoint {
+fn checkpoint_for(entries: &[Entry], signer: &Signer) -> Checkpoint {
     let mut tree = Frontier::default();
     for entry in entries {
         tree.push(&canonical::hash(entry));
@@ -120,7 +121,8 @@ fn verify_from(
     verifier.finish(unsealed)
 }
 
-/// Hashes and links everything again as someone without any key could, ids and signatures left as they were.
+/// Renumbers and relinks the entries, as an attacker without a key could. Entry IDs and signatures
+/// are unchanged.
 fn relink(entries: &mut [Entry]) {
     let mut previous = [0; 32];
     for (entry, sequence) in entries.iter_mut().zip(1..) {
@@ -141,9 +143,9 @@ fn unknown(signer: &Signer) -> Error {
 }
 
 #[test]
-fn an_untouched_chain_verifies_with_the_first_key_alone() {
+fn unmodified_chain_verifies_with_only_the_first_key() {
     let mut chain = chain();
-    chain.checkpoint = Some(checkpoint_of(&chain.entries, &c()));
+    chain.checkpoint = Some(checkpoint_for(&chain.entries, &c()));
     let verified = verify(&chain).unwrap();
     assert_eq!(
         (verified.entries, verified.first, verified.last, verified.unsealed),
@@ -155,14 +157,14 @@ fn an_untouched_chain_verifies_with_the_first_key_alone() {
 }
 
 #[test]
-fn an_unsealed_tail_is_refused_unless_it_is_allowed() {
+fn unsealed_tail_is_rejected_unless_allowed() {
     let mut chain = chain();
-    let refused = verify_from(&chain, Start::Genesis, trusted(), Unsealed::Refuse);
+    let result = verify_from(&chain, Start::Genesis, trusted(), Unsealed::Refuse);
     assert_eq!(
-        refused,
+        result,
         Err(ChainError {
             sequence: 11,
-            what: Error::Unsealed { to: 12 }
+            cause: Error::Unsealed { to: 12 }
         })
     );
     chain.entries.truncate(10);
@@ -170,34 +172,34 @@ fn an_unsealed_tail_is_refused_unless_it_is_allowed() {
 }
 
 #[test]
-fn a_chain_without_a_trusted_key_is_not_believed() {
-    let refused = verify_from(&chain(), Start::Genesis, KeyRing::default(), Unsealed::Allow);
+fn seal_by_an_unregistered_untrusted_key_is_rejected() {
+    let result = verify_from(&chain(), Start::Genesis, KeyRing::default(), Unsealed::Allow);
     assert_eq!(
-        refused,
+        result,
         Err(ChainError {
             sequence: 1,
-            what: unknown(&a())
+            cause: unknown(&a())
         })
     );
 }
 
 #[test]
-fn a_part_verifies_behind_a_trusted_head_or_where_it_is_told_to_begin() {
-    let whole = chain();
-    let ring = verify(&whole).unwrap().ring;
+fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
+    let full = chain();
+    let ring = verify(&full).unwrap().ring;
     let mut tree = Frontier::default();
-    for entry in &whole.entries[..5] {
+    for entry in &full.entries[..5] {
         tree.push(&canonical::hash(entry));
     }
     let head = ChainHead {
         chain_id: CHAIN.into(),
         sequence: 5,
-        hash: canonical::hash(&whole.entries[4]),
+        hash: canonical::hash(&full.entries[4]),
     };
     let mut part = Chain {
-        entries: whole.entries[5..].to_vec(),
-        seals: whole.seals[2..].to_vec(),
-        checkpoint: Some(checkpoint_of(&whole.entries, &c())),
+        entries: full.entries[5..].to_vec(),
+        seals: full.seals[2..].to_vec(),
+        checkpoint: Some(checkpoint_for(&full.entries, &c())),
     };
     let after = Start::After {
         head: head.clone(),
@@ -217,37 +219,38 @@ fn a_part_verifies_behind_a_trusted_head_or_where_it_is_told_to_begin() {
         },
         tree: None,
     };
-    let refused = verify_from(&part, wrong, ring.clone(), Unsealed::Allow);
+    let result = verify_from(&part, wrong, ring.clone(), Unsealed::Allow);
     assert_eq!(
-        refused,
+        result,
         Err(ChainError {
             sequence: 6,
-            what: Error::Unlinked
+            cause: Error::Unlinked
         })
     );
 
-    // A checkpoint of exactly the trusted head is compared with it; an older one cannot be.
-    part.checkpoint = Some(checkpoint_of(&whole.entries[..5], &a()));
+    // A checkpoint at the trusted head can be compared with it, but an older one cannot.
+    part.checkpoint = Some(checkpoint_for(&full.entries[..5], &a()));
     assert!(verify_from(&part, after.clone(), ring.clone(), Unsealed::Allow).is_ok());
-    part.checkpoint = Some(checkpoint_of(&whole.entries[..4], &a()));
-    let refused = verify_from(&part, after.clone(), ring.clone(), Unsealed::Allow);
+    part.checkpoint = Some(checkpoint_for(&full.entries[..4], &a()));
+    let result = verify_from(&part, after.clone(), ring.clone(), Unsealed::Allow);
     assert_eq!(
-        refused,
+        result,
         Err(ChainError {
             sequence: 4,
-            what: Error::CheckpointNotCompared { size: 4 }
+            cause: Error::CheckpointNotCompared { size: 4 }
         })
     );
     part.checkpoint = None;
 
-    // From the middle of a seal: its chain signature needs only the last hash.
+    // Verification can start in the middle of a seal, because the chain signature needs only the
+    // last hash.
     part.entries.remove(0);
     let at = verify_from(&part, Start::At { sequence: 7 }, ring.clone(), Unsealed::Allow).unwrap();
     assert_eq!((at.first, at.last, at.root), (7, 12, None));
     let middle = ChainHead {
         chain_id: CHAIN.into(),
         sequence: 6,
-        hash: canonical::hash(&whole.entries[5]),
+        hash: canonical::hash(&full.entries[5]),
     };
     let behind = Start::After {
         head: middle,
@@ -255,36 +258,36 @@ fn a_part_verifies_behind_a_trusted_head_or_where_it_is_told_to_begin() {
     };
     let verified = verify_from(&part, behind, ring.clone(), Unsealed::Allow).unwrap();
     assert_eq!((verified.first, verified.last, verified.root), (7, 12, None));
-    let refused = verify_from(&part, after, ring.clone(), Unsealed::Allow);
+    let result = verify_from(&part, after, ring.clone(), Unsealed::Allow);
     assert_eq!(
-        refused,
+        result,
         Err(ChainError {
             sequence: 6,
-            what: Error::HeadCut { found: 7 }
+            cause: Error::HeadTruncated { found: 7 }
         })
     );
-    let refused = verify_from(&part, Start::Genesis, ring, Unsealed::Allow);
+    let result = verify_from(&part, Start::Genesis, ring, Unsealed::Allow);
     assert_eq!(
-        refused,
+        result,
         Err(ChainError {
             sequence: 1,
-            what: Error::HeadCut { found: 7 }
+            cause: Error::HeadTruncated { found: 7 }
         })
     );
 }
 
 #[test]
-fn what_is_broken_stays_broken() {
+fn first_error_is_returned_by_every_later_call() {
     let chain = chain();
     let mut verifier = Verifier::new(Start::Genesis, trusted());
-    let broken = verifier.push_entry(&chain.entries[1]).unwrap_err();
-    assert_eq!(verifier.push_entry(&chain.entries[0]), Err(broken.clone()));
-    assert_eq!(verifier.push_seal(&chain.seals[0]), Err(broken.clone()));
-    assert_eq!(verifier.finish(Unsealed::Allow), Err(broken));
+    let error = verifier.push_entry(&chain.entries[1]).unwrap_err();
+    assert_eq!(verifier.push_entry(&chain.entries[0]), Err(error.clone()));
+    assert_eq!(verifier.push_seal(&chain.seals[0]), Err(error.clone()));
+    assert_eq!(verifier.finish(Unsealed::Allow), Err(error));
 }
 
 #[test]
-fn only_a_linked_range_is_sealed_and_a_stored_seal_reads_back_the_same() {
+fn seal_requires_a_linked_range_and_round_trips() {
     let chain = chain();
     let gap = [chain.entries[0].clone(), chain.entries[2].clone()];
     assert!(matches!(seal(&a(), &gap), Err(Error::NotARange { .. })));
@@ -294,7 +297,7 @@ fn only_a_linked_range_is_sealed_and_a_stored_seal_reads_back_the_same() {
 }
 
 #[test]
-fn nothing_to_verify_is_no_proof() {
+fn empty_input_is_rejected() {
     let head = ChainHead {
         chain_id: CHAIN.into(),
         sequence: 5,
@@ -306,12 +309,12 @@ fn nothing_to_verify_is_no_proof() {
         (Start::At { sequence: 7 }, 7),
     ];
     for (start, sequence) in starts {
-        let refused = Verifier::new(start, trusted()).finish(Unsealed::Allow);
+        let result = Verifier::new(start, trusted()).finish(Unsealed::Allow);
         assert_eq!(
-            refused,
+            result,
             Err(ChainError {
                 sequence,
-                what: Error::Empty
+                cause: Error::Empty
             })
         );
     }

@@ -1,4 +1,7 @@
-//! Inclusion and consistency proofs (RFC 6962 §2.1). Both are the way from one subtree up to the root.
+//! Inclusion and consistency proofs (RFC 6962, section 2.1).
+//!
+//! Both kinds of proof list the sibling hashes on the path from a subtree to the root, so they
+//! share one implementation.
 
 use std::ops::Range;
 
@@ -6,16 +9,16 @@ use super::{Frontier, leaf_hash, node_hash};
 
 type Hash = [u8; 32];
 
-/// Makes a proof while the entries go by, and keeps none of them.
+/// Builds a proof from a stream of leaves without storing them.
 #[derive(Debug)]
 pub struct Prover {
     tree: Frontier,
-    /// The leaves below each hash of the proof, and those of them that have come.
+    /// For each hash in the proof, the range of leaves below it and the tree of those seen so far.
     parts: Vec<(Range<u64>, Frontier)>,
 }
 
 impl Prover {
-    /// That the leaf at an index, counted from 0, is in the tree of `size` leaves.
+    /// Starts a proof that the leaf at the zero-based `index` is in the tree of `size` leaves.
     pub fn inclusion(index: u64, size: u64) -> Self {
         Self::after(
             Frontier::default(),
@@ -23,12 +26,13 @@ impl Prover {
         )
     }
 
-    /// That the tree of `size` leaves begins with that of `old`. A known tree that is no larger spares its entries.
+    /// Starts a proof that the tree of `size` leaves extends the tree of `old` leaves. If `known`
+    /// has at most `old` leaves, the prover resumes from it and those leaves need not be pushed.
     pub fn consistency(old: u64, size: u64, known: Frontier) -> Self {
         let mut ranges = Vec::new();
         if (1..size).contains(&old) {
             let last = last_subtree(old);
-            // Where that is the whole old tree, the verifier has its hash.
+            // If this subtree is the whole old tree, the verifier already has its hash.
             ranges.extend((last.start > 0).then(|| last.clone()));
             ranges.extend(siblings(&last, size));
         }
@@ -56,12 +60,12 @@ impl Prover {
         }
     }
 
-    /// The tree of the entries so far.
+    /// Returns the tree of the leaves seen so far.
     pub fn tree(&self) -> &Frontier {
         &self.tree
     }
 
-    /// Takes the hash of the next entry.
+    /// Appends the hash of the next entry.
     pub fn push(&mut self, leaf: &[u8]) {
         if let Some((_, part)) = self
             .parts
@@ -73,19 +77,19 @@ impl Prover {
         self.tree.push_data(leaf);
     }
 
-    /// The proof, if the entries have come to this root.
+    /// Returns the proof, or `None` if the leaves do not result in the expected `root`.
     pub fn proof(&self, root: &Hash) -> Option<Vec<Hash>> {
         (self.tree.root() == *root).then(|| self.parts.iter().map(|(_, part)| part.root()).collect())
     }
 }
 
-/// Tells whether the tree of this size and root has the leaf at the index.
+/// Verifies that the tree with this size and root contains `leaf` at `index`.
 pub fn includes((size, root): (u64, Hash), index: u64, leaf: &[u8], proof: &[Hash]) -> bool {
     index < size
         && climb(&(index..index + 1), leaf_hash(leaf), size, proof).is_some_and(|(_, whole)| whole == root)
 }
 
-/// Tells whether the tree of this size and root begins with the old one.
+/// Verifies that the tree with this size and root has the old tree as a prefix.
 pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &[Hash]) -> bool {
     if old >= size {
         return proof.is_empty() && (old, old_root) == (size, root);
@@ -93,15 +97,16 @@ pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &
     if old == 0 {
         return proof.is_empty();
     }
-    let begun = if old.is_power_of_two() {
+    let start = if old.is_power_of_two() {
         Some((&old_root, proof))
     } else {
         proof.split_first()
     };
-    begun.and_then(|(hash, rest)| climb(&last_subtree(old), *hash, size, rest)) == Some((old_root, root))
+    start.and_then(|(hash, rest)| climb(&last_subtree(old), *hash, size, rest)) == Some((old_root, root))
 }
 
-/// From a subtree and its hash: the root of the tree that ends with it, and that of the whole.
+/// Hashes from a subtree up to the root. Returns the root of the prefix that ends with the subtree,
+/// and the root of the whole tree.
 fn climb(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<(Hash, Hash)> {
     let siblings = siblings(subtree, size);
     let roots = siblings
@@ -117,12 +122,12 @@ fn climb(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<
     (siblings.len() == proof.len()).then_some(roots)
 }
 
-/// The smallest of the complete subtrees that make a tree which is not empty.
+/// Returns the leaf range of the smallest complete subtree of a nonempty tree.
 fn last_subtree(size: u64) -> Range<u64> {
     size & (size - 1)..size
 }
 
-/// The leaves below each sibling on the way from a subtree to the root.
+/// Returns the leaf range of each sibling on the path from a subtree to the root.
 fn siblings(subtree: &Range<u64>, size: u64) -> Vec<Range<u64>> {
     let (mut node, mut found) = (0..size, Vec::new());
     while node != *subtree && node.end - node.start > 1 {
@@ -148,7 +153,7 @@ mod tests {
     fn leaf(index: u64) -> Vec<u8> {
         LEAVES
             .get(usize::try_from(index).unwrap())
-            .map_or(index.to_be_bytes().into(), |it| it.to_vec())
+            .map_or(index.to_be_bytes().into(), |item| item.to_vec())
     }
 
     fn tree(size: u64) -> Frontier {
@@ -167,11 +172,11 @@ mod tests {
         prover.proof(&tree(size).root()).unwrap()
     }
 
-    /// How each hash begins.
+    /// The test compares the first six bytes of each hash.
     #[test]
-    fn proofs_are_those_published_for_certificate_transparency() {
-        let shown = |prover, size| {
-            Vec::from_iter(proof(prover, size).iter().map(|it| decision::hex(&it[..6]))).join(" ")
+    fn proofs_match_certificate_transparency_vectors() {
+        let prefixes = |prover, size| {
+            Vec::from_iter(proof(prover, size).iter().map(|item| decision::hex(&item[..6]))).join(" ")
         };
         for (index, size, hashes) in [
             (0, 1, ""),
@@ -182,7 +187,7 @@ mod tests {
             (0, 8, "96a296d224f2 5f083f0a1a33 6b47aaf29ee3"),
             (5, 8, "bc1a0643b12e ca854ea128ed d37ee418976d"),
         ] {
-            assert_eq!(shown(Prover::inclusion(index, size), size), hashes);
+            assert_eq!(prefixes(Prover::inclusion(index, size), size), hashes);
         }
         for (old, size, hashes) in [
             (1, 1, ""),
@@ -190,13 +195,13 @@ mod tests {
             (2, 5, "5f083f0a1a33 bc1a0643b12e"),
             (6, 8, "0ebc5d3437fb ca854ea128ed d37ee418976d"),
         ] {
-            assert_eq!(shown(Prover::consistency(old, size, tree(0)), size), hashes);
+            assert_eq!(prefixes(Prover::consistency(old, size, tree(0)), size), hashes);
         }
     }
 
     #[test]
-    fn proofs_have_the_nodes_of_the_example_in_rfc_6962_and_c2sp() {
-        let nodes = |prover: Prover| format!("{:?}", Vec::from_iter(prover.parts.iter().map(|it| &it.0)));
+    fn proof_nodes_match_the_rfc_6962_example() {
+        let nodes = |prover: Prover| format!("{:?}", Vec::from_iter(prover.parts.iter().map(|item| &item.0)));
         assert_eq!(
             [0, 3, 4, 6].map(|index| nodes(Prover::inclusion(index, 7))),
             [
@@ -212,25 +217,25 @@ mod tests {
         );
     }
 
-    fn holds_alone(proof: &[Hash], holds: impl Fn(&[Hash]) -> bool) {
-        assert!(holds(proof) && !holds(&[proof, &[[0; 32]]].concat()));
+    fn assert_only_exact_proof_verifies(proof: &[Hash], verifies: impl Fn(&[Hash]) -> bool) {
+        assert!(verifies(proof) && !verifies(&[proof, &[[0; 32]]].concat()));
         for at in 0..proof.len() {
             let mut changed = proof.to_vec();
             changed[at][0] ^= 1;
-            assert!(!holds(&changed) && !holds(&proof[..at]));
+            assert!(!verifies(&changed) && !verifies(&proof[..at]));
         }
     }
 
     #[test]
-    fn each_proof_holds_and_nothing_near_it() {
+    fn proofs_verify_and_modified_proofs_fail() {
         for (old, size) in (1..=19).flat_map(|size| (1..=size).map(move |old| (old, size))) {
             let (new, last) = (head(size), leaf(old - 1));
             let path = proof(Prover::inclusion(old - 1, size), size);
-            holds_alone(&path, |path| includes(new, old - 1, &last, path));
+            assert_only_exact_proof_verifies(&path, |path| includes(new, old - 1, &last, path));
             assert!(!includes(new, old, &last, &path) && !includes(new, old - 1, b"other", &path));
 
             let path = proof(Prover::consistency(old, size, tree(0)), size);
-            holds_alone(&path, |path| extends(new, head(old), path));
+            assert_only_exact_proof_verifies(&path, |path| extends(new, head(old), path));
             assert!(!extends(new, (old, [0; 32]), &path) && !extends((size, [0; 32]), head(old), &path));
             assert_eq!(extends(head(old), new, &[]), old == size);
             assert!(!extends((u64::MAX, new.1), (u64::MAX - old, new.1), &path));
@@ -238,11 +243,11 @@ mod tests {
                 assert_eq!(proof(Prover::consistency(old, size, tree(known)), size), path);
             }
         }
-        holds_alone(&[], |path| extends(head(3), head(0), path));
+        assert_only_exact_proof_verifies(&[], |path| extends(head(3), head(0), path));
     }
 
     #[test]
-    fn a_tree_goes_back_by_whole_subtrees() {
+    fn back_to_drops_complete_subtrees() {
         for (size, kept) in [(23, 22), (22, 22), (21, 20), (19, 16), (16, 16), (15, 0)] {
             assert_eq!(tree(22).back_to(size), tree(kept));
         }

@@ -1,5 +1,5 @@
-use super::Declined::{Has, Inconsistent, Malformed, OtherChain, Unsigned};
-use super::{Declined, Inclusion, Witness, request};
+use super::WitnessError::{SizeMismatch, Inconsistent, Malformed, OtherChain, Unsigned};
+use super::{WitnessError, Inclusion, Witness, request};
 use crate::transparency::merkle::Prover;
 use crate::{ChainHead, Checkpoint, Entry, Frontier, KeyRing, Kind, Signer, WitnessKey, link};
 
@@ -7,11 +7,11 @@ fn signer(number: u8) -> Signer {
     Signer::from_seed(&[number; 32])
 }
 
-/// Of a chain with an entry for each letter, signed by these keys.
-fn ask(old: u64, entries: &str, keys: &[u8]) -> String {
+/// Builds a request for a chain with one entry per character of `entries`, signed by `keys`.
+fn build_request(old: u64, entries: &str, keys: &[u8]) -> String {
     let size = entries.len().try_into().unwrap();
     let mut prover = Prover::consistency(old, size, Frontier::default());
-    entries.bytes().for_each(|letter| prover.push(&[letter]));
+    entries.bytes().for_each(|byte| prover.push(&[byte]));
     let mut checkpoint = Checkpoint::new("c", size, prover.tree().root(), [0; 32]).unwrap();
     checkpoint.signatures = keys
         .iter()
@@ -20,8 +20,9 @@ fn ask(old: u64, entries: &str, keys: &[u8]) -> String {
     request(old, &prover.proof(&checkpoint.root).unwrap(), &checkpoint)
 }
 
-/// Wants two nodes. Keys 2 and 3 are one node's, 4 is retired.
-fn add(latest: Option<&Checkpoint>, request: &str) -> Result<Checkpoint, Declined> {
+/// Sends a request to a witness that requires two nodes. Keys 2 and 3 belong to the same node, and
+/// key 4 is retired.
+fn add(latest: Option<&Checkpoint>, request: &str) -> Result<Checkpoint, WitnessError> {
     let mut keys = KeyRing::default();
     for (key, node) in [(1, "a"), (2, "b"), (3, "b"), (4, "c")] {
         keys.trust(signer(key).public(), node).unwrap();
@@ -38,48 +39,48 @@ fn add(latest: Option<&Checkpoint>, request: &str) -> Result<Checkpoint, Decline
 }
 
 #[test]
-fn a_witness_signs_what_goes_on_and_nothing_else() {
+fn witness_cosigns_only_consistent_checkpoints() {
     let by = &[1, 2];
-    let seen = add(None, &ask(0, "abc", by)).unwrap();
-    let good = ask(3, "abcde", by);
+    let seen = add(None, &build_request(0, "abc", by)).unwrap();
+    let good = build_request(3, "abcde", by);
     let padded = |hashes| request(3, &vec![[0; 32]; hashes], &seen);
     let mut other_head = Checkpoint::new("c", 3, seen.root, [1; 32]).unwrap();
     by.iter().for_each(|key| other_head.sign(&signer(*key)));
-    for (what, request, answer) in [
-        ("it goes on", good.clone(), Ok(5)),
-        ("the same again", ask(3, "abc", by), Ok(3)),
-        ("a fork", ask(3, "abXde", by), Err(Inconsistent)),
-        ("a fork as long", ask(3, "abX", by), Err(Inconsistent)),
+    for (case, request, expected) in [
+        ("an extension", good.clone(), Ok(5)),
+        ("the same checkpoint", build_request(3, "abc", by), Ok(3)),
+        ("a fork", build_request(3, "abXde", by), Err(Inconsistent)),
+        ("a fork of equal size", build_request(3, "abX", by), Err(Inconsistent)),
         ("another head", request(3, &[], &other_head), Err(Inconsistent)),
-        ("a fork, from before it", ask(2, "abXde", by), Err(Has(3))),
-        ("a fork, from nothing", ask(0, "Xbcde", by), Err(Has(3))),
-        ("a rollback", ask(2, "ab", by), Err(Has(3))),
-        ("a rollback, from here", ask(3, "ab", by), Err(Malformed)),
-        ("one key twice", ask(3, "abcd", &[1, 1]), Err(Unsigned)),
-        ("one node twice", ask(3, "abcd", &[2, 3]), Err(Unsigned)),
-        ("a retired key", ask(3, "abcd", &[1, 4]), Err(Unsigned)),
-        ("a stranger", ask(3, "abcd", &[1, 5]), Err(Unsigned)),
+        ("a fork from an earlier size", build_request(2, "abXde", by), Err(SizeMismatch(3))),
+        ("a fork from size zero", build_request(0, "Xbcde", by), Err(SizeMismatch(3))),
+        ("a rollback", build_request(2, "ab", by), Err(SizeMismatch(3))),
+        ("a rollback from the current size", build_request(3, "ab", by), Err(Malformed)),
+        ("one key twice", build_request(3, "abcd", &[1, 1]), Err(Unsigned)),
+        ("one node twice", build_request(3, "abcd", &[2, 3]), Err(Unsigned)),
+        ("a retired key", build_request(3, "abcd", &[1, 4]), Err(Unsigned)),
+        ("an unknown key", build_request(3, "abcd", &[1, 5]), Err(Unsigned)),
         ("changed", good.replace("\n5\n", "\n6\n"), Err(Unsigned)),
         ("another log", good.replace("haltgate/", "x/"), Err(OtherChain)),
         ("a leading zero", good.replace("old ", "old 0"), Err(Malformed)),
-        ("hashes to spare", padded(63), Err(Inconsistent)),
-        ("too many", padded(64), Err(Malformed)),
+        ("surplus hashes", padded(63), Err(Inconsistent)),
+        ("too many hashes", padded(64), Err(Malformed)),
     ] {
-        assert_eq!(add(Some(&seen), &request).map(|it| it.size), answer, "{what}");
+        assert_eq!(add(Some(&seen), &request).map(|cosigned| cosigned.size), expected, "{case}");
     }
 }
 
 #[test]
-fn lines_of_strangers_do_not_crowd_a_witness_out() {
-    let crowd = Vec::from_iter(1..=64);
+fn unknown_signatures_do_not_displace_the_cosignature() {
+    let many_keys = Vec::from_iter(1..=64);
     assert_eq!(
-        add(None, &ask(0, "a", &crowd)).unwrap(),
-        add(None, &ask(0, "a", &[1, 2])).unwrap()
+        add(None, &build_request(0, "a", &many_keys)).unwrap(),
+        add(None, &build_request(0, "a", &[1, 2])).unwrap()
     );
 }
 
 #[test]
-fn a_proof_has_its_golden_text_and_shows_one_entry() {
+fn inclusion_proof_matches_golden_text_and_proves_one_entry() {
     let blank = Entry::blank(Kind::Genesis, decision::Timestamp::from_nanos(1));
     let first = link(&ChainHead::empty("c"), blank);
     let mut prover = Prover::inclusion(0, 2);
@@ -100,8 +101,8 @@ fn a_proof_has_its_golden_text_and_shows_one_entry() {
             checkpoint.to_note()
         );
         assert_eq!(proof.to_string(), text);
-        assert!(proof.shows(&first.entry));
-        assert!(!proof.shows(&Entry {
+        assert!(proof.proves(&first.entry));
+        assert!(!proof.proves(&Entry {
             call_number: 1,
             ..first.entry.clone()
         }));

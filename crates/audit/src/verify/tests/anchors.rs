@@ -1,8 +1,8 @@
-//! What vouches for a chain from outside it, and how far.
+//! Tests of how much of a chain each kind of trust anchor authenticates.
 
 use std::collections::BTreeMap;
 
-use super::{a, b, checkpoint_of};
+use super::{a, b, checkpoint_for};
 use crate::canonical;
 use crate::chain::{ChainHead, link};
 use crate::crypto::keyring::{KeyChange, KeyRing};
@@ -17,11 +17,12 @@ use decision::value::time::Timestamp;
 const CHAIN: &str = "chain-1";
 
 fn chain(keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (Vec<Entry>, Vec<Seal>) {
-    chain_of(CHAIN, keys, ranges)
+    chain_with_id(CHAIN, keys, ranges)
 }
 
-/// Entries 1 to 12 as a cluster makes them: 2 registers the first key, 3 the second. Each range is sealed by one of them.
-fn chain_of(name: &str, keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (Vec<Entry>, Vec<Seal>) {
+/// Builds 12 entries as a cluster would. Entries 2 and 3 register the two keys. Each item of
+/// `ranges` gives the last entry of a seal and its signer.
+fn chain_with_id(name: &str, keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (Vec<Entry>, Vec<Seal>) {
     let mut head = ChainHead::empty(name);
     let mut entries = Vec::new();
     for sequence in 1..=12_u64 {
@@ -49,22 +50,22 @@ fn chain_of(name: &str, keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (Vec
 }
 
 #[derive(Default)]
-struct Known {
+struct Anchors {
     keys: Vec<Signer>,
     genesis: Option<[u8; 32]>,
     checkpoint: Option<Checkpoint>,
 }
 
-fn verify((entries, seals): &(Vec<Entry>, Vec<Seal>), known: Known) -> Result<Verified, ChainError> {
+fn verify((entries, seals): &(Vec<Entry>, Vec<Seal>), anchors: Anchors) -> Result<Verified, ChainError> {
     let mut ring = KeyRing::default();
-    for key in known.keys {
+    for key in anchors.keys {
         ring.trust(key.public(), "given").unwrap();
     }
     let mut verifier = Verifier::new(Start::Genesis, ring);
-    if let Some(genesis) = known.genesis {
+    if let Some(genesis) = anchors.genesis {
         verifier = verifier.pinned(genesis);
     }
-    if let Some(checkpoint) = known.checkpoint {
+    if let Some(checkpoint) = anchors.checkpoint {
         verifier = verifier.against(checkpoint);
     }
     for entry in entries {
@@ -77,14 +78,14 @@ fn verify((entries, seals): &(Vec<Entry>, Vec<Seal>), known: Known) -> Result<Ve
 }
 
 #[test]
-fn a_chain_by_itself_is_whole_and_nobody_vouches_for_it() {
+fn chain_without_anchors_is_consistent_but_not_authenticated() {
     let verified = verify(
         &chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]),
-        Known::default(),
+        Anchors::default(),
     )
     .unwrap();
-    assert_eq!((verified.vouched.to, verified.vouched.by.len()), (0, 0));
-    // The keys are those that the chain registers, each with its place.
+    assert_eq!((verified.anchored.to, verified.anchored.by.len()), (0, 0));
+    // The ring contains the keys that the chain registers, each with its sequence number.
     let registered: Vec<_> = verified
         .ring
         .iter()
@@ -96,26 +97,26 @@ fn a_chain_by_itself_is_whole_and_nobody_vouches_for_it() {
 }
 
 #[test]
-fn the_first_key_may_seal_before_it_is_registered_and_no_other_may() {
-    // A busy cluster has made hundreds of entries when its first key is registered.
+fn only_the_first_key_may_seal_before_its_registration() {
+    // A busy cluster can write hundreds of entries before its first key is registered.
     let early = chain([&a(), &b()], &[(1, &a()), (12, &a())]);
-    assert_eq!(verify(&early, Known::default()).unwrap().entries, 12);
+    assert_eq!(verify(&early, Anchors::default()).unwrap().entries, 12);
     let second = chain([&a(), &b()], &[(2, &a()), (12, &b())]);
-    let what = Error::UnknownKey {
+    let cause = Error::UnknownKey {
         key_id: b().key_id().to_owned(),
     };
     assert_eq!(
-        verify(&second, Known::default()),
-        Err(ChainError { sequence: 3, what })
+        verify(&second, Anchors::default()),
+        Err(ChainError { sequence: 3, cause })
     );
 }
 
 #[test]
-fn what_is_given_vouches_for_all_that_its_keys_seal() {
-    let whole = chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]);
+fn anchors_authenticate_the_entries_that_their_keys_seal() {
+    let full = chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]);
     let key = |signer: Signer| TrustAnchor::Key(signer.key_id().to_owned());
-    let genesis = Some(canonical::hash(&whole.0[0]));
-    let of = |size: usize| Some(checkpoint_of(&whole.0[..size], &a()));
+    let genesis = Some(canonical::hash(&full.0[0]));
+    let checkpoint_at = |size: usize| Some(checkpoint_for(&full.0[..size], &a()));
     let rows = [
         (
             "the key that sealed last",
@@ -125,17 +126,18 @@ fn what_is_given_vouches_for_all_that_its_keys_seal() {
             12,
             vec![(key(a()), 12)],
         ),
-        // b has sealed the entry that registers a.
+        // Key b sealed entries after the one that registers key a, so it authenticates key a too.
         ("the other one", vec![b()], None, None, 12, vec![(key(b()), 8)]),
         (
-            "a stranger's",
+            "an unrelated key",
             vec![Signer::from_seed(&[9; 32])],
             None,
             None,
             0,
             vec![],
         ),
-        // A chain of an earlier release, which is named after no key: whoever knows its first entry can go on from it.
+        // This chain ID is not derived from a key, so anyone who knows the first entry can extend
+        // it.
         (
             "genesis",
             vec![],
@@ -148,58 +150,58 @@ fn what_is_given_vouches_for_all_that_its_keys_seal() {
             "a checkpoint",
             vec![],
             None,
-            of(4),
+            checkpoint_at(4),
             12,
             vec![(TrustAnchor::Checkpoint(4), 4)],
         ),
         (
-            "one before any key",
+            "a checkpoint before any key registration",
             vec![],
             None,
-            of(1),
+            checkpoint_at(1),
             1,
             vec![(TrustAnchor::Checkpoint(1), 1)],
         ),
     ];
     for (name, keys, genesis, checkpoint, to, by) in rows {
-        let known = Known {
+        let anchors = Anchors {
             keys,
             genesis,
             checkpoint,
         };
-        let vouched = verify(&whole, known).unwrap().vouched;
-        assert_eq!((vouched.to, vouched.by), (to, BTreeMap::from_iter(by)), "{name}");
+        let anchored = verify(&full, anchors).unwrap().anchored;
+        assert_eq!((anchored.to, anchored.by), (to, BTreeMap::from_iter(by)), "{name}");
     }
 }
 
 #[test]
-fn a_forgery_with_own_keys_is_broken_or_not_vouched_for() {
+fn forgery_with_new_keys_is_rejected_or_not_authenticated() {
     let honest = chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]);
     let (c, d) = (Signer::from_seed(&[0xc; 32]), Signer::from_seed(&[0xd; 32]));
     let forged = chain([&c, &d], &[(4, &c), (12, &d)]);
-    // Whole, and with a key of the honest chain at hand: it seals nothing here.
-    let given = Known {
+    // The forgery is consistent, but the trusted key has sealed none of it.
+    let trusted = Anchors {
         keys: vec![a()],
-        ..Known::default()
+        ..Anchors::default()
     };
-    assert_eq!(verify(&forged, given).unwrap().vouched.to, 0);
-    // The same genesis entry, which is no secret.
-    let pinned = Known {
+    assert_eq!(verify(&forged, trusted).unwrap().anchored.to, 0);
+    // The forgery has the same genesis entry, which is public.
+    let pinned = Anchors {
         genesis: Some(canonical::hash(&honest.0[0])),
-        ..Known::default()
+        ..Anchors::default()
     };
-    assert_eq!(verify(&forged, pinned).unwrap().vouched.to, 1);
-    let other = Known {
+    assert_eq!(verify(&forged, pinned).unwrap().anchored.to, 1);
+    let other = Anchors {
         genesis: Some([7; 32]),
-        ..Known::default()
+        ..Anchors::default()
     };
-    let refused = Err(ChainError {
+    let expected = Err(ChainError {
         sequence: 1,
-        what: Error::OtherGenesis,
+        cause: Error::OtherGenesis,
     });
-    assert_eq!(verify(&forged, other), refused);
+    assert_eq!(verify(&forged, other), expected);
 
-    // Rewritten behind a checkpoint: the forger's key is registered and sealed by itself alone.
+    // The chain is rewritten after a checkpoint, and the forger's key seals its own registration.
     let mut entries = honest.0[..8].to_vec();
     let mut head = ChainHead {
         chain_id: CHAIN.to_owned(),
@@ -216,40 +218,41 @@ fn a_forgery_with_own_keys_is_broken_or_not_vouched_for() {
         entries.push(linked.entry);
         head = linked.head;
     }
-    let checkpoint = || Known {
-        checkpoint: Some(checkpoint_of(&honest.0[..8], &a())),
-        ..Known::default()
+    let checkpoint = || Anchors {
+        checkpoint: Some(checkpoint_for(&honest.0[..8], &a())),
+        ..Anchors::default()
     };
     let mut seals = honest.1[..2].to_vec();
     seals.push(seal(&c, &entries[8..]).unwrap());
-    let what = Error::UnknownKey {
+    let cause = Error::UnknownKey {
         key_id: c.key_id().to_owned(),
     };
-    let refused = Err(ChainError { sequence: 9, what });
-    assert_eq!(verify(&(entries.clone(), seals), checkpoint()), refused);
-    // Or all of it sealed anew: then the checkpoint speaks for its own entries, and nothing for the rest.
-    let anew = vec![seal(&c, &entries).unwrap()];
-    assert_eq!(verify(&(entries, anew), checkpoint()).unwrap().vouched.to, 8);
+    let expected = Err(ChainError { sequence: 9, cause });
+    assert_eq!(verify(&(entries.clone(), seals), checkpoint()), expected);
+    // If the forger seals the whole chain again, only the entries up to the checkpoint are
+    // authenticated.
+    let resealed = vec![seal(&c, &entries).unwrap()];
+    assert_eq!(verify(&(entries, resealed), checkpoint()).unwrap().anchored.to, 8);
 }
 
 #[test]
-fn who_knows_a_chains_name_or_first_entry_knows_its_founders_key() {
-    let (founder, forger) = (a(), Signer::from_seed(&[0xc; 32]));
-    let name = chain_id(&[7; 8], &founder.public());
-    let honest = chain_of(
+fn genesis_hash_authenticates_the_bootstrap_key() {
+    let (bootstrap_key, forger) = (a(), Signer::from_seed(&[0xc; 32]));
+    let name = chain_id(&[7; 8], &bootstrap_key.public());
+    let honest = chain_with_id(
         &name,
-        [&founder, &b()],
-        &[(4, &founder), (8, &b()), (12, &founder)],
+        [&bootstrap_key, &b()],
+        &[(4, &bootstrap_key), (8, &b()), (12, &bootstrap_key)],
     );
-    let forged = chain_of(&name, [&forger, &b()], &[(4, &forger), (12, &forger)]);
-    // The same first entry in both.
+    let forged = chain_with_id(&name, [&forger, &b()], &[(4, &forger), (12, &forger)]);
+    // Both chains have the same first entry.
     let genesis = Some(canonical::hash(&honest.0[0]));
     assert_eq!(genesis, Some(canonical::hash(&forged.0[0])));
     for (chain, to) in [(&honest, 12), (&forged, 1)] {
-        let known = Known {
+        let anchors = Anchors {
             genesis,
-            ..Known::default()
+            ..Anchors::default()
         };
-        assert_eq!(verify(chain, known).unwrap().vouched.to, to);
+        assert_eq!(verify(chain, anchors).unwrap().anchored.to, to);
     }
 }

@@ -1,4 +1,4 @@
-//! Every field of an entry, and a way to change it: the rows of the tampering tests.
+//! A mutation for every field of an entry, for use in the tampering tests.
 
 use decision::value::money::NanoUsd;
 use decision::value::time::Timestamp;

@@ -1,5 +1,9 @@
-//! The caller decides on the state it has of its session, and one transaction writes state, nonce and record, unless the state
-//! is another by now. Without the organization's account, which all calls would have to write: etcd does less than Haltgate here.
+//! The etcd baseline, which uses optimistic concurrency control.
+//!
+//! The client decides a call from its cached session state. One transaction then writes the new
+//! state, the nonce and an audit record, provided that the state has not changed. There is no
+//! organization account, because every call would conflict on it, so etcd does less work than
+//! Haltgate here.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -12,13 +16,16 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic_prost::ProstCodec;
 use workload::{Call, Decider, Pool, Verdict};
 
-/// 1,000,000 USD, in micro-USD, and what a call costs.
-const LIMIT: u64 = 1_000_000_000_000;
-const COST: u64 = 1_000;
-/// Operations that etcd takes in one transaction.
-const AT_ONCE: usize = 100;
+use crate::Error;
 
-/// A session, as it rests in etcd.
+/// Each session's budget of 1,000,000 USD, in micro-USD.
+const LIMIT: u64 = 1_000_000_000_000;
+/// The cost of a call, in micro-USD.
+const COST: u64 = 1_000;
+/// The number of operations per setup transaction, which must be within etcd's limit.
+const TRANSACTION_OPS_MAX: usize = 100;
+
+/// The state of a session as it is stored in etcd.
 #[derive(Clone, PartialEq, Message)]
 struct Session {
     #[prost(bool, tag = "1")]
@@ -31,14 +38,14 @@ struct Session {
     repeats: u32,
     #[prost(uint64, tag = "5")]
     records: u64,
-    /// Hash of its last record.
+    /// The hash of the session's last audit record.
     #[prost(bytes = "vec", tag = "6")]
     head: Vec<u8>,
 }
 
 pub struct Caller {
     channel: Channel,
-    /// With the revision that each was written at.
+    /// The cached sessions, each with the revision at which it was written.
     sessions: HashMap<String, (Session, i64)>,
 }
 
@@ -52,7 +59,9 @@ impl Caller {
 }
 
 impl Decider for Caller {
-    async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, String> {
+    type Error = Error;
+
+    async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, Error> {
         let key = format!("s/{:?}-{}", call.pool, call.session);
         let nonce = format!("n/{:?}-{}/{}", call.pool, call.session, call.nonce);
         let digest = Digest::sha256(call.params.as_bytes());
@@ -89,13 +98,13 @@ impl Decider for Caller {
                 head: Digest::sha256(record.as_bytes()).as_bytes().to_vec(),
                 ..session
             };
-            let mut when = vec![Compare::of(&key, Target::ModRevision(revision))];
+            let mut when = vec![Compare::equal(&key, Target::ModRevision(revision))];
             let mut then = vec![put(&format!("a/{key}/{:012}", next.records), record.into())];
             if allows {
                 next.spent += COST;
                 next.last = digest.as_bytes().to_vec();
                 next.repeats = repeats;
-                when.push(Compare::of(&nonce, Target::CreateRevision(0)));
+                when.push(Compare::equal(&nonce, Target::CreateRevision(0)));
                 then.push(put(&nonce, Vec::new()));
             }
             then.push(put(&key, next.encode_to_vec()));
@@ -104,41 +113,41 @@ impl Decider for Caller {
                 then,
                 otherwise: vec![range(&nonce)],
             };
-            let answer = transact(&self.channel, transaction).await?;
-            if answer.succeeded {
-                let revision = answer.header.map_or(0, |header| header.revision);
+            let response = transact(&self.channel, transaction).await?;
+            if response.succeeded {
+                let revision = response.header.map_or(0, |header| header.revision);
                 self.sessions.insert(key, (next, revision));
                 let reason = reason.to_owned();
                 return Ok(Some(Verdict { allows, reason }));
             }
-            // Somebody else wrote the session, or the nonce is there.
-            is_repeated = answer.found().is_some();
+            // Another connection modified the session, or the nonce already exists.
+            is_repeated = response.found().is_some();
             self.sessions.remove(&key);
         }
     }
 }
 
-pub async fn connect(endpoint: &str, certificates: &Path) -> Result<Channel, String> {
-    let read =
-        |name: &str| std::fs::read(certificates.join(name)).map_err(|error| format!("{name}: {error}"));
+pub async fn connect(endpoint: &str, certificates: &Path) -> Result<Channel, Error> {
+    let read = |name: &str| {
+        let with_name = |error: std::io::Error| std::io::Error::other(format!("{name}: {error}"));
+        std::fs::read(certificates.join(name)).map_err(with_name)
+    };
     let tls = ClientTlsConfig::new()
         .domain_name("localhost")
         .ca_certificate(Certificate::from_pem(read("ca.pem")?))
         .identity(Identity::from_pem(read("client.pem")?, read("client.key")?));
-    let endpoint = Endpoint::from_shared(endpoint.to_owned()).and_then(|endpoint| endpoint.tls_config(tls));
-    let connecting = endpoint.map_err(|error| error.to_string())?;
-    connecting.connect().await.map_err(|error| format!("{error:?}"))
+    Ok(Endpoint::from_shared(endpoint.to_owned())?.tls_config(tls)?.connect().await?)
 }
 
-/// Makes the sessions.
-pub async fn prepare(channel: Channel) -> Result<(), String> {
+/// Creates the sessions of every pool.
+pub async fn prepare(channel: Channel) -> Result<(), Error> {
     let mut puts = Vec::new();
     for pool in Pool::ALL {
         for number in 0..pool.sessions() {
             let session = Session {
                 tripped: pool == Pool::Tripped,
                 spent: if pool == Pool::Exhausted { LIMIT } else { 0 },
-                // One that says nothing would rest as nothing.
+                // A session with only default values would be encoded as an empty value.
                 records: 1,
                 ..Session::default()
             };
@@ -148,9 +157,9 @@ pub async fn prepare(channel: Channel) -> Result<(), String> {
             }
         }
     }
-    for some in puts.chunks(AT_ONCE) {
+    for batch in puts.chunks(TRANSACTION_OPS_MAX) {
         let transaction = Transaction {
-            then: some.to_vec(),
+            then: batch.to_vec(),
             ..Transaction::default()
         };
         transact(&channel, transaction).await?;
@@ -158,29 +167,27 @@ pub async fn prepare(channel: Channel) -> Result<(), String> {
     Ok(())
 }
 
-async fn read(channel: &Channel, key: &str) -> Result<(Session, i64), String> {
+async fn read(channel: &Channel, key: &str) -> Result<(Session, i64), Error> {
     let reading = Transaction {
         then: vec![range(key)],
         ..Transaction::default()
     };
-    let answer = transact(channel, reading).await?;
-    let found = answer.found().ok_or_else(|| format!("there is no {key}"))?;
-    let session = Session::decode(found.value.as_slice()).map_err(|error| error.to_string())?;
+    let response = transact(channel, reading).await?;
+    let invalid = || Error::Response(format!("session {key} is missing or corrupt"));
+    let found = response.found().ok_or_else(invalid)?;
+    let session = Session::decode(found.value.as_slice()).map_err(|_| invalid())?;
     Ok((session, found.mod_revision))
 }
 
-async fn transact(channel: &Channel, transaction: Transaction) -> Result<Answer, String> {
+async fn transact(channel: &Channel, transaction: Transaction) -> Result<TransactionResponse, Error> {
     let mut grpc = Grpc::new(channel.clone());
-    grpc.ready().await.map_err(|error| error.to_string())?;
+    grpc.ready().await?;
     let path = PathAndQuery::from_static("/etcdserverpb.KV/Txn");
-    let codec = ProstCodec::<Transaction, Answer>::default();
-    let answer = grpc.unary(tonic::Request::new(transaction), path, codec).await;
-    answer
-        .map(tonic::Response::into_inner)
-        .map_err(|status| status.to_string())
+    let codec = ProstCodec::<Transaction, TransactionResponse>::default();
+    Ok(grpc.unary(tonic::Request::new(transaction), path, codec).await?.into_inner())
 }
 
-// What of etcd's protocol is needed (etcdserverpb, API version 3).
+// The subset of etcd's v3 API (package etcdserverpb) that the benchmark needs.
 
 /// `TxnRequest`.
 #[derive(Clone, PartialEq, Message)]
@@ -193,7 +200,7 @@ struct Transaction {
     otherwise: Vec<Operation>,
 }
 
-/// Equality alone, which is 0.
+/// `Compare`. The `result` field is omitted, because its default value 0 means equality.
 #[derive(Clone, PartialEq, Message)]
 struct Compare {
     #[prost(int32, tag = "2")]
@@ -213,7 +220,7 @@ enum Target {
 }
 
 impl Compare {
-    fn of(key: &str, with: Target) -> Self {
+    fn equal(key: &str, with: Target) -> Self {
         Self {
             target: match with {
                 Target::CreateRevision(_) => 1,
@@ -273,7 +280,7 @@ fn put(key: &str, value: Vec<u8>) -> Operation {
 
 /// `TxnResponse`.
 #[derive(Clone, PartialEq, Message)]
-struct Answer {
+struct TransactionResponse {
     #[prost(message, optional, tag = "1")]
     header: Option<Header>,
     #[prost(bool, tag = "2")]
@@ -291,11 +298,11 @@ struct Header {
 #[derive(Clone, PartialEq, Message)]
 struct Response {
     #[prost(message, optional, tag = "1")]
-    range: Option<Found>,
+    range: Option<RangeResponse>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Found {
+struct RangeResponse {
     #[prost(message, repeated, tag = "2")]
     values: Vec<KeyValue>,
 }
@@ -308,8 +315,8 @@ struct KeyValue {
     value: Vec<u8>,
 }
 
-impl Answer {
-    /// What the first range of the transaction found.
+impl TransactionResponse {
+    /// Returns the key-value pair that the transaction's first range request found.
     fn found(&self) -> Option<&KeyValue> {
         self.responses.first()?.range.as_ref()?.values.first()
     }

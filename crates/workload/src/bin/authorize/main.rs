@@ -1,4 +1,6 @@
-//! authorize-v1 on systems of others, each as its documentation has one write it: what Haltgate's figures are compared with.
+//! Runs the `authorize-v1` workload against Redis or etcd, as a baseline for Haltgate's results.
+//!
+//! Each implementation uses the approach that the system's documentation recommends.
 //! `scripts/bench` starts the servers.
 
 mod etcd;
@@ -10,19 +12,23 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
 use tokio::sync::Barrier;
-use workload::{Calls, Decider, Measured, Shared, ask};
+use workload::{Calls, Decider, Measurements, SharedCounters, run_closed_loop};
 
-/// Measures authorize-v1 on a system that runs already, and prints one line of JSON.
+/// Run the authorize-v1 benchmark against a running server and print the results as one line of
+/// JSON.
 #[derive(Debug, Parser)]
 struct Args {
+    /// The number of concurrent connections.
     #[arg(long, global = true, default_value_t = 64)]
     connections: u32,
+    /// The duration of the measurement, in seconds.
     #[arg(long, global = true, default_value_t = 8)]
     seconds: u64,
-    /// Calls before the clock starts.
+    /// The duration of the warm-up before the measurement, in seconds.
     #[arg(long, global = true, default_value_t = 2)]
     warmup_seconds: u64,
-    /// 1, 2, 3 …: the repeat, which changes the calls and their nonces.
+    /// The number of this repetition, starting at 1. Each repetition uses different calls and
+    /// nonces.
     #[arg(long, global = true, default_value_t = 1)]
     repeat: u64,
     #[command(subcommand)]
@@ -31,11 +37,12 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Target {
-    /// One atomic script a call.
+    /// Benchmark Redis, with one atomic Lua script per call.
     Redis { address: String },
-    /// One transaction a call, by callers that keep the state of their sessions.
+    /// Benchmark etcd, with one transaction per call and session state cached in the client.
     Etcd {
-        /// Such as `https://127.0.0.1:2379`; connections take them in turn.
+        /// The server URLs, such as `https://127.0.0.1:2379`. Connections are assigned to them
+        /// round-robin.
         #[arg(required = true)]
         endpoints: Vec<String>,
         /// A directory with `ca.pem`, `client.pem` and `client.key`.
@@ -44,6 +51,19 @@ enum Target {
     },
 }
 
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("cannot connect: {0:?}")]
+    Transport(#[from] tonic::transport::Error),
+    #[error(transparent)]
+    Rpc(#[from] tonic::Status),
+    #[error("unexpected response from the server: {0:?}")]
+    Response(String),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 #[tokio::main]
 async fn main() -> std::process::ExitCode {
     let args = Args::parse();
@@ -54,25 +74,25 @@ async fn main() -> std::process::ExitCode {
             certificates,
         } => etcd(&args, endpoints, certificates).await,
     };
-    let (counts, figures) = match measured {
+    let (is_valid, summary) = match measured {
         Ok(measured) => (
-            measured.counts(),
-            measured.figures(Duration::from_secs(args.seconds)),
+            measured.is_valid(),
+            measured.summary(Duration::from_secs(args.seconds)),
         ),
-        Err(why) => {
-            eprintln!("{why}");
+        Err(error) => {
+            eprintln!("error: {error}");
             return std::process::ExitCode::FAILURE;
         }
     };
-    println!("{}", serde_json::Value::Object(figures));
-    if counts {
+    println!("{}", serde_json::Value::Object(summary));
+    if is_valid {
         std::process::ExitCode::SUCCESS
     } else {
         std::process::ExitCode::FAILURE
     }
 }
 
-async fn redis(args: &Args, address: &str) -> Result<Measured, String> {
+async fn redis(args: &Args, address: &str) -> Result<Measurements, Error> {
     redis::prepare(address).await?;
     let mut deciders = Vec::new();
     for _ in 0..args.connections {
@@ -81,7 +101,7 @@ async fn redis(args: &Args, address: &str) -> Result<Measured, String> {
     run(args, deciders).await
 }
 
-async fn etcd(args: &Args, endpoints: &[String], certificates: &std::path::Path) -> Result<Measured, String> {
+async fn etcd(args: &Args, endpoints: &[String], certificates: &std::path::Path) -> Result<Measurements, Error> {
     let mut channels = Vec::new();
     for endpoint in endpoints {
         channels.push(etcd::connect(endpoint, certificates).await?);
@@ -90,37 +110,32 @@ async fn etcd(args: &Args, endpoints: &[String], certificates: &std::path::Path)
         etcd::prepare(first.clone()).await?;
     }
     let mut deciders = Vec::new();
-    for endpoint in endpoints
-        .iter()
-        .cycle()
-        .zip(0..args.connections)
-        .map(|(endpoint, _)| endpoint)
-    {
+    for (endpoint, _) in endpoints.iter().cycle().zip(0..args.connections) {
         deciders.push(etcd::Caller::new(etcd::connect(endpoint, certificates).await?));
     }
     run(args, deciders).await
 }
 
-async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Measured, String> {
-    let shared = Arc::new(Shared::default());
+async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Measurements, Error> {
+    let shared = Arc::new(SharedCounters::default());
     let barrier = Arc::new(Barrier::new(deciders.len()));
     let (warmup, window) = (
         Duration::from_secs(args.warmup_seconds),
         Duration::from_secs(args.seconds),
     );
     let connections = u64::from(args.connections);
-    let asking = (0..connections).zip(deciders).map(|(number, mut decider)| {
+    let tasks = (0..connections).zip(deciders).map(|(number, mut decider)| {
         let mut calls = Calls::new(number, connections, args.repeat, false, Arc::clone(&shared));
         let barrier = Arc::clone(&barrier);
         tokio::spawn(async move {
             barrier.wait().await;
             let start = Instant::now() + warmup;
-            ask(&mut decider, &mut calls, start, start + window).await
+            run_closed_loop(&mut decider, &mut calls, start, start + window).await
         })
     });
-    let mut all = Measured::default();
-    for asking in asking.collect::<Vec<_>>() {
-        all.add(asking.await.map_err(|error| error.to_string())?);
+    let mut all = Measurements::default();
+    for task in tasks.collect::<Vec<_>>() {
+        all.merge(task.await?);
     }
     Ok(all)
 }

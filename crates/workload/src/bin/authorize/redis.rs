@@ -1,4 +1,5 @@
-//! One script decides, charges and records, all in one atomic step of one thread.
+//! The Redis baseline. One Lua script atomically decides a call, charges the budget and appends an
+//! audit record.
 
 use std::collections::VecDeque;
 
@@ -7,8 +8,13 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use workload::{Call, Decider, Pool, Verdict};
 
-/// KEYS: session, its nonces, the audit stream, the head of its chain, the organization.
-/// ARGV: nonce, digest of the parameters, cost in micro-USD, what the record says beside that.
+use crate::Error;
+
+/// The decision script.
+///
+/// `KEYS` are the session, its nonces, the audit stream, the head of the audit chain and the
+/// organization. `ARGV` are the nonce, the parameter digest, the cost in micro-USD and the
+/// remaining text of the audit record.
 const DECIDE: &str = r"
 local s = redis.call('HMGET', KEYS[1], 'tripped', 'spent', 'limit', 'last', 'repeats')
 local o = redis.call('HMGET', KEYS[5], 'spent', 'limit')
@@ -32,11 +38,11 @@ redis.call('SET', KEYS[4], redis.sha1hex(record))
 return why
 ";
 
-/// 1,000,000 USD, in micro-USD.
+/// Each session's budget of 1,000,000 USD, in micro-USD.
 const LIMIT: u64 = 1_000_000_000_000;
 const ORGANIZATION: &str = "organization";
-/// Commands that wait for their answers while the sessions are made.
-const AHEAD: usize = 500;
+/// The number of commands to pipeline while creating the sessions.
+const PIPELINE_DEPTH: usize = 500;
 
 pub struct Connection {
     stream: BufReader<TcpStream>,
@@ -44,56 +50,51 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub async fn open(address: &str) -> Result<Self, String> {
-        let stream = TcpStream::connect(address)
-            .await
-            .map_err(|error| error.to_string())?;
-        stream.set_nodelay(true).map_err(|error| error.to_string())?;
+    pub async fn open(address: &str) -> Result<Self, Error> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
         let mut connection = Self {
             stream: BufReader::new(stream),
             script: String::new(),
         };
         connection.send(&["SCRIPT", "LOAD", DECIDE]).await?;
-        connection.script = connection.answer().await?;
+        connection.script = connection.read_reply().await?;
         Ok(connection)
     }
 
-    async fn send(&mut self, command: &[&str]) -> Result<(), String> {
+    async fn send(&mut self, command: &[&str]) -> Result<(), Error> {
         let mut text = format!("*{}\r\n", command.len());
-        for word in command {
-            text += &format!("${}\r\n{word}\r\n", word.len());
+        for argument in command {
+            text += &format!("${}\r\n{argument}\r\n", argument.len());
         }
-        let sent = self.stream.get_mut().write_all(text.as_bytes()).await;
-        sent.map_err(|error| error.to_string())
+        Ok(self.stream.get_mut().write_all(text.as_bytes()).await?)
     }
 
-    /// A text or a number; nothing here answers with a list.
-    async fn answer(&mut self) -> Result<String, String> {
+    /// Reads a string or integer reply. None of the commands used here returns an array.
+    async fn read_reply(&mut self) -> Result<String, Error> {
         let mut line = String::new();
-        let read = self.stream.read_line(&mut line).await;
-        read.map_err(|error| error.to_string())?;
-        let (kind, rest) = line.trim_end().split_at_checked(1).ok_or("the server hung up")?;
-        if kind != "$" {
-            return match kind {
-                "-" => Err(rest.to_owned()),
-                _ => Ok(rest.to_owned()),
-            };
-        }
-        let length: usize = rest.parse().map_err(|_| format!("no text: {rest}"))?;
+        self.stream.read_line(&mut line).await?;
+        let unexpected = || Error::Response(line.clone());
+        let length: usize = match line.trim_end().split_at_checked(1) {
+            None | Some(("-", _)) => return Err(unexpected()),
+            Some(("$", length)) => length.parse().map_err(|_| unexpected())?,
+            Some((_, value)) => return Ok(value.to_owned()),
+        };
         let mut text = vec![0; length.saturating_add(2)];
-        let read = self.stream.read_exact(&mut text).await;
-        read.map_err(|error| error.to_string())?;
+        self.stream.read_exact(&mut text).await?;
         text.truncate(length);
-        String::from_utf8(text).map_err(|error| error.to_string())
+        String::from_utf8(text).map_err(|_| unexpected())
     }
 }
 
 impl Decider for Connection {
-    async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, String> {
+    type Error = Error;
+
+    async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, Error> {
         let session = format!("{:?}-{}", call.pool, call.session);
         let (nonces, nonce) = (format!("{session}-nonces"), call.nonce.to_string());
         let digest = Digest::sha256(call.params.as_bytes()).to_string();
-        let about = format!("{session}|{}|{}", call.number, call.tool);
+        let record = format!("{session}|{}|{}", call.number, call.tool);
         let script = self.script.clone();
         self.send(&[
             "EVALSHA",
@@ -107,10 +108,10 @@ impl Decider for Connection {
             &nonce,
             &digest,
             "1000",
-            &about,
+            &record,
         ])
         .await?;
-        let reason = self.answer().await?;
+        let reason = self.read_reply().await?;
         Ok(Some(Verdict {
             allows: reason == "within_thresholds",
             reason,
@@ -118,8 +119,8 @@ impl Decider for Connection {
     }
 }
 
-/// Makes the sessions.
-pub async fn prepare(address: &str) -> Result<(), String> {
+/// Creates the organization and the sessions of every pool.
+pub async fn prepare(address: &str) -> Result<(), Error> {
     let mut connection = Connection::open(address).await?;
     let limit = LIMIT.to_string();
     let all = (LIMIT * 1_000).to_string();
@@ -147,13 +148,13 @@ pub async fn prepare(address: &str) -> Result<(), String> {
         }
     }
     while !commands.is_empty() {
-        let some: Vec<_> = commands.drain(..commands.len().min(AHEAD)).collect();
-        for command in &some {
-            let words: Vec<&str> = command.iter().map(String::as_str).collect();
-            connection.send(&words).await?;
+        let batch: Vec<_> = commands.drain(..commands.len().min(PIPELINE_DEPTH)).collect();
+        for command in &batch {
+            let arguments: Vec<&str> = command.iter().map(String::as_str).collect();
+            connection.send(&arguments).await?;
         }
-        for _ in &some {
-            connection.answer().await?;
+        for _ in &batch {
+            connection.read_reply().await?;
         }
     }
     Ok(())
