@@ -158,7 +158,7 @@ impl Cluster {
 
     /// Sets the binary that a node uses from its next start.
     pub fn set_binary(&mut self, node: usize, binary: &Path) {
-        self.nodes.run_by(node, binary);
+        self.nodes.set_binary(node, binary);
     }
 
     /// Kills a node with SIGKILL.
@@ -180,7 +180,7 @@ impl Cluster {
 
     /// Returns whether a node has been started and has not been stopped through this struct.
     pub fn is_running(&self, node: usize) -> bool {
-        self.nodes.runs(node)
+        self.nodes.is_running(node)
     }
 
     /// Returns whether a node's process has exited.
@@ -487,7 +487,7 @@ impl Cluster {
 
     /// Returns the end of a node's log.
     pub fn log_tail(&self, node: usize) -> String {
-        self.nodes.log_end(node)
+        self.nodes.log_tail(node)
     }
 }
 

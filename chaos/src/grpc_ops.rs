@@ -59,7 +59,7 @@ pub async fn register(cluster: &Cluster, node: usize, caller: &str, agent: &str,
         guard: guard.map(str::to_owned),
         ..Registration::default()
     };
-    let client = cluster.client_on(node, caller).within(RPC_TIMEOUT);
+    let client = cluster.client_on(node, caller).timeout(RPC_TIMEOUT);
     let registered = client.register(&registration).await.expect("the session should be registered");
     registered.session_id
 }

@@ -138,7 +138,7 @@ impl Rig {
 
     /// Returns a client of the second organization, `globex`, that uses one node.
     pub fn globex_client(&self, node: usize) -> Client {
-        self.cluster.client_on(node, "other").within(RPC_TIMEOUT)
+        self.cluster.client_on(node, "other").timeout(RPC_TIMEOUT)
     }
 
     /// Sends a call of `globex` to a node until it gets a verdict, and returns whether it was
@@ -153,7 +153,7 @@ impl Rig {
 
     /// Registers a session of `globex` and returns its ID.
     pub fn session(&self) -> String {
-        let client = self.cluster.client("other").within(RPC_TIMEOUT);
+        let client = self.cluster.client("other").timeout(RPC_TIMEOUT);
         let registration = Registration {
             organization: "globex".to_owned(),
             agent: "bot-1".to_owned(),

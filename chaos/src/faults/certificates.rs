@@ -148,7 +148,7 @@ pub fn accepts_certificate(rig: &Rig, node: usize, credentials: &Credentials) ->
     let client = Client::open(&[rig.cluster.endpoint(node)], credentials).expect("the client should be created");
     let response = rig
         .runtime
-        .block_on(client.within(RPC_TIMEOUT / 2).session_state("ses_none"));
+        .block_on(client.timeout(RPC_TIMEOUT / 2).session_state("ses_none"));
     response.is_err_and(|status| {
         client::error_detail(&status).is_some() && status.code() != Code::Unauthenticated
     })

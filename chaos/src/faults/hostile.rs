@@ -115,7 +115,7 @@ pub fn nonce_flood(ctx: &mut Injection<'_>) {
         ctx.is_allowed(CallRecord::new(first.clone())),
         "the first call of the session was not allowed"
     );
-    let (client, mut number, mut answered) = (rig.globex_client(ctx.node).within(BULK_TIMEOUT), 1, 0);
+    let (client, mut number, mut answered) = (rig.globex_client(ctx.node).timeout(BULK_TIMEOUT), 1, 0);
     wait_until("responses to 1,000 calls", || {
         let mut flood: Vec<CallRecord> = (1..=200)
             .map(|offset| CallRecord::new(call(&session, number + offset)))
@@ -169,7 +169,7 @@ pub fn idle(ctx: &mut Injection<'_>) {
 /// the canceled calls. The checks of I1 and I3 cover the responses.
 pub fn cancel(ctx: &mut Injection<'_>) {
     let (rig, session) = (ctx.rig, ctx.rig.session());
-    let client = rig.globex_client(ctx.node).within(BULK_TIMEOUT);
+    let client = rig.globex_client(ctx.node).timeout(BULK_TIMEOUT);
     let mut calls: Vec<CallRecord> = (1..=250)
         .map(|number| CallRecord::new(call(&session, number)))
         .collect();
@@ -199,7 +199,7 @@ pub fn stall(ctx: &mut Injection<'_>) {
     };
     let begin = async |_| {
         let pool = rig.cluster.pool_on(ctx.node, "cluster_auditor");
-        let mut entries = pool.follow(&request, RPC_TIMEOUT).await?;
+        let mut entries = pool.subscribe(&request, RPC_TIMEOUT).await?;
         entries.message().await?;
         Ok::<_, Status>((pool, entries))
     };

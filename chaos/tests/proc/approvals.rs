@@ -49,7 +49,7 @@ async fn pre_exec(client: &Client, request: &sp::PreExecRequest) -> sp::PreExecR
 }
 
 fn agent_client(cluster: &Cluster, node: usize) -> Client {
-    cluster.client_on(node, "agent").within(Duration::from_secs(10))
+    cluster.client_on(node, "agent").timeout(Duration::from_secs(10))
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn client_waits_for_approval_and_runs_modified_call() {
             };
             let guarded = cluster
                 .client("agent")
-                .within(Duration::from_secs(5))
+                .timeout(Duration::from_secs(5))
                 .guarded(&registration)
                 .await
                 .expect("the session should be registered");

@@ -79,7 +79,7 @@ fn replace_ca_runbook_works() {
             });
         }
         let early = "haltgate command-signing set --from new/ca.crt --reason 'with the old pair'";
-        assert!(run_expecting(cluster, early, 1).contains("none of the cluster's authorities"));
+        assert!(run_expecting(cluster, early, 1).contains("not issued by a command-signing CA"));
     });
     run_expecting(
         &cluster,

@@ -277,8 +277,8 @@ async fn client_reloads_renewed_certificate() {
     let expired_at = Instant::now() + Duration::from_secs(12);
     let open = |name| Client::open(&cluster.endpoints(), &credentials_named(&cluster, name)).unwrap();
     let (renewed, late) = (
-        open("renewed").within(Duration::from_secs(2)),
-        open("late").within(Duration::from_secs(2)),
+        open("renewed").timeout(Duration::from_secs(2)),
+        open("late").timeout(Duration::from_secs(2)),
     );
     let session = renewed.register(&registration).await.unwrap().session_id;
     late.session_state(&session).await.unwrap();

@@ -56,7 +56,7 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
     };
     put_guard(&cluster, "org/acme", guard).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let agent = cluster.client("agent").within(Duration::from_secs(10));
+    let agent = cluster.client("agent").timeout(Duration::from_secs(10));
     let pre_exec = async |number, tool: &str| {
         let call = sp::PreExecRequest {
             session_id: session.clone(),
@@ -110,7 +110,7 @@ async fn status_lists_latch_after_session_is_deleted() {
     };
     put_guard(&cluster, "org/acme", guard).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let agent = cluster.client("agent").within(Duration::from_secs(10));
+    let agent = cluster.client("agent").timeout(Duration::from_secs(10));
     let mut verdicts = Vec::new();
     for number in 1..=4 {
         let call = sp::PreExecRequest {

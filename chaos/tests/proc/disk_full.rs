@@ -226,7 +226,7 @@ async fn registration_error(cluster: &Cluster) -> Option<String> {
         agent: "bot-1".to_owned(),
         ..client::Registration::default()
     };
-    let agent = cluster.client("agent").within(Duration::from_secs(2));
+    let agent = cluster.client("agent").timeout(Duration::from_secs(2));
     let refused = agent.register(&registration).await.err()?;
     Some(refused.to_string())
 }

@@ -14,7 +14,7 @@ async fn emergency_stop_survives_restart_and_works_without_leader() {
     cluster.fund("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let pre_exec = |cluster: &Cluster, node: usize, number: u64| {
-        let client = cluster.client_on(node, "agent").within(Duration::from_secs(3));
+        let client = cluster.client_on(node, "agent").timeout(Duration::from_secs(3));
         let request = sp::PreExecRequest {
             session_id: session.clone(),
             call_number: number,
@@ -94,7 +94,7 @@ async fn halt_aborts_running_tool_and_reports_outcome() {
     };
     let guarded = cluster
         .client("agent")
-        .within(Duration::from_secs(5))
+        .timeout(Duration::from_secs(5))
         .guarded(&registration)
         .await
         .expect("the session should be registered");

@@ -49,7 +49,7 @@ async fn guard_tree_shares_root_budget_and_halt() {
         async move {
             let client = cluster
                 .client_on(index % 3, "agent")
-                .within(Duration::from_secs(20));
+                .timeout(Duration::from_secs(20));
             let mut spent = 0_i64;
             for number in 1.. {
                 let response = client
@@ -77,7 +77,7 @@ async fn guard_tree_shares_root_budget_and_halt() {
     // them.
     cluster.json("operator", &["budget", "set", "org/acme/guard/root", "100.00"]);
     let call = |index: usize, node: usize, number: u64| {
-        let client = cluster.client_on(node, "agent").within(Duration::from_secs(10));
+        let client = cluster.client_on(node, "agent").timeout(Duration::from_secs(10));
         let request = one_cent_call(&sessions[index], number);
         async move { client.pre_exec(request).await.expect("the call should receive a verdict") }
     };

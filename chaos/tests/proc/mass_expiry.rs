@@ -43,7 +43,7 @@ async fn run_mass_expiry(sessions: u64) {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let ended = session_with_one_call(&cluster).await;
-    let agent = cluster.client_on(0, "agent").within(Duration::from_secs(10));
+    let agent = cluster.client_on(0, "agent").timeout(Duration::from_secs(10));
     agent.end_session(&ended).await.expect("the session should end");
     let copies = Copies {
         count: sessions,
@@ -212,7 +212,7 @@ fn entries_in_a_second(cluster: &Cluster, node: usize) -> u64 {
 /// Registers a session, makes one call and returns the session ID.
 pub async fn session_with_one_call(cluster: &Cluster) -> String {
     let session = register(cluster, 0, "agent", "bot-1", None).await;
-    let agent = cluster.client_on(0, "agent").within(Duration::from_secs(10));
+    let agent = cluster.client_on(0, "agent").timeout(Duration::from_secs(10));
     let call = sp::PreExecRequest {
         request_id: request_id(),
         ..search(&session, 1)

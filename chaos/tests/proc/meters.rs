@@ -49,7 +49,7 @@ async fn send_concurrently(
 
 /// Returns a client with separate connections.
 fn agent(cluster: &Cluster) -> Arc<Client> {
-    Arc::new(cluster.client("agent").within(WAIT_TIMEOUT))
+    Arc::new(cluster.client("agent").timeout(WAIT_TIMEOUT))
 }
 
 async fn settle(client: &Client, call: &sp::PreExecRequest, nanos: i64) {
@@ -157,7 +157,7 @@ async fn concurrent_agents_share_token_and_call_meters_exactly() {
         cluster.issue(&name, &format!("org/acme/agent/{name}"));
         let session = register(&cluster, number % 3, &name, &name, Some("team")).await;
         agents.push((
-            Arc::new(cluster.client_on(number % 3, &name).within(WAIT_TIMEOUT)),
+            Arc::new(cluster.client_on(number % 3, &name).timeout(WAIT_TIMEOUT)),
             session,
         ));
     }

@@ -72,7 +72,7 @@ async fn pending_params_are_erased_after_decision() {
 
     for (round, action) in ["approve", "reject", "modify"].into_iter().enumerate() {
         let (original, successor) = (unique_marker(), unique_marker());
-        let agent = cluster.client_on(round, "agent").within(WAIT_TIMEOUT);
+        let agent = cluster.client_on(round, "agent").timeout(WAIT_TIMEOUT);
         let guarded = agent.guarded(&registration()).await.expect("the session should be registered");
         let call = Call::new(&tool, json!({ "iban": original })).wait_for_approval(WAIT_TIMEOUT);
         let running = tokio::spawn(async move {

@@ -27,7 +27,7 @@ async fn calls_never_use_replaced_policy_rules() {
     let first = cluster.client_on(0, "agent");
     let session = first.register(&registration).await.expect("the session should be registered").session_id;
     let agents: Vec<_> = (0..3)
-        .map(|node| cluster.client_on(node, "agent").within(WAIT_TIMEOUT))
+        .map(|node| cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT))
         .collect();
     let operators: Vec<_> = (0..3).map(|node| cluster.pool_on(node, "admin")).collect();
 

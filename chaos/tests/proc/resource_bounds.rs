@@ -60,7 +60,7 @@ fn get(cluster: &Cluster, path: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn nonce_flood_does_not_evict_used_nonces() {
     let (cluster, session) = start_node().await;
-    let (agent, first) = (cluster.client("agent").within(WAIT_TIMEOUT), call(&session, 1));
+    let (agent, first) = (cluster.client("agent").timeout(WAIT_TIMEOUT), call(&session, 1));
     let response = agent.pre_exec(first.clone()).await.expect("the call should receive a verdict");
     assert_eq!(response.verdict(), sp::Verdict::Allow);
     let mut mib = Vec::new();
@@ -81,7 +81,7 @@ async fn nonce_flood_does_not_evict_used_nonces() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_supplied_names_add_no_metric_series() {
     let (cluster, session) = start_node().await;
-    let agent = cluster.client("agent").within(WAIT_TIMEOUT);
+    let agent = cluster.client("agent").timeout(WAIT_TIMEOUT);
     let series_after = async |numbers: RangeInclusive<u64>| {
         flood(&cluster, &session, numbers.clone()).await;
         // Failed requests are rate limited, so send only a sample of them.
@@ -112,7 +112,7 @@ async fn stalled_audit_or_metrics_reader_does_not_block_calls() {
         ..audit::AuditStreamRequest::default()
     };
     let auditor = cluster.pool_on(0, "cluster_auditor");
-    let _unread = auditor.follow(&everything, WAIT_TIMEOUT).await.expect("the stream should open");
+    let _unread = auditor.subscribe(&everything, WAIT_TIMEOUT).await.expect("the stream should open");
     let mut scraper = TcpStream::connect(cluster.http(0)).expect("the connection should open");
     let requests = b"GET /metrics HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
     scraper.write_all(&requests).expect("the requests should be sent");
@@ -132,7 +132,7 @@ async fn stalled_watcher_does_not_block_other_watchers() {
         session_ids.push(register(&cluster, 0, "agent", "bot-1", None).await);
     }
     let watch = sp::WatchControlRequest { session_ids };
-    let watcher = async || cluster.pool_on(0, "agent").follow(&watch, WAIT_TIMEOUT).await;
+    let watcher = async || cluster.pool_on(0, "agent").subscribe(&watch, WAIT_TIMEOUT).await;
     let _unread = watcher().await.expect("the stream should open");
     let mut updates = watcher().await.expect("the stream should open");
     let admin = cluster.pool_on(0, "admin");

@@ -48,7 +48,7 @@ async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
         request_id: request_id(),
         ..search(&register(cluster, 0, "agent", "bot-1", None).await, 1)
     };
-    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).within(WAIT_TIMEOUT);
+    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).timeout(WAIT_TIMEOUT);
     let response = agent.pre_exec(request.clone()).await.unwrap();
     (request, response)
 }
@@ -123,7 +123,7 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
 
     // After the release, new calls are allowed, but old sessions and tickets are invalid.
     assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
-    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).within(WAIT_TIMEOUT);
+    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).timeout(WAIT_TIMEOUT);
     let redeem = sp::RedeemRequest {
         authorization: allowed.authorization,
         request_id: request_id(),

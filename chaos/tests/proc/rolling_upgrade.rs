@@ -40,7 +40,7 @@ async fn make_leader(cluster: &Cluster, node: usize) {
 async fn end_sessions(cluster: &Cluster) {
     for node in 0..cluster.len() {
         let session = register(cluster, node, "agent", "bot-1", None).await;
-        let agent = cluster.client_on(node, "agent").within(WAIT_TIMEOUT);
+        let agent = cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT);
         agent.end_session(&session).await.expect("the session should end");
     }
 }

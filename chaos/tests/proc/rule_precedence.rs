@@ -218,7 +218,7 @@ fn call(session: &str, number: u64, tool: &str, params: &str) -> sp::PreExecRequ
 async fn pre_exec(cluster: &Cluster, node: usize, request: sp::PreExecRequest) -> sp::PreExecResponse {
     let client = cluster
         .client_on(node % 3, "agent")
-        .within(Duration::from_secs(10));
+        .timeout(Duration::from_secs(10));
     client.pre_exec(request).await.expect("the call should receive a verdict")
 }
 

@@ -74,7 +74,7 @@ async fn label_survives_failover_restart_and_wipe() {
         &cluster,
         "label_hold_seconds = 3600\ntools = [{ tool = 'read', adds_labels = ['untrusted'] }, { tool = 'send', sinks = ['egress'] }]",
     );
-    let agent = cluster.client("agent").within(WAIT_TIMEOUT);
+    let agent = cluster.client("agent").timeout(WAIT_TIMEOUT);
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let no_params = json!({});
     for (number, tool) in [(1, "send"), (2, "read")] {
@@ -229,7 +229,7 @@ async fn agentdojo_attacks_require_approval() {
         3,
         "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n",
     );
-    let agents = [0, 1, 2].map(|node| cluster.client_on(node, "agent").within(WAIT_TIMEOUT));
+    let agents = [0, 1, 2].map(|node| cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT));
     for (suite, tools) in parse(&read("catalogue.json")).as_object().unwrap() {
         let row = |(name, facts): (&String, &Value)| {
             let facts = facts

@@ -155,7 +155,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let pending = cluster
         .client("agent")
-        .within(WAIT_TIMEOUT)
+        .timeout(WAIT_TIMEOUT)
         .pre_exec(search(&session, 1))
         .await
         .unwrap();
@@ -170,7 +170,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     let first = audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap()).unwrap();
     let signing_disabled = audit::signed_command::TrustStore {
         required: false,
-        ..audit::signed_command::TrustStore::of(&first).unwrap()
+        ..audit::signed_command::TrustStore::from_command(&first).unwrap()
     };
     let (statement, signature) = observed.signed[0].clone();
     let mut attacker = Attacker::with_follower_key(&cluster);
@@ -179,7 +179,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
         let by = command.by().unwrap().name.clone();
         let forged_statement = Statement {
             by,
-            order: machine::signed_command::of(&command).unwrap(),
+            command: machine::signed_command::of(&command).unwrap(),
             ..statement.clone()
         };
         let signed = |bytes| {

@@ -20,7 +20,7 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
     put_guard(&cluster, "org/acme", config).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let client =
-        |cluster: &Cluster, node: usize| cluster.client_on(node, "agent").within(Duration::from_secs(10));
+        |cluster: &Cluster, node: usize| cluster.client_on(node, "agent").timeout(Duration::from_secs(10));
     let call = |number: u64| sp::PreExecRequest {
         session_id: session.clone(),
         call_number: number,

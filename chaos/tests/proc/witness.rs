@@ -164,14 +164,14 @@ fn rollback_fork_and_split_view_are_detected() {
     };
     run(&copy, &cosign_with(&cluster.endpoint(0)), 1, &copy.endpoint(0));
     run(&copy, &cosign_with("127.0.0.1:1 --timeout 200ms"), 4, "");
-    audit(&copy, 1, "the tail was cut");
+    audit(&copy, 1, "the end of the log is missing");
 
     let size = |target| checkpoint(target, 0)["size"].as_u64().unwrap();
     grow(&copy, size(&cluster) + 3 - size(&copy));
     run(&copy, &format!("{} > forked", show(&witness)), 1, "has forked");
-    audit(&copy, 1, "another head hash");
+    audit(&copy, 1, "a different head hash");
     // An auditor does not query the witness, and uses the checkpoint that comes with the export.
-    run(&copy, &verify("forked"), 1, "no cosignature of witness w");
+    run(&copy, &verify("forked"), 1, "no valid cosignature from witness w");
     run(&copy, &verify("early"), 5, "are not witnessed");
     run(
         &copy,
@@ -252,7 +252,7 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
         v.key, w.key
     );
     for (checkpoint_file, code, expected) in [
-        ("half", 1, "no cosignature of witness w"),
+        ("half", 1, "no valid cosignature from witness w"),
         ("whole", 0, "genesis"),
     ] {
         run(&cluster, &prove(checkpoint_file), 0, "index 0");

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::canonical;
 use crate::chain::ChainHead;
 use crate::crypto::keyring::{KeyChange, KeyRing};
-use crate::crypto::signer::{is_founder, key_id};
+use crate::crypto::signer::{is_bootstrap_key, key_id};
 use crate::entry::{Entry, Kind, entry_id};
 use crate::error::{ChainError, Error};
 use crate::seal::Seal;
@@ -212,7 +212,7 @@ impl Verifier {
     }
 
     /// Requires the log to have this chain ID. The ID is checked at entry 1.
-    pub fn of_chain(mut self, chain_id: impl Into<String>) -> Self {
+    pub fn expect_chain(mut self, chain_id: impl Into<String>) -> Self {
         self.expected_chain_id = Some(chain_id.into());
         self
     }
@@ -454,10 +454,10 @@ impl Verifier {
             .signing(&seal.key_id, seal.to)
             .map_err(|cause| error_at(seal.to, cause))?;
         let has_genesis = self.anchored.by.contains_key(&TrustAnchor::Genesis);
-        let is_bootstrap_key = has_genesis && is_founder(self.chain_id(), &key.public);
+        let is_anchored = has_genesis && is_bootstrap_key(self.chain_id(), &key.public);
         if self.trusted_ids.contains(&key.key_id) {
             self.anchored.add(TrustAnchor::Key(key.key_id.clone()), seal.to);
-        } else if is_bootstrap_key {
+        } else if is_anchored {
             self.anchored.add(TrustAnchor::Genesis, seal.to);
         } else if (1..=self.anchored.to).contains(&key.registered_at) {
             self.anchored.to = self.anchored.to.max(seal.to);

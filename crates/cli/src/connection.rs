@@ -60,7 +60,7 @@ impl Remote {
 
     /// Opens a server stream, retrying until a node responds.
     pub async fn follow<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, CliError> {
-        Ok(self.pool.follow(&message, self.timeout).await?)
+        Ok(self.pool.subscribe(&message, self.timeout).await?)
     }
 }
 

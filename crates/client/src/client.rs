@@ -1,4 +1,4 @@
-//! The five RPCs of SP/1.0, each with one deadline for all its attempts.
+//! The unary agent RPCs. Each RPC has one timeout that covers all of its attempts.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,81 +10,78 @@ use crate::id::request_id;
 use crate::pool::Pool;
 use crate::tls::{Credentials, OpenError};
 
-/// How long a call waits for its verdict before it is denied here. Two elections do not fit: an agent is told
-/// quickly, and asks again.
-const DEADLINE: Duration = Duration::from_millis(250);
+/// The default time that a tool call waits for its verdict before it is denied locally. It is
+/// deliberately shorter than two leader elections, so that the agent learns of an outage quickly
+/// and can retry.
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How much longer than a call everything else may take.
-const PATIENT: u32 = 10;
+/// The timeout of all other RPCs, as a multiple of the verdict timeout.
+const RPC_TIMEOUT_FACTOR: u32 = 10;
 
-/// An agent's connection to a cluster. What fails gives the status of the last attempt.
+/// An agent's connection to a cluster.
+///
+/// Requests are retried on other nodes until they time out. A failed request returns the status
+/// that [`Pool::call`] reports.
 #[derive(Debug)]
 pub struct Client {
-    pool: Pool,
+    pub(crate) pool: Pool,
+    /// The timeout of the RPCs that a tool call waits for.
     deadline: Duration,
-    /// The time of everything that no tool call waits for.
-    patience: Duration,
+    /// The timeout of all other RPCs.
+    pub(crate) rpc_timeout: Duration,
 }
 
-/// Who registers; it must agree with the certificate.
+/// The parameters for opening a session.
 #[derive(Debug, Clone, Default)]
 pub struct Registration {
+    /// The agent's organization, which must match the certificate.
     pub organization: String,
+    /// The agent's ID, which must match the certificate.
     pub agent: String,
-    /// A named guard to run under, which has to list this agent.
+    /// A named guard to run under. The guard must list this agent.
     pub guard: Option<String>,
-    /// A session to take up again.
+    /// The ID of an existing session to resume.
     pub resume: Option<String>,
+    /// Key-value metadata to attach to the session.
     pub metadata: HashMap<String, String>,
 }
 
 impl Client {
-    /// Prepares a client of the cluster whose nodes listen at these `host:port` addresses.
+    /// Creates a client for the nodes at these `host:port` addresses. It connects on first use.
     ///
     /// # Errors
-    /// A file cannot be read, or an address is none.
+    /// Fails if a credential file is unreadable or malformed, or if the addresses are missing or
+    /// invalid.
     pub fn open(endpoints: &[String], credentials: &Credentials) -> Result<Self, OpenError> {
         Ok(Self {
             pool: Pool::open(endpoints, credentials)?,
-            deadline: DEADLINE,
-            patience: DEADLINE * PATIENT,
+            deadline: VERDICT_TIMEOUT,
+            rpc_timeout: VERDICT_TIMEOUT * RPC_TIMEOUT_FACTOR,
         })
     }
 
-    /// Sets the time that one call may take, all its attempts together. The default is 250 ms; registrations,
-    /// reports and the like may take ten times that.
+    /// Sets the timeout for obtaining a verdict or redeeming a ticket, including retries. The
+    /// default is 250 ms. All other RPCs get ten times this timeout.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> Self {
         Self {
             deadline,
-            patience: deadline.saturating_mul(PATIENT),
+            rpc_timeout: deadline.saturating_mul(RPC_TIMEOUT_FACTOR),
             ..self
         }
     }
 
-    /// Sets one time for whatever is asked.
+    /// Sets the same timeout for all RPCs.
     #[must_use]
-    pub fn within(self, time: Duration) -> Self {
+    pub fn timeout(self, timeout: Duration) -> Self {
         Self {
-            deadline: time,
-            patience: time,
+            deadline: timeout,
+            rpc_timeout: timeout,
             ..self
         }
     }
 
-    pub(crate) fn pool(&self) -> &Pool {
-        &self.pool
-    }
-
-    pub(crate) fn patience(&self) -> Duration {
-        self.patience
-    }
-
-    pub(crate) fn deadline_of_calls(&self) -> Duration {
-        self.deadline
-    }
-
-    /// Opens or resumes a session. Opening is not urgent: it may take ten times a call's deadline.
+    /// Opens or resumes a session.
     pub async fn register(&self, registration: &Registration) -> Result<sp::RegisterResponse, Status> {
         let request = sp::RegisterRequest {
             agent_id: registration.agent.clone(),
@@ -99,13 +96,14 @@ impl Client {
             guard_id: registration.guard.clone().unwrap_or_default(),
             ..sp::RegisterRequest::default()
         };
-        self.pool.call(&request, self.patience).await
+        self.pool.call(&request, self.rpc_timeout).await
     }
 
-    /// Asks whether a call may run. The request id makes every attempt the same question.
+    /// Requests a verdict for a tool call. If the request has no request ID, one is generated so
+    /// that retries are idempotent.
     ///
     /// # Errors
-    /// The status of the last attempt: not a verdict, and never a permission.
+    /// Fails if no verdict was received. The tool must not run in that case.
     pub async fn pre_exec(&self, mut request: sp::PreExecRequest) -> Result<sp::PreExecResponse, Status> {
         if request.request_id.is_empty() {
             request.request_id = request_id();
@@ -113,17 +111,17 @@ impl Client {
         self.pool.call(&request, self.deadline).await
     }
 
-    /// Reports what a call cost; repeated reports settle once.
+    /// Reports the outcome and cost of a call. Repeated reports settle the call only once.
     ///
     /// # Errors
-    /// The status of the last attempt: the hold then expires by itself, and is charged.
+    /// Fails if the report was not accepted. The hold then expires and is charged.
     pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<(), Status> {
-        self.pool.call(report, self.patience).await
+        self.pool.call(report, self.rpc_timeout).await
     }
 
-    /// Says that the agent is alive; answers whether it is halted.
+    /// Keeps a session alive. The response indicates whether the session is halted.
     pub async fn heartbeat(&self, heartbeat: &sp::Heartbeat) -> Result<sp::HeartbeatAck, Status> {
-        self.pool.call(heartbeat, self.patience).await
+        self.pool.call(heartbeat, self.rpc_timeout).await
     }
 
     /// Reads a session's state.
@@ -132,15 +130,39 @@ impl Client {
             session_id: session.to_owned(),
             allow_stale: false,
         };
-        self.pool.call(&request, self.patience).await
+        self.pool.call(&request, self.rpc_timeout).await
     }
 
-    /// Ends a session: what it holds is settled by its guard's policy.
+    /// Ends a session. Its open holds are settled according to its guard's policy.
     pub async fn end_session(&self, session: &str) -> Result<sp::EndSessionResponse, Status> {
         let request = sp::EndSessionRequest {
             session_id: session.to_owned(),
             request_id: request_id(),
         };
-        self.pool.call(&request, self.patience).await
+        self.pool.call(&request, self.rpc_timeout).await
+    }
+
+    /// Redeems a ticket. The call may run only if the response has `redeemed` set.
+    ///
+    /// # Errors
+    /// Fails if the request was rejected or timed out. The tool must not run in that case.
+    pub async fn redeem(&self, authorization: &[u8], request_id: &str) -> Result<sp::RedeemResponse, Status> {
+        let request = sp::RedeemRequest {
+            authorization: authorization.to_vec(),
+            request_id: request_id.to_owned(),
+        };
+        self.pool.call(&request, self.deadline).await
+    }
+
+    /// Checks whether a ticket could be redeemed now, without redeeming it. A later redemption can
+    /// still fail.
+    pub async fn verify_authorization(
+        &self,
+        authorization: &[u8],
+    ) -> Result<sp::VerifyAuthorizationResponse, Status> {
+        let request = sp::VerifyAuthorizationRequest {
+            authorization: authorization.to_vec(),
+        };
+        self.pool.call(&request, self.rpc_timeout).await
     }
 }

@@ -57,7 +57,7 @@ impl SigningKey {
         let reader = &self.replica.reader;
         let (keys, chain) = (reader.keys().ok()?, reader.chain().ok()??);
         let is_trusted = |key: &&PublicKey| {
-            let bootstrapped = audit::crypto::signer::is_founder(&chain.head.chain_id, &key.public);
+            let bootstrapped = audit::crypto::signer::is_bootstrap_key(&chain.head.chain_id, &key.public);
             key.retired_at.is_none() && (bootstrapped || key.registered_at <= chain.sealed_to)
         };
         let trusted: BTreeSet<&str> = keys.iter().filter(is_trusted).map(|key| key.node.as_str()).collect();

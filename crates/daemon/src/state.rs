@@ -191,9 +191,9 @@ fn sign_for_browser(node: &Node, ctx: &RequestContext, mut command: Command) -> 
             cluster: node.cluster_id(),
             by: by.name.clone(),
             at: SystemClock::default().now(),
-            order,
+            command: order,
         };
-        by.signature = Some(Box::new(Signature::of_browser(key, &statement)));
+        by.signature = Some(Box::new(Signature::from_browser_key(key, &statement)));
     }
     command
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use audit::signed_command::{marks, serial_mark};
+use audit::signed_command::{revocation_keys, serial_revocation_key};
 use cluster::{Connecting, Connector, Io};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
@@ -149,7 +149,7 @@ impl Tls {
                 .borrow()
                 .chain
                 .first()
-                .map(|own| marks(own))
+                .map(|own| revocation_keys(own))
                 .unwrap_or_default()
         } else {
             let peer_keys = self.peer_keys.lock();
@@ -353,7 +353,7 @@ fn serials(list: &[u8]) -> Vec<String> {
     let list = CertificateRevocationList::from_der(list);
     let revoked = list.map(|(_, list)| {
         let certificates = list.iter_revoked_certificates();
-        certificates.map(|one| serial_mark(one.raw_serial())).collect()
+        certificates.map(|one| serial_revocation_key(one.raw_serial())).collect()
     });
     // The client certificate verifier has already parsed this CRL successfully.
     revoked.unwrap_or_default()
@@ -493,7 +493,7 @@ impl ServerCertVerifier for PeerVerifier {
             self.provider.signature_verification_algorithms.all,
         )?;
         let identity = Identity::from_certificate(&self.trust_domain, end_entity);
-        let mut marks = marks(end_entity);
+        let mut marks = revocation_keys(end_entity);
         marks.extend(identity.as_ref().ok().map(ToString::to_string));
         if marks.iter().any(|mark| self.revoked.contains(mark)) {
             return Err(CertificateError::Revoked.into());

@@ -605,7 +605,7 @@ pub const BUNDLE_GUARDS_MAX: usize = 16;
 impl PutBundle {
     /// Returns the data that a policy key signs for these guards.
     pub fn signed(guards: &[(GuardScope, Guard)]) -> Bundle {
-        Bundle::of(
+        Bundle::new(
             guards
                 .iter()
                 .map(|(scope, guard)| (scope.to_string(), guard.digest())),

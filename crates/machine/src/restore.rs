@@ -133,7 +133,7 @@ impl Restore {
             detail: Detail::Restored { head, backup }.to_string(),
             policy_digest: guard.digest().as_bytes().to_vec(),
             facts: Some(guard.body().into()),
-            signed_command: self.authorities.as_ref().map(|first| first.order().to_string()),
+            signed_command: self.authorities.as_ref().map(|first| first.to_command().to_string()),
             ..turn.entry(Kind::Genesis)
         });
         match &self.authorities {

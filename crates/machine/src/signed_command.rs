@@ -120,7 +120,7 @@ pub fn of(command: &Command) -> Option<AdminCommand> {
         Command::Members(it) if !it.by.name.starts_with("node/") => change_members(&it.change),
         Command::SetAuthorities(it) => {
             let mut order = asked(CommandKind::SetAuthorities, &it.request, &it.justification);
-            order.fields.extend(it.authorities.order().fields);
+            order.fields.extend(it.authorities.to_command().fields);
             order
         }
         Command::OpenConsole(it) => open_console(it.key.map(Into::into)),

@@ -22,7 +22,7 @@ mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, marks, person};
+use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, revocation_keys, person};
 use audit::{Entry, Kind};
 use authority::{Authority, Person, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
@@ -248,13 +248,13 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         (order(ROOT), "is not signed"),
         (
             world.by(&another.issue(ROOT), order(ROOT)),
-            "none of the cluster's authorities",
+            "not issued by a command-signing CA",
         ),
         (
             world.by(&authority.issue("node/2"), order(ROOT)),
-            "somebody else's",
+            "belongs to a different identity",
         ),
-        (world.by(&authority.issue(tenant), order(ROOT)), "somebody else's"),
+        (world.by(&authority.issue(tenant), order(ROOT)), "belongs to a different identity"),
         (world.signed(&authority, order("node/2")), "not for its role"),
         (
             world.signed(&authority, order("cluster/auditor/aki")),
@@ -269,7 +269,7 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
             "not for its role",
         ),
         (world.signed(&authority, order(tenant)), "may not act on org/acme"),
-        (root.sign(order(ROOT), "staging", now), "not of this order"),
+        (root.sign(order(ROOT), "staging", now), "not valid for this command"),
         (
             root.sign(order(ROOT), "chain", now - 301 * SECOND),
             "set the clock",
@@ -296,7 +296,7 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         "a replayed command must have no effect"
     );
 
-    let mark = marks(&root.certificate).remove(1);
+    let mark = revocation_keys(&root.certificate).remove(1);
     let revoke = Command::SetRevocation(SetRevocation {
         by: named("cluster/admin/eve"),
         mark,
@@ -331,7 +331,7 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
     for signer in [&old, &new] {
         world.assert_rejected(
             world.signed(signer, set(new.trust_store(), "b")),
-            "none of the cluster's authorities",
+            "not issued by a command-signing CA",
         );
     }
     let mut both = old.trust_store();
@@ -347,7 +347,7 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
     assert_eq!(world.refusal(world.signed(&new, set(new.trust_store(), "e"))), None);
     world.assert_rejected(
         world.signed(&old, grant(named(ROOT), "f")),
-        "none of the cluster's authorities",
+        "not issued by a command-signing CA",
     );
     assert_eq!(checked(&world.chain), Ok((3, 5)));
 }
@@ -373,7 +373,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
     };
     let now = world.now;
     let with = |secret: &str, mut command: Command| {
-        let signature = Signature::of_browser(&browser_key(secret), &statement(&command, "chain", now));
+        let signature = Signature::from_browser_key(&browser_key(secret), &statement(&command, "chain", now));
         command.by_mut().unwrap().signature = Some(Box::new(signature));
         command
     };
@@ -390,8 +390,8 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         [None].into()
     );
     world.assert_rejected(with("d", grant(shows("d"), "g")), "not signed");
-    world.assert_rejected(with("d", grant(shows("b"), "g")), "not of this order");
-    world.assert_rejected(with("a", grant(shows("b"), "g")), "not of this order");
+    world.assert_rejected(with("d", grant(shows("b"), "g")), "not valid for this command");
+    world.assert_rejected(with("a", grant(shows("b"), "g")), "not valid for this command");
     world.assert_rejected(with("b", grant(named(ROOT), "g")), "cannot be read");
     assert_eq!(world.refusal(with("b", grant(shows("b"), "g"))), None);
     let end = EndConsole {

@@ -194,7 +194,7 @@ fn activation_needs_the_exact_members_and_applies_immediately() {
         version: NEXT,
         members: MEMBERS.to_vec(),
     };
-    assert_eq!(audit::Detail::of(entry), Ok(expected));
+    assert_eq!(audit::Detail::from_entry(entry), Ok(expected));
     assert!(matches!(
         world.send(NEXT, vec![members("b")]).unwrap()[0],
         Reply::Done(_)

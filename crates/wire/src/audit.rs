@@ -5,6 +5,7 @@
 
 use audit::{Checkpoint, Entry, Kind, PublicKey, Seal};
 use decision::{NanoUsd, Timestamp, Verdict};
+use uuid::Uuid;
 
 use crate::agent::{nanoseconds, verdict};
 use crate::enum_map;
@@ -57,7 +58,7 @@ pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationErr
 pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry {
     let seal = seal.and_then(|seal| seal.signature(entry.sequence).map(|signature| (seal, signature)));
     shackle::AuditEntry {
-        entry_id: uuid(&entry.entry_id),
+        entry_id: Uuid::from_bytes(entry.entry_id).to_string(),
         timestamp_ns: nanoseconds(entry.timestamp),
         session_id: entry.session_id.clone(),
         agent_id: entry.agent_id.clone(),
@@ -249,25 +250,8 @@ fn digest_or_empty(field: &'static str, bytes: &[u8]) -> Result<Vec<u8>, Validat
     }
 }
 
-/// The positions of the hyphens in a formatted UUID.
-const HYPHENS: [usize; 4] = [8, 13, 18, 23];
-
-/// Formats a UUID in lowercase with hyphens.
-pub fn uuid(bytes: &[u8; 16]) -> String {
-    let mut text = String::with_capacity(36);
-    for byte in bytes {
-        if HYPHENS.contains(&text.len()) {
-            text.push('-');
-        }
-        text.push_str(&format!("{byte:02x}"));
-    }
-    text
-}
-
 fn parse_uuid(text: &str) -> Option<[u8; 16]> {
-    let digits: String = text.chars().filter(|c| *c != '-').collect();
-    let number = u128::from_str_radix(&digits, 16).ok()?;
-    let bytes = number.to_be_bytes();
-    // Formatting the result again rejects uppercase digits, missing digits and misplaced hyphens.
-    (uuid(&bytes) == text).then_some(bytes)
+    let uuid = Uuid::try_parse(text).ok()?;
+    // Formatting the result again rejects every form except lowercase with hyphens.
+    (uuid.to_string() == text).then_some(uuid.into_bytes())
 }

@@ -563,7 +563,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     ));
     let base = admin::IdentitiesSetAuthoritiesRequest {
         request_id: text("r"),
-        authorities: audit::signed_command::TrustStore::of(&authorities.unwrap())
+        authorities: audit::signed_command::TrustStore::from_command(&authorities.unwrap())
             .map(wire::admin::signed_command::authorities),
         justification: text("so"),
     };

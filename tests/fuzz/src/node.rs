@@ -64,7 +64,7 @@ pub fn row(bytes: &[u8]) -> Option<()> {
 
 fn interpret_entry(entry: &Entry) {
     _ = (
-        Detail::of(entry),
+        Detail::from_entry(entry),
         audit::facts::lines(entry),
         audit::replay::decide_again(entry),
     );
@@ -168,12 +168,12 @@ pub fn signed_command(bytes: &[u8]) -> Option<()> {
     static KNOWN: LazyLock<(TrustStore, Proof)> = LazyLock::new(|| {
         let authorities = include_str!("../../../crates/audit/src/signed_command/golden/authorities.txt");
         let proof = include_str!("../../../crates/audit/src/signed_command/golden/ed25519.txt");
-        let authorities = TrustStore::of(&AdminCommand::parse(authorities).unwrap());
+        let authorities = TrustStore::from_command(&AdminCommand::parse(authorities).unwrap());
         (authorities.unwrap(), Proof::parse(proof).unwrap())
     });
-    _ = audit::signed_command::marks(bytes);
+    _ = audit::signed_command::revocation_keys(bytes);
     let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*KNOWN);
-    if let Some(set) = AdminCommand::parse(text).as_ref().and_then(TrustStore::of) {
+    if let Some(set) = AdminCommand::parse(text).as_ref().and_then(TrustStore::from_command) {
         _ = set.check_form();
     }
     let proof = Proof::parse(text)?;

@@ -45,7 +45,7 @@ pub fn allows_fit_the_limit(
                 price
             }
             (Kind::Settlement | Kind::HoldExpired, _) => {
-                match Detail::of(entry)? {
+                match Detail::from_entry(entry)? {
                     Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => charged,
                     _ => continue,
                 }

@@ -13,7 +13,7 @@ pub fn no_allow_while_engaged_in_the_chain(chain: &[Entry], organization: &str) 
     let mut engaged = false;
     for entry in chain {
         let scope = format!("org/{organization}");
-        match Detail::of(entry)? {
+        match Detail::from_entry(entry)? {
             Detail::Engaged { scope: halted, .. } if halted == scope => engaged = true,
             Detail::Lifted { scope: halted, .. } if halted == scope => engaged = false,
             _ if engaged

@@ -1,3 +1,4 @@
+use decision::hex;
 use decision::value::money::NanoUsd;
 use decision::value::time::Timestamp;
 use decision::verdict::{DenyReason, Verdict};
@@ -38,11 +39,7 @@ fn golden() -> Entry {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Written out by hand, field by field: these bytes are a promise to everyone who keeps a chain.
+/// These bytes were written by hand. Changing the encoding would invalidate existing audit logs.
 fn golden_one_to_thirteen() -> String {
     [
         "01 00000010 11111111111111111111111111111111",
@@ -71,7 +68,7 @@ fn signed_bytes_are_golden() {
 #[test]
 fn canonical_bytes_are_golden() {
     let label = hex(b"haltgate audit entry v1\n");
-    let ours = [
+    let extensions = [
         "0f 00000020 3333333333333333333333333333333333333333333333333333333333333333",
         "64 00000008 0000000000000007",
         "65 00000008 0000000000000002",
@@ -92,13 +89,13 @@ fn canonical_bytes_are_golden() {
     .replace(' ', "");
     assert_eq!(
         hex(&canonical_bytes(&golden())),
-        format!("{label}{}{ours}", golden_one_to_thirteen())
+        format!("{label}{}{extensions}", golden_one_to_thirteen())
     );
 }
 
 #[test]
-fn a_field_after_116_leaves_bytes_only_where_it_is_set() {
-    let vouched = Entry {
+fn fields_above_116_are_encoded_only_when_set() {
+    let extended = Entry {
         authenticated_by_node: "n2".into(),
         credential_id: "k1".into(),
         facts: None,
@@ -106,7 +103,7 @@ fn a_field_after_116_leaves_bytes_only_where_it_is_set() {
         ..golden()
     };
     assert_eq!(
-        hex(&canonical_bytes(&vouched)),
+        hex(&canonical_bytes(&extended)),
         format!(
             "{}78000000026e3279000000026b317a000000016f",
             hex(&canonical_bytes(&golden()))
@@ -123,7 +120,7 @@ fn hash_is_golden() {
 }
 
 #[test]
-fn no_two_splits_of_the_same_text_hash_alike() {
+fn field_boundaries_affect_the_hash() {
     let split = |reasons: &[&str]| Entry {
         all_reasons: reasons.iter().map(|reason| (*reason).to_owned()).collect(),
         ..golden()
@@ -197,7 +194,7 @@ fn entries() -> impl Strategy<Value = Entry> {
 
 proptest! {
     #[test]
-    fn every_flipped_field_changes_the_hash_and_fields_1_to_13_what_is_signed(entry in entries()) {
+    fn hash_covers_all_fields_and_signature_covers_fields_1_to_13(entry in entries()) {
         for (name, signed, flip) in FIELDS {
             let mut flipped = entry.clone();
             flip(&mut flipped);
@@ -207,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn stored_entries_read_back_the_same(entry in entries()) {
+    fn entries_round_trip_through_cbor(entry in entries()) {
         let stored = minicbor::to_vec(&entry).unwrap();
         prop_assert_eq!(minicbor::decode::<Entry>(&stored).unwrap(), entry);
     }

@@ -71,7 +71,7 @@ pub fn chain_id(random: &[u8; 8], bootstrap_key: &[u8; 32]) -> String {
 }
 
 /// Returns whether `chain_id` was derived from this public key by [`chain_id`].
-pub fn is_founder(chain_id: &str, public: &[u8; 32]) -> bool {
+pub fn is_bootstrap_key(chain_id: &str, public: &[u8; 32]) -> bool {
     chain_id
         .split_once('-')
         .is_some_and(|(_, bootstrap_key)| bootstrap_key == fingerprint(public, 16))

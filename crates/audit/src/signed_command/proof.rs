@@ -37,7 +37,7 @@ pub fn browser_key(secret: &str) -> Signer {
 
 impl Signature {
     /// Signs a statement with a [`browser_key`].
-    pub fn of_browser(key: &Signer, statement: &Statement) -> Self {
+    pub fn from_browser_key(key: &Signer, statement: &Statement) -> Self {
         Self {
             at: statement.at,
             bytes: key.sign(statement.to_string().as_bytes()).to_vec(),

@@ -4,7 +4,7 @@ use core::time::Duration;
 
 use base64ct::{Base64, Encoding as _};
 use decision::{Digest, hex, unhex};
-use minicbor::total_size::ByteVec;
+use minicbor::bytes::ByteVec;
 use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert, ring};
 

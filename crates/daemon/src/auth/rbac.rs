@@ -341,7 +341,7 @@ mod tests {
                 let identity =
                     Identity::from_uris("x", [&*format!("spiffe://x/{caller}")].into_iter()).unwrap();
                 assert_eq!(
-                    kind.is_for(caller),
+                    kind.is_permitted_for(caller),
                     permits(&identity, rpc, Target::InState),
                     "{caller} {kind}"
                 );

@@ -21,7 +21,7 @@ pub fn initial(config: &Config) -> Result<TrustStore, ConfigError> {
         signing_exempt: config.cluster.signing_exempt.clone(),
     };
     let checked = authorities.check_form().map(|()| authorities);
-    checked.map_err(|error| ConfigError::invalid("tls.ca or cluster.signing_exempt", error))
+    checked.map_err(|error| ConfigError::invalid("tls.ca or cluster.signing_exempt", error.to_string()))
 }
 
 /// Returns whether `tls.ca` and the replicated trust store contain different CAs. If they do, the

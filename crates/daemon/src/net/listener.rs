@@ -324,7 +324,7 @@ async fn handshake(
         None => PresentedCredential::Absent,
     };
     let mut revocation_keys = certificate
-        .map(|certificate| audit::signed_command::marks(certificate))
+        .map(|certificate| audit::signed_command::revocation_keys(certificate))
         .unwrap_or_default();
     revocation_keys.extend(identity.as_ref().ok().map(ToString::to_string));
     let caller = Arc::new(Caller {

@@ -42,7 +42,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         operator_id: init.by.name.clone(),
         policy_digest: guard.digest().as_bytes().to_vec(),
         facts: Some(guard.body().into()),
-        signed_command: authorities.map(|first| first.order().to_string()),
+        signed_command: authorities.map(|first| first.to_command().to_string()),
         ..turn.entry(Kind::Genesis)
     });
     turn.save(Record::new(GuardScope::Default, SharedGuard::from(guard)));

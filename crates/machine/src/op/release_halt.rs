@@ -43,7 +43,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: Strin
             by: release.by.name.clone(),
             at: turn.now(),
         });
-        (Kind::ReleaseRequested, Detail::Asked { scope, incident_id })
+        (Kind::ReleaseRequested, Detail::ReleaseRequested { scope, incident_id })
     } else {
         let word = ChangeReason {
             reason: &release.justification,

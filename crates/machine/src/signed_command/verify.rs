@@ -47,7 +47,7 @@ pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
         },
         Kind::BudgetGranted => of_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
         // The entry of an unlimited account has no balances from which to derive the amount.
-        Kind::Adjustment => match Detail::of(entry) {
+        Kind::Adjustment => match Detail::from_entry(entry) {
             Ok(Detail::Limited {
                 limit: Limit::Unlimited,
                 ..
@@ -153,7 +153,7 @@ impl SignedCommandVerifier {
             (Some(told), Some(proof)) => self.signed(entry, &told, proof)?,
             (Some(told), None) => self.vouched(entry, &told)?,
             (None, Some(first)) if entry.kind == Kind::Genesis => {
-                let named = AdminCommand::parse(first).and_then(|order| TrustStore::of(&order));
+                let named = AdminCommand::parse(first).and_then(|order| TrustStore::from_command(&order));
                 self.authorities = Some(named.ok_or(SignedCommandError::Malformed)?);
             }
             (None, Some(_)) => return Err(SignedCommandError::Mismatch),
@@ -168,7 +168,7 @@ impl SignedCommandVerifier {
     }
 
     fn vouched(&mut self, entry: &Entry, told: &AdminCommand) -> Result<(), SignedCommandError> {
-        let demand = |known: &TrustStore| known.demand(told.verb, &entry.operator_id);
+        let demand = |known: &TrustStore| known.requires_signature(told.verb, &entry.operator_id);
         if told.verb == CommandKind::SetAuthorities || self.authorities.as_ref().is_some_and(demand) {
             return Err(SignedCommandError::Unsigned);
         }
@@ -182,8 +182,8 @@ impl SignedCommandVerifier {
     fn signed(&mut self, entry: &Entry, told: &AdminCommand, proof: &str) -> Result<(), SignedCommandError> {
         let proof = Proof::parse(proof).ok_or(SignedCommandError::Malformed)?;
         let (last, _) = proof.signed.last().ok_or(SignedCommandError::Malformed)?;
-        let next = TrustStore::of(&last.order);
-        let judges = TrustStore::judges(self.authorities.as_ref(), next.as_ref());
+        let next = TrustStore::from_command(&last.command);
+        let judges = TrustStore::applicable(self.authorities.as_ref(), next.as_ref());
         let marks = judges.map(|judge| judge.check(&proof)).reduce(Result::and);
         let marks = marks.ok_or(SignatureError::Untrusted)??;
         if !is_of(entry, told, last) {
@@ -214,16 +214,16 @@ fn is_of(entry: &Entry, told: &AdminCommand, signed: &Statement) -> bool {
     let says_it = told
         .fields
         .iter()
-        .all(|field| signed.order.fields.contains(field));
-    let request = signed.order.values("request").next().unwrap_or_default();
+        .all(|field| signed.command.fields.contains(field));
+    let request = signed.command.values("request").next().unwrap_or_default();
     signed.cluster == entry.chain_id
         && signed.by == entry.operator_id
-        && signed.order.verb == told.verb
+        && signed.command.verb == told.verb
         && request == entry.request_id
         && says_it
 }
 
 fn is_theirs(entry: &Entry, told: &AdminCommand) -> bool {
     let own = person(&entry.operator_id).and_then(|(organization, _)| organization);
-    told.verb.is_for(&entry.operator_id) && own.is_none_or(|own| own == entry.organization_id)
+    told.verb.is_permitted_for(&entry.operator_id) && own.is_none_or(|own| own == entry.organization_id)
 }

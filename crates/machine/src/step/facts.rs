@@ -248,7 +248,7 @@ impl CallFacts<'_> {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
         let grounds = DecisionInputs {
-            about: self.about(),
+            metadata: self.about(),
             enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
             observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };

@@ -29,7 +29,7 @@ pub(crate) fn answer_retry(
     let people = ApprovalState::of(turn, call, &earlier)?;
     let stops = ActiveHalts::on(&*turn.rows, session, Some(&session.id), &path)?;
     let grounds = DecisionInputs {
-        about: about(&path, call),
+        metadata: about(&path, call),
         enforced: facts(session, call, &earlier, &people, &stops),
         observed: None,
     };

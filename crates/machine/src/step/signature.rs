@@ -26,13 +26,13 @@ pub(crate) fn admit(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
         return Ok(());
     };
     let present = turn.rows.get::<TrustStore>(&())?;
-    let next = TrustStore::of(&order);
-    let judges = Vec::from_iter(TrustStore::judges(present.as_ref(), next.as_ref()));
+    let next = TrustStore::from_command(&order);
+    let judges = Vec::from_iter(TrustStore::applicable(present.as_ref(), next.as_ref()));
     let (verb, Some(first)) = (order.verb, judges.first()) else {
         return Ok(());
     };
     let own = by.organization.as_ref().map(OrganizationId::as_str);
-    if !verb.is_for(&by.name) || person(&by.name).is_none_or(|(named, _)| named != own) {
+    if !verb.is_permitted_for(&by.name) || person(&by.name).is_none_or(|(named, _)| named != own) {
         return Err(turn.permission_denied(by, AccessError::Role(verb)));
     }
     let proof = match &by.signature {
@@ -41,7 +41,7 @@ pub(crate) fn admit(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
     };
     match proof {
         Ok(proof) => turn.proof = Some(proof),
-        Err(error) if first.demand(verb, &by.name) => {
+        Err(error) if first.requires_signature(verb, &by.name) => {
             return Err(turn.permission_denied(by, AccessError::Signature(verb, error)));
         }
         // No signature is required, so the node that authenticated the user is trusted.
@@ -86,7 +86,7 @@ fn proven(
         cluster: turn.cluster.chain_id.clone(),
         by: by.name.clone(),
         at,
-        order,
+        command: order,
     };
     proof.signed.push((statement, signature.bytes.clone()));
     for judge in judges {

@@ -97,7 +97,7 @@ impl Oracle {
     }
 
     fn check_entry(&mut self, rows: &Rows, entry: &Entry, scopes: &[String]) -> Checked {
-        let detail = Detail::of(entry).unwrap();
+        let detail = Detail::from_entry(entry).unwrap();
         let call_key = (entry.session_id.clone(), entry.call_number);
         match entry.kind {
             Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => match detail {
@@ -293,7 +293,7 @@ impl Oracle {
             let was_engaged = halts.get(scope).is_some_and(|mode| *mode > HaltMode::Drain);
             let lifted = |entry: &&Entry| matches!(entry.kind, Kind::HaltReleased | Kind::HaltExpired);
             let lifts = applied.entries.iter().filter(lifted);
-            let mut lifted = lifts.map(|entry| Detail::of(entry).unwrap());
+            let mut lifted = lifts.map(|entry| Detail::from_entry(entry).unwrap());
             was_engaged && !lifted.any(|detail| matches!(detail, Detail::Lifted { scope: of, .. } if of == *scope))
         };
         let scope = scopes(before, &entry, guards_unchanged).into_iter().find(engaged_throughout);

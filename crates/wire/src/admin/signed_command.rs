@@ -127,11 +127,11 @@ pub fn set_authorities(
     };
     authorities
         .check_form()
-        .map_err(|reason| ValidationError::new("authorities", reason))?;
+        .map_err(|error| ValidationError::new("authorities", error.to_string()))?;
     admin::justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::new("set_authorities")
-            .text(&authorities.order().to_string())
+            .text(&authorities.to_command().to_string())
             .text(&message.justification)
     })?;
     Ok(SetAuthorities {

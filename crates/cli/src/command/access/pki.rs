@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use audit::signed_command::marks;
+use audit::signed_command::revocation_keys;
 use daemon::identity::Identity;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -226,7 +226,7 @@ fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
             _ => {}
         }
     }
-    let (serial_and_key, validity) = (marks(&pem.contents), cert.validity());
+    let (serial_and_key, validity) = (revocation_keys(&pem.contents), cert.validity());
     let value = json!({
         "identities": identities,
         "hosts": hosts,

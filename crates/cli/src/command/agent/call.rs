@@ -23,7 +23,7 @@ const FIELDS: &str = "session call_number request_id nonce approval_id blocked_b
 
 pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
     let client =
-        Client::open(&call.remote.endpoints, &credentials(&call.remote))?.within(call.remote.timeout);
+        Client::open(&call.remote.endpoints, &credentials(&call.remote))?.timeout(call.remote.timeout);
     let request = build_request(&call).await?;
     let (request, response) = submit(&client, request, call.wait).await?;
     show(output, &request, &response);

@@ -41,7 +41,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
             agent,
             guard,
         } => {
-            let client = Client::open(&remote.endpoints, &credentials(&remote))?.within(remote.timeout);
+            let client = Client::open(&remote.endpoints, &credentials(&remote))?.timeout(remote.timeout);
             let registration = Registration {
                 organization: org,
                 agent,

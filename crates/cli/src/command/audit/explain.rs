@@ -6,7 +6,7 @@ use std::path::Path;
 
 use audit::facts::{CallMetadata, DecisionInputs};
 use audit::replay::decide_again;
-use audit::signed_command::{Proof, marks};
+use audit::signed_command::{Proof, revocation_keys};
 use audit::{Entry, Kind};
 use decision::labels::Findings;
 use decision::{Digest, Rule, hex};
@@ -48,11 +48,11 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let replayed = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| decide_again(&entry));
     let decision = replayed.iter().flatten().next().map(|(decision, _)| decision);
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
-    let about = DecisionInputs::of(&entry).unwrap_or_default().about;
-    let rules = matched(&entry, &about, &guards);
+    let metadata = DecisionInputs::from_entry(&entry).unwrap_or_default().metadata;
+    let rules = matched(&entry, &metadata, &guards);
     let findings = Findings {
-        signals: about.signals,
-        labels: about.labels,
+        signals: metadata.signals,
+        labels: metadata.labels,
     };
     let explanation = decision.map(|decision| match (decision.rule, facts.get("exceeded_meter")) {
         (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
@@ -64,10 +64,10 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let proof = entry.signed_command.as_deref().and_then(Proof::parse);
     let signed = proof.and_then(|proof| {
         let method = if proof.signed.len() > 1 { "signed in the console for" } else { "signed with" };
-        let serial = marks(proof.certificates.first()?).into_iter().next()?;
+        let serial = revocation_keys(proof.certificates.first()?).into_iter().next()?;
         Some(format!(
             "{} command, {method} certificate {serial}",
-            proof.signed.last()?.0.order.verb
+            proof.signed.last()?.0.command.verb
         ))
     });
     let value = json!({
@@ -104,10 +104,10 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
 
 /// Returns the policy rules that matched or could not be evaluated. A rule is identified by its ID,
 /// or by its position if its guard is not available.
-fn matched(entry: &Entry, about: &CallMetadata<'_>, guards: &Guards) -> Vec<String> {
+fn matched(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) -> Vec<String> {
     let single_guard = Digest::from_slice(&entry.policy_digest);
     let mut rules = Vec::new();
-    for (digest, hits) in about.guards.iter().chain(&single_guard).zip(&about.rules) {
+    for (digest, hits) in metadata.guards.iter().chain(&single_guard).zip(&metadata.rules) {
         for index in
             (0..decision::policy::RULES_MAX).filter(|index| (hits.matching | hits.unevaluable) >> index & 1 == 1)
         {
@@ -136,7 +136,7 @@ fn matched(entry: &Entry, about: &CallMetadata<'_>, guards: &Guards) -> Vec<Stri
 async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<Entry, CliError> {
     let response = remote.call(AuditGetEntryRequest { sequence }).await?;
     let entry = wire::audit::entry(&response.entry.unwrap_or_default()).map_err(CliError::failure)?;
-    if DecisionInputs::of(&entry).is_some_and(|inputs| !inputs.about.rules.is_empty()) {
+    if DecisionInputs::from_entry(&entry).is_some_and(|inputs| !inputs.metadata.rules.is_empty()) {
         for listed in remote.list(GuardsListRequest::default()).await? {
             if let Ok(guard) = wire::guard_config::guard(&listed.config.unwrap_or_default()) {
                 guards.insert(guard.digest(), guard);

@@ -61,7 +61,7 @@ pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output
     let line = serde_json::from_slice::<EntryLine>(&proof.extra).ok();
     let entry = line
         .and_then(|line| Entry::try_from(line).ok())
-        .filter(|entry| proof.shows(entry));
+        .filter(|entry| proof.proves(entry));
     let entry = entry.ok_or_else(|| invalid("the entry is not included in the proof's checkpoint"))?;
     let key_ids = proof.checkpoint.verify(&trust_anchors::keys(keys)?)?;
     let witnesses = trust_anchors::witnessed(&proof.checkpoint, witnesses)?;

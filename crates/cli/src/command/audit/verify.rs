@@ -154,7 +154,7 @@ impl TrustedInputs {
             verifier = verifier.pinned(genesis);
         }
         if let Some(chain) = &self.chain {
-            verifier = verifier.of_chain(chain);
+            verifier = verifier.expect_chain(chain);
         }
         if let Some(checkpoint) = &self.checkpoint {
             verifier = verifier.against(checkpoint.clone());
@@ -297,7 +297,7 @@ impl ExportChecker {
 /// Describes the sealed entries that no trust anchor covers, if there are any.
 fn not_authenticated(verified: &Verified) -> Option<String> {
     let sealed = verified.last.saturating_sub(verified.unsealed);
-    match verified.vouched.to {
+    match verified.anchored.to {
         to if to >= sealed => None,
         0 => Some("the export is not authenticated by a trusted key or checkpoint, so it could be forged".to_owned()),
         to => Some(format!(
@@ -334,7 +334,7 @@ fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
     if *unsealed > 0 {
         lines.push(format!("unsigned: the last {unsealed} entries"));
     }
-    for (anchor, to) in &verified.vouched.by {
+    for (anchor, to) in &verified.anchored.by {
         lines.push(match anchor {
             TrustAnchor::Checkpoint(size) => {
                 format!("authenticity: the checkpoint from {checkpoint} covers entries 1 to {size} of {last}")
@@ -346,11 +346,11 @@ fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
             TrustAnchor::Head => format!("authenticity: the export continues from trusted entry {to}"),
         });
     }
-    let by = &verified.vouched.by;
-    if by.values().max().is_some_and(|to| *to < verified.vouched.to) {
+    let by = &verified.anchored.by;
+    if by.values().max().is_some_and(|to| *to < verified.anchored.to) {
         lines.push(format!(
             "authenticity: keys registered in those entries cover the entries up to {}",
-            verified.vouched.to
+            verified.anchored.to
         ));
     }
     lines.extend(trusted.witnesses.iter().map(ToString::to_string));
@@ -377,7 +377,7 @@ fn report_json(
     unauthenticated: Option<&str>,
 ) -> Value {
     let [keys, checkpoint] = &trusted.sources;
-    let by = verified.vouched.by.iter().map(|(anchor, to)| match anchor {
+    let by = verified.anchored.by.iter().map(|(anchor, to)| match anchor {
         TrustAnchor::Checkpoint(_) => json!({ "kind": "checkpoint", "source": checkpoint, "to": to }),
         TrustAnchor::Key(id) => json!({ "kind": "key", "key_id": id, "source": keys, "to": to }),
         TrustAnchor::Genesis => json!({ "kind": "genesis", "to": to }),
@@ -392,7 +392,7 @@ fn report_json(
         "head_hash": hex(&verified.head.hash),
         "genesis_hash": verified.genesis.map(|hash| hex(&hash)),
         "chain_id": verified.head.chain_id,
-        "authenticated_to": verified.vouched.to,
+        "authenticated_to": verified.anchored.to,
         "trust_anchors": by.collect::<Vec<_>>(),
         "not_authenticated": unauthenticated,
         "witnesses": trusted.witnesses,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use audit::transparency::checkpoint::NOTE_BYTES_MAX;
-use audit::transparency::witness::{Declined, Witness};
+use audit::transparency::witness::{WitnessError, Witness};
 use audit::{Checkpoint, Signer, WitnessKey};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
@@ -198,7 +198,7 @@ impl WitnessServer {
             .add(&trust_anchors::keys(&self.keys)?, latest.as_ref(), request, now);
         let cosigned = match (added, latest) {
             (Err(reason), _) => {
-                if reason == Declined::Inconsistent {
+                if reason == WitnessError::Inconsistent {
                     output::warning(&format!("{reason}: {:.4000}", output::one_line(request)));
                 }
                 return Ok(declined(reason));
@@ -226,13 +226,13 @@ impl WitnessServer {
     }
 }
 
-fn declined(reason: Declined) -> Response {
+fn declined(reason: WitnessError) -> Response {
     let (status, content_type) = match reason {
-        Declined::Malformed => (StatusCode::BAD_REQUEST, "text/plain"),
-        Declined::Unsigned => (StatusCode::FORBIDDEN, "text/plain"),
-        Declined::OtherChain => (StatusCode::NOT_FOUND, "text/plain"),
-        Declined::Has(_) => (StatusCode::CONFLICT, "text/x.tlog.size"),
-        Declined::Inconsistent => (StatusCode::UNPROCESSABLE_ENTITY, "text/plain"),
+        WitnessError::Malformed => (StatusCode::BAD_REQUEST, "text/plain"),
+        WitnessError::Unsigned => (StatusCode::FORBIDDEN, "text/plain"),
+        WitnessError::OtherChain => (StatusCode::NOT_FOUND, "text/plain"),
+        WitnessError::SizeMismatch(_) => (StatusCode::CONFLICT, "text/x.tlog.size"),
+        WitnessError::Inconsistent => (StatusCode::UNPROCESSABLE_ENTITY, "text/plain"),
     };
     (status, [(header::CONTENT_TYPE, content_type)], format!("{reason}\n")).into_response()
 }

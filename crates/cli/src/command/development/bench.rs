@@ -19,7 +19,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use workload::{Call, Calls, Decider, Measured, Pool, Shared, Verdict, ask};
+use workload::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, run_closed_loop};
 
 use crate::args::{Bench, Output};
 use crate::error::CliError;
@@ -53,7 +53,7 @@ pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
 
 /// The measurements of a run.
 struct RunResult {
-    measured: Measured,
+    measured: Measurements,
     usage: ResourceUsage,
     /// Registrations per second while the healthy sessions were opened.
     registered_s: u128,
@@ -66,7 +66,7 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<RunResult
     }
     cluster.bootstrap().await?;
     let sessions = sessions::open(cluster, args).await?;
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(SharedCounters::default());
     let connections = usize::try_from(args.connections).unwrap_or(usize::MAX);
     // This task also waits at the barrier, because it measures the resource usage.
     let barrier = Arc::new(Barrier::new(connections.saturating_add(1)));
@@ -116,9 +116,9 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<RunResult
     let before = ResourceUsage::measure(cluster).await?;
     tokio::time::sleep(window).await;
     let usage = ResourceUsage::measure(cluster).await?.since(before);
-    let mut all = Measured::default();
+    let mut all = Measurements::default();
     for connection in connections {
-        all.add(
+        all.merge(
             connection
                 .await
                 .map_err(CliError::failure)?,
@@ -137,7 +137,7 @@ fn report(args: &Bench, output: Output, result: RunResult) -> Result<(), CliErro
         usage,
         registered_s,
     } = result;
-    let is_valid = measured.counts();
+    let is_valid = measured.is_valid();
     let mut result = json!({
         "workload": match (args.echo, args.hot) {
             (true, _) => "echo",
@@ -156,7 +156,7 @@ fn report(args: &Bench, output: Output, result: RunResult) -> Result<(), CliErro
         "unsealed": usage.unsealed,
     });
     if let Some(result) = result.as_object_mut() {
-        result.extend(measured.figures(Duration::from_secs(args.seconds)));
+        result.extend(measured.summary(Duration::from_secs(args.seconds)));
     }
     output::object(output, &result, "");
     if is_valid {
@@ -199,7 +199,7 @@ impl Connection {
         barrier: Arc<Barrier>,
         warmup: Duration,
         window: Duration,
-    ) -> Measured {
+    ) -> Measurements {
         // Establish the connection before the measurement starts.
         let first = sp::GetSessionStateRequest {
             session_id: self.node.sessions.id(Pool::Healthy, 0),
@@ -210,12 +210,12 @@ impl Connection {
         let start = Instant::now() + warmup;
         let end = start + window;
         let mut measured = match schedule {
-            Schedule::ClosedLoop => ask(&mut self.node, &mut self.calls, start, end).await,
+            Schedule::ClosedLoop => run_closed_loop(&mut self.node, &mut self.calls, start, end).await,
             Schedule::OpenLoop { first, interval } => self.run_open_loop(Instant::now() + first, interval, start, end).await,
             Schedule::Stream(in_flight) => self.run_stream(in_flight, start, end).await,
         };
         if let Err(status) = opened {
-            measured.error(describe(&status));
+            measured.record_error(describe(&status));
         }
         measured
     }
@@ -227,16 +227,16 @@ impl Connection {
         interval: Duration,
         start: Instant,
         end: Instant,
-    ) -> Measured {
-        let (mut measured, mut in_flight) = (Measured::default(), JoinSet::new());
+    ) -> Measurements {
+        let (mut measured, mut in_flight) = (Measurements::default(), JoinSet::new());
         loop {
             tokio::select! {
                 biased;
                 Some(done) = in_flight.join_next() => match done {
-                    Ok((pool, due, Ok(verdict))) => measured.take(pool, verdict, due, start),
-                    Ok((_, due, Err(status))) if is_overload(&status) => measured.refused(due, start),
-                    Ok((.., Err(status))) => measured.error(describe(&status)),
-                    Err(error) => measured.error(error.to_string()),
+                    Ok((pool, due, Ok(verdict))) => measured.record(pool, verdict, due, start),
+                    Ok((_, due, Err(status))) if is_overload(&status) => measured.record_rejection(due, start),
+                    Ok((.., Err(status))) => measured.record_error(describe(&status)),
+                    Err(error) => measured.record_error(error),
                 },
                 () = tokio::time::sleep_until(due.into()), if due < end && in_flight.len() < IN_FLIGHT_MAX => {
                     let (mut node, call) = (self.node.clone(), self.calls.next());
@@ -248,18 +248,18 @@ impl Connection {
         }
     }
 
-    async fn run_stream(&mut self, max_in_flight: usize, start: Instant, end: Instant) -> Measured {
-        let mut measured = Measured::default();
+    async fn run_stream(&mut self, max_in_flight: usize, start: Instant, end: Instant) -> Measurements {
+        let mut measured = Measurements::default();
         let streaming = self.drive_stream(&mut measured, max_in_flight, start, end);
         if let Err(status) = streaming.await {
-            measured.error(describe(&status));
+            measured.record_error(describe(&status));
         }
         measured
     }
 
     async fn drive_stream(
         &mut self,
-        measured: &mut Measured,
+        measured: &mut Measurements,
         max_in_flight: usize,
         start: Instant,
         end: Instant,
@@ -278,15 +278,17 @@ impl Connection {
             }
             let response = responses.message().await?.ok_or_else(ended)?;
             let (pool, since) = in_flight.pop_front().ok_or_else(ended)?;
-            measured.take(pool, Some(verdict(response)), since, start);
+            measured.record(pool, Some(verdict(response)), since, start);
         }
         Ok(())
     }
 }
 
 impl Decider for Node {
-    async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, String> {
-        self.send(&call).await.map_err(|status| describe(&status))
+    type Error = tonic::Status;
+
+    async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, tonic::Status> {
+        self.send(&call).await
     }
 }
 

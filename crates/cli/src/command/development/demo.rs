@@ -212,7 +212,7 @@ impl Demo {
         let verified = verify(&file, &trusted, Unsealed::Refuse)?;
         step(&format!(
             "exported {entries} entries and verified the hashes, links and signatures of {}",
-            verified.vouched.to
+            verified.anchored.to
         ));
         let tampered = self.cluster.dir.path().join("tampered.jsonl");
         let text = std::fs::read_to_string(&file).map_err(file_error(&file))?;

@@ -86,7 +86,7 @@ impl ProcessCluster {
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         while Instant::now() < deadline {
             for index in self.indexes() {
-                if self.nodes.runs(index)
+                if self.nodes.is_running(index)
                     && let Ok(status) = self.status(index).await
                     && status.role() == admin::NodeRole::Leader
                 {
@@ -123,7 +123,7 @@ impl ProcessCluster {
     /// Prints the last lines of each node's log.
     pub fn print_logs(&self) {
         for index in self.indexes() {
-            crate::output::note(&self.nodes.log_end(index));
+            crate::output::note(&self.nodes.log_tail(index));
         }
     }
 }

@@ -112,7 +112,7 @@ pub async fn open_console(
         let proof = view
             .get::<Credential>(token.id())?
             .and_then(|opened| opened.console?.proof);
-        let must_sign = |known: TrustStore| known.demand(CommandKind::Release, &ctx.identity.to_string());
+        let must_sign = |known: TrustStore| known.requires_signature(CommandKind::Release, &ctx.identity.to_string());
         Ok(proof.is_none() && view.get(&())?.is_some_and(must_sign))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {

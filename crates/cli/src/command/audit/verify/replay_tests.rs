@@ -98,7 +98,7 @@ fn verdicts_of_random_commands_replay_from_the_export() {
 }
 
 fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
-    let mut inputs = DecisionInputs::of(entry).unwrap();
+    let mut inputs = DecisionInputs::from_entry(entry).unwrap();
     change(&mut inputs);
     let digest = decision::Digest::from_slice(&entry.tool_params_hash);
     entry.facts = Some(inputs.bytes(entry.nonce, digest));
@@ -107,7 +107,7 @@ fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
 #[test]
 fn replay_identifies_forged_and_re_signed_entries() {
     let chain = chain(300);
-    let has_guards = |entry: &Entry| DecisionInputs::of(entry).is_some_and(|value| !value.about.guards.is_empty());
+    let has_guards = |entry: &Entry| DecisionInputs::from_entry(entry).is_some_and(|value| !value.metadata.guards.is_empty());
     let verdict = chain.iter().position(has_guards).unwrap();
     let guard = chain
         .iter()
@@ -124,7 +124,7 @@ fn replay_identifies_forged_and_re_signed_entries() {
         with_facts(value, |value| value.enforced.circuit_tripped ^= true)
     });
     assert_detected(verdict, verdict, |value| {
-        with_facts(value, |value| value.about.guards.truncate(1))
+        with_facts(value, |value| value.metadata.guards.truncate(1))
     });
     assert_detected(verdict, verdict, |value| value.facts = None);
     assert_detected(verdict, verdict, |value| value.reason = "timeout".to_owned());

@@ -110,7 +110,7 @@ impl Successor {
 }
 
 fn origin(first: &Entry) -> Option<ChainHead> {
-    match Detail::of(first) {
+    match Detail::from_entry(first) {
         Ok(Detail::Restored { head, .. }) => Some(head),
         _ => None,
     }

@@ -155,7 +155,7 @@ fn every_tampered_field_line_and_key_is_detected() {
             before.push(checker);
         }
         let verified = before.last().unwrap().clone().finish(Unsealed::Refuse).unwrap();
-        assert_eq!((verified.entries, verified.vouched.to), (ENTRIES, authenticated));
+        assert_eq!((verified.entries, verified.anchored.to), (ENTRIES, authenticated));
 
         let mut count = 0;
         let mut assert_detected = |index: usize, description: &str, rest: Vec<&str>| {

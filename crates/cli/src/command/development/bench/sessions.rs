@@ -94,7 +94,7 @@ async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<V
     let mut opening = JoinSet::new();
     for first in 0..SETUP_CONCURRENCY.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
-        let client = Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.within(CLUSTER_TIMEOUT);
+        let client = Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.timeout(CLUSTER_TIMEOUT);
         opening.spawn(async move {
             let mut opened = Vec::new();
             let mut number = first;
