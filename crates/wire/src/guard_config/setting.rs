@@ -328,7 +328,7 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
         let key = |text: &String| {
             <[u8; 32]>::try_from(unhex(text)?)
                 .ok()
-                .filter(audit::bundle::is_key)
+                .filter(audit::crypto::signer::is_valid_key)
         };
         let keys: Option<_> = wire.iter().map(key).collect();
         keys.map(non_empty).ok_or_else(|| {

@@ -52,7 +52,7 @@ enum Target {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Error {
+pub enum Error {
     #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error("cannot connect: {0:?}")]
