@@ -87,28 +87,17 @@ impl Seal {
     /// # Errors
     /// Fails if the entries do not match the range, or if a signature is not valid for `key`.
     pub fn verify(&self, key: &PublicKey, entries: &[Entry]) -> Result<(), Error> {
-        self.verify_chain(key, entries)?;
+        self.check_shape()?;
+        let (from, to, max) = (self.from, self.to, SEAL_ENTRIES_MAX);
+        let last = entries.last().filter(|_| entries.len() == self.signatures.len());
+        let last = last.ok_or(Error::NotARange { max })?;
+        if !self.chain_signature_verifies(key, &last.chain_id, &canonical::hash(last)) {
+            return Err(Error::ChainSignature { from, to });
+        }
         let messages: Vec<Vec<u8>> = entries.iter().map(canonical::signed_bytes).collect();
         let signed = messages.iter().map(Vec::as_slice).zip(&self.signatures);
         let is_valid = key.verifies_all(&signed.collect::<Vec<_>>());
         is_valid.then_some(()).ok_or(Error::EntrySignature)
-    }
-
-    fn verify_chain(&self, key: &PublicKey, entries: &[Entry]) -> Result<(), Error> {
-        self.check_shape()?;
-        let Some(last) = entries.last().filter(|_| entries.len() == self.signatures.len()) else {
-            return Err(Error::NotARange {
-                max: SEAL_ENTRIES_MAX,
-            });
-        };
-        if self.chain_signature_verifies(key, &last.chain_id, &canonical::hash(last)) {
-            Ok(())
-        } else {
-            Err(Error::ChainSignature {
-                from: self.from,
-                to: self.to,
-            })
-        }
     }
 
     /// Returns whether the chain signature is valid for `key` and a range that ends in `last_hash`.

@@ -266,11 +266,8 @@ impl Verifier {
         for pinned in &self.checkpoints {
             check_compared(pinned, head.sequence)?;
         }
-        match self.pending.front() {
-            Some(first) if unsealed == Unsealed::Refuse => {
-                return Err(error_at(first.sequence, Error::Unsealed { to: head.sequence }));
-            }
-            _ => {}
+        if let (Some(first), Unsealed::Refuse) = (self.pending.front(), unsealed) {
+            return Err(error_at(first.sequence, Error::Unsealed { to: head.sequence }));
         }
         Ok(Verified {
             entries: self.entries,
@@ -380,12 +377,10 @@ impl Verifier {
             return Err(error_at(expected, cause));
         }
         match &self.head {
-            Some(head) if head.chain_id != entry.chain_id => Err(error_at(
-                expected,
-                Error::OtherChain {
-                    found: entry.chain_id.clone(),
-                },
-            )),
+            Some(head) if head.chain_id != entry.chain_id => {
+                let found = entry.chain_id.clone();
+                Err(error_at(expected, Error::OtherChain { found }))
+            }
             // The first entry determines the chain ID, so its entry ID must be derived from that
             // ID.
             None if !has_valid_id => Err(error_at(expected, Error::WrongEntryId)),
@@ -400,19 +395,16 @@ impl Verifier {
                 continue;
             }
             *compared = true;
-            if checkpoint.head == *hash {
-                self.anchored.add(TrustAnchor::Checkpoint(size), size);
-            }
             if checkpoint.head != *hash {
-                self.contradictions
-                    .push(error_at(sequence, Error::CheckpointHead { size }));
-            } else if self
-                .tree
-                .as_ref()
-                .is_some_and(|tree| tree.root() != checkpoint.root)
-            {
-                self.contradictions
-                    .push(error_at(sequence, Error::CheckpointRoot { size }));
+                let error = error_at(sequence, Error::CheckpointHead { size });
+                self.contradictions.push(error);
+                continue;
+            }
+            self.anchored.add(TrustAnchor::Checkpoint(size), size);
+            let root = self.tree.as_ref().map(Frontier::root);
+            if root.is_some_and(|root| root != checkpoint.root) {
+                let error = error_at(sequence, Error::CheckpointRoot { size });
+                self.contradictions.push(error);
             }
         }
     }
@@ -449,10 +441,8 @@ impl Verifier {
         }
         self.sealed = sealed;
         // An entry in this range may have retired the key that signed the range.
-        let key = self
-            .ring
-            .signing(&seal.key_id, seal.to)
-            .map_err(|cause| error_at(seal.to, cause))?;
+        let key = self.ring.signing(&seal.key_id, seal.to);
+        let key = key.map_err(|cause| error_at(seal.to, cause))?;
         let has_genesis = self.anchored.by.contains_key(&TrustAnchor::Genesis);
         let is_anchored = has_genesis && is_bootstrap_key(self.chain_id(), &key.public);
         if self.trusted_ids.contains(&key.key_id) {
@@ -472,10 +462,8 @@ impl Verifier {
         last: &Pending,
         covered: usize,
     ) -> Result<(), ChainError> {
-        let key = self
-            .ring
-            .signing(&seal.key_id, seal.to)
-            .map_err(|cause| error_at(from, cause))?;
+        let key = self.ring.signing(&seal.key_id, seal.to);
+        let key = key.map_err(|cause| error_at(from, cause))?;
         let chain_is_valid = seal.chain_signature_verifies(key, self.chain_id(), &last.hash);
         if chain_is_valid {
             self.check_links(covered)?;
@@ -488,13 +476,10 @@ impl Verifier {
         match unsigned {
             Some(entry) => Err(error_at(entry.sequence, Error::EntrySignature)),
             None if chain_is_valid => Ok(()),
-            None => Err(error_at(
-                seal.to,
-                Error::ChainSignature {
-                    from: seal.from,
-                    to: seal.to,
-                },
-            )),
+            None => {
+                let (from, to) = (seal.from, seal.to);
+                Err(error_at(to, Error::ChainSignature { from, to }))
+            }
         }
     }
 

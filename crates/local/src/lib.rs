@@ -88,12 +88,8 @@ impl Nodes {
             .create(true)
             .append(true)
             .open(self.log(index))?;
-        let Some(node) = self.nodes.get_mut(index) else {
-            return Err(io::Error::other(format!(
-                "node {} does not exist",
-                index.saturating_add(1)
-            )));
-        };
+        let missing = || io::Error::other(format!("node {} does not exist", index.saturating_add(1)));
+        let node = self.nodes.get_mut(index).ok_or_else(missing)?;
         let mut command = match wrapper.split_first() {
             None => Command::new(&node.binary),
             Some((program, arguments)) => {

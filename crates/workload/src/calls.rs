@@ -153,12 +153,10 @@ impl Calls {
         };
         let other = (x >> 16) % OTHER_SESSIONS;
         let stride = (HEALTHY_SESSIONS / self.connections).max(1);
+        let owned = ((x >> 16) % stride) * self.connections + self.connection;
         let (session, shared) = match pool {
             Pool::Healthy if self.hot => (0, Some(&self.shared.hot)),
-            Pool::Healthy => (
-                (((x >> 16) % stride) * self.connections + self.connection) % HEALTHY_SESSIONS,
-                None,
-            ),
+            Pool::Healthy => (owned % HEALTHY_SESSIONS, None),
             Pool::Exhausted => (other, self.shared.counter(0, other)),
             Pool::Tripped => (other, self.shared.counter(1, other)),
             Pool::Replay => (other, self.shared.counter(2, other)),
@@ -171,20 +169,13 @@ impl Calls {
                 calls.saturating_sub(1)
             }
         };
-        let tool = usize::try_from((y >> 32) % 8).ok();
+        let tool = TOOLS.get(usize::try_from((y >> 32) % 8).unwrap_or_default());
         Call {
             pool,
             session,
-            number: self
-                .base
-                .saturating_add(SETUP_CALLS)
-                .saturating_add(before)
-                .saturating_add(1),
+            number: self.base.saturating_add(SETUP_CALLS + before + 1),
             nonce,
-            tool: tool
-                .and_then(|tool| TOOLS.get(tool))
-                .copied()
-                .unwrap_or("web_search"),
+            tool: tool.copied().unwrap_or("web_search"),
             params: params(y, nonce),
         }
     }

@@ -240,14 +240,8 @@ impl KeyChange {
             Some(rest) => {
                 let (key_id, rest) = rest.split_once(' ')?;
                 let (signature, rest) = rest.strip_prefix("signature=")?.split_once(' ')?;
-                let signature = from_base64(signature)?;
-                (
-                    Some(Replaced {
-                        key_id: key_id.to_owned(),
-                        signature,
-                    }),
-                    rest,
-                )
+                let (key_id, signature) = (key_id.to_owned(), from_base64(signature)?);
+                (Some(Replaced { key_id, signature }), rest)
             }
         };
         let node = rest.strip_prefix("node=")?.to_owned();
@@ -263,11 +257,8 @@ impl fmt::Display for KeyChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "public={} ", Base64::encode_string(&self.public))?;
         if let Some(Replaced { key_id, signature }) = &self.replaces {
-            write!(
-                f,
-                "replaces={key_id} signature={} ",
-                Base64::encode_string(signature)
-            )?;
+            let signature = Base64::encode_string(signature);
+            write!(f, "replaces={key_id} signature={signature} ")?;
         }
         write!(f, "node={}", self.node)
     }

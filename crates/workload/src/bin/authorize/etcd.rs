@@ -136,7 +136,8 @@ pub async fn connect(endpoint: &str, certificates: &Path) -> Result<Channel, Err
         .domain_name("localhost")
         .ca_certificate(Certificate::from_pem(read("ca.pem")?))
         .identity(Identity::from_pem(read("client.pem")?, read("client.key")?));
-    Ok(Endpoint::from_shared(endpoint.to_owned())?.tls_config(tls)?.connect().await?)
+    let endpoint = Endpoint::from_shared(endpoint.to_owned())?.tls_config(tls)?;
+    Ok(endpoint.connect().await?)
 }
 
 /// Creates the sessions of every pool.
@@ -184,7 +185,8 @@ async fn transact(channel: &Channel, transaction: Transaction) -> Result<Transac
     grpc.ready().await?;
     let path = PathAndQuery::from_static("/etcdserverpb.KV/Txn");
     let codec = ProstCodec::<Transaction, TransactionResponse>::default();
-    Ok(grpc.unary(tonic::Request::new(transaction), path, codec).await?.into_inner())
+    let response = grpc.unary(tonic::Request::new(transaction), path, codec).await?;
+    Ok(response.into_inner())
 }
 
 // The subset of etcd's v3 API (package etcdserverpb) that the benchmark needs.
@@ -232,19 +234,13 @@ impl Compare {
     }
 }
 
-/// `RequestOp`.
+/// `RequestOp`. Its fields form a `oneof`, so exactly one of them must be set.
 #[derive(Clone, PartialEq, Message)]
 struct Operation {
-    #[prost(oneof = "Request", tags = "1, 2")]
-    request: Option<Request>,
-}
-
-#[derive(Clone, PartialEq, prost::Oneof)]
-enum Request {
-    #[prost(message, tag = "1")]
-    Range(Range),
-    #[prost(message, tag = "2")]
-    Put(Put),
+    #[prost(message, optional, tag = "1")]
+    range: Option<Range>,
+    #[prost(message, optional, tag = "2")]
+    put: Option<Put>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -262,20 +258,14 @@ struct Put {
 }
 
 fn range(key: &str) -> Operation {
-    let request = Request::Range(Range { key: key.into() });
-    Operation {
-        request: Some(request),
-    }
+    let range = Some(Range { key: key.into() });
+    Operation { range, put: None }
 }
 
 fn put(key: &str, value: Vec<u8>) -> Operation {
-    let request = Request::Put(Put {
-        key: key.into(),
-        value,
-    });
-    Operation {
-        request: Some(request),
-    }
+    let key = key.into();
+    let put = Some(Put { key, value });
+    Operation { range: None, put }
 }
 
 /// `TxnResponse`.

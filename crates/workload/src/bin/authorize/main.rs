@@ -6,7 +6,8 @@
 mod etcd;
 mod redis;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -65,7 +66,7 @@ pub enum Error {
     Task(#[from] tokio::task::JoinError),
 }
 #[tokio::main]
-async fn main() -> std::process::ExitCode {
+async fn main() -> ExitCode {
     let args = Args::parse();
     let measured = match &args.target {
         Target::Redis { address } => redis(&args, address).await,
@@ -74,22 +75,13 @@ async fn main() -> std::process::ExitCode {
             certificates,
         } => etcd(&args, endpoints, certificates).await,
     };
-    let (is_valid, summary) = match measured {
-        Ok(measured) => (
-            measured.is_valid(),
-            measured.summary(Duration::from_secs(args.seconds)),
-        ),
-        Err(error) => {
-            eprintln!("error: {error}");
-            return std::process::ExitCode::FAILURE;
-        }
+    let Ok(measured) = measured.inspect_err(|error| eprintln!("error: {error}")) else {
+        return ExitCode::FAILURE;
     };
+    let exit_code = ExitCode::from(u8::from(!measured.is_valid()));
+    let summary = measured.summary(Duration::from_secs(args.seconds));
     println!("{}", serde_json::Value::Object(summary));
-    if is_valid {
-        std::process::ExitCode::SUCCESS
-    } else {
-        std::process::ExitCode::FAILURE
-    }
+    exit_code
 }
 
 async fn redis(args: &Args, address: &str) -> Result<Measurements, Error> {
@@ -101,7 +93,7 @@ async fn redis(args: &Args, address: &str) -> Result<Measurements, Error> {
     run(args, deciders).await
 }
 
-async fn etcd(args: &Args, endpoints: &[String], certificates: &std::path::Path) -> Result<Measurements, Error> {
+async fn etcd(args: &Args, endpoints: &[String], certificates: &Path) -> Result<Measurements, Error> {
     let mut channels = Vec::new();
     for endpoint in endpoints {
         channels.push(etcd::connect(endpoint, certificates).await?);
@@ -119,10 +111,8 @@ async fn etcd(args: &Args, endpoints: &[String], certificates: &std::path::Path)
 async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Measurements, Error> {
     let shared = Arc::new(SharedCounters::default());
     let barrier = Arc::new(Barrier::new(deciders.len()));
-    let (warmup, window) = (
-        Duration::from_secs(args.warmup_seconds),
-        Duration::from_secs(args.seconds),
-    );
+    let warmup = Duration::from_secs(args.warmup_seconds);
+    let window = Duration::from_secs(args.seconds);
     let connections = u64::from(args.connections);
     let tasks = (0..connections).zip(deciders).map(|(number, mut decider)| {
         let mut calls = Calls::new(number, connections, args.repeat, false, Arc::clone(&shared));

@@ -1,8 +1,6 @@
 //! The Redis baseline. One Lua script atomically decides a call, charges the budget and appends an
 //! audit record.
 
-use std::collections::VecDeque;
-
 use decision::Digest;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -122,38 +120,24 @@ impl Decider for Connection {
 /// Creates the organization and the sessions of every pool.
 pub async fn prepare(address: &str) -> Result<(), Error> {
     let mut connection = Connection::open(address).await?;
-    let limit = LIMIT.to_string();
-    let all = (LIMIT * 1_000).to_string();
-    let mut commands = VecDeque::from([vec![
-        "HSET".to_owned(),
-        ORGANIZATION.to_owned(),
-        "spent".to_owned(),
-        "0".to_owned(),
-        "limit".to_owned(),
-        all,
-    ]]);
+    let total = LIMIT * 1_000;
+    let mut commands = vec![format!("HSET {ORGANIZATION} spent 0 limit {total}")];
     for pool in Pool::ALL {
+        let spent = if pool == Pool::Exhausted { LIMIT } else { 0 };
+        let tripped = u8::from(pool == Pool::Tripped);
+        let fields = format!("tripped {tripped} spent {spent} limit {LIMIT}");
         for number in 0..pool.sessions() {
-            let spent = if pool == Pool::Exhausted { &limit } else { "0" };
-            let tripped = if pool == Pool::Tripped { "1" } else { "0" };
-            let session = format!("{pool:?}-{number}");
-            let set = [
-                "HSET", &session, "tripped", tripped, "spent", spent, "limit", &limit,
-            ];
-            commands.push_back(set.map(str::to_owned).to_vec());
+            commands.push(format!("HSET {pool:?}-{number} {fields}"));
             if pool == Pool::Replay {
-                let seen = ["SADD", &format!("{session}-nonces"), "1"].map(str::to_owned);
-                commands.push_back(seen.to_vec());
+                commands.push(format!("SADD {pool:?}-{number}-nonces 1"));
             }
         }
     }
-    while !commands.is_empty() {
-        let batch: Vec<_> = commands.drain(..commands.len().min(PIPELINE_DEPTH)).collect();
-        for command in &batch {
-            let arguments: Vec<&str> = command.iter().map(String::as_str).collect();
-            connection.send(&arguments).await?;
+    for batch in commands.chunks(PIPELINE_DEPTH) {
+        for command in batch {
+            connection.send(&Vec::from_iter(command.split(' '))).await?;
         }
-        for _ in &batch {
+        for _ in batch {
             connection.read_reply().await?;
         }
     }
