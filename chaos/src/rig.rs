@@ -141,8 +141,8 @@ impl Rig {
         self.cluster.client_on(node, "other").timeout(RPC_TIMEOUT)
     }
 
-    /// Sends a call of `globex` to a node until it gets a verdict, and returns whether it was
-    /// allowed.
+    /// Sends a call from the organization `globex` to a node, retrying until there is a verdict.
+    /// Returns whether the call was allowed.
     pub fn decide(&self, node: usize, record: &mut CallRecord) -> bool {
         let client = self.globex_client(node);
         wait_for(&format!("a verdict from node {}", node + 1), || {
@@ -210,7 +210,7 @@ pub fn try_run_command(line: &str) -> Result<String, String> {
     }
 }
 
-/// Runs a command line as [`try_system`] does, and panics if it fails.
+/// Runs a command line as [`try_run_command`] does, and panics if it fails.
 pub fn run_command(line: &str) -> String {
     try_run_command(line).unwrap_or_else(|error| panic!("{error}"))
 }

@@ -1,4 +1,5 @@
-//! The floors of `machine`: a file uses only files below it, and no command uses another.
+//! Checks the layering of `machine`. A module may use only the modules below it, and no command
+//! handler may use another.
 
 #![expect(
     clippy::unwrap_used,
@@ -8,7 +9,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The files, lowest first: each may use those before it. A folder's name stands for all in it that have no line.
+/// The modules, from lowest to highest. Each may use the ones before it. A directory covers all of
+/// its modules that are not listed separately.
 const FLOORS: &[&str] = &[
     "encoding",
     "scope",

@@ -152,7 +152,7 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: i
             "cluster_operator",
             &["kill", "engage", &scope, "--reason", "full disks"],
         );
-        assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(2), "too slow: took {:?}", started.elapsed());
     }
     // Another program takes all remaining space. Admin commands still succeed by using the reserve.
     fill_up();

@@ -79,5 +79,5 @@ async fn drills_pass_under_load_and_during_elections() {
         assert_eq!(late.count(), 0, "{session}");
         drills += 1;
     }
-    assert!(drills >= 20, "{drills}");
+    assert!(drills >= 20, "only {drills} drills ran");
 }

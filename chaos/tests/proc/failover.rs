@@ -64,8 +64,8 @@ async fn repeated_leader_kills_lose_no_verdicts() {
     // Followers normally detect the leader's exit immediately. Otherwise, the election timeout
     // applies.
     let median = outages[outages.len() / 2];
-    assert!(median <= MIN_ELECTION_TIMEOUT / 2, "{outages:?}");
-    assert!(outages[outages.len() - 1] <= 2 * MIN_ELECTION_TIMEOUT, "{outages:?}");
+    assert!(median <= MIN_ELECTION_TIMEOUT / 2, "the median outage is too long: {outages:?}");
+    assert!(outages[outages.len() - 1] <= 2 * MIN_ELECTION_TIMEOUT, "an outage is too long: {outages:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,7 +110,7 @@ async fn leadership_transfer_fails_no_calls() {
     assert_invariants(&cluster, &calls);
     assert_eq!(calls.iter().map(|call| call.failed.len()).sum::<usize>(), 0);
     // On an idle machine, the outage is a tenth of this limit.
-    assert!(outages[2] < MIN_ELECTION_TIMEOUT / 2, "{outages:?}");
+    assert!(outages[2] < MIN_ELECTION_TIMEOUT / 2, "the median outage is too long: {outages:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +144,7 @@ async fn newly_elected_leader_can_transfer_leadership() {
 fn leadership_moves_to_only_node_with_signing_key() {
     let cluster = Cluster::form(3, "");
     cluster.wait_idle();
-    // Among equally suitable nodes, the one with the lowest Raft ID is chosen last.
+    // Use the node with the lowest Raft ID. It loses ties, so only its key can get it chosen.
     let signer = (0..3)
         .min_by_key(|node| cluster.status(*node, false).unwrap()["raft_id"].as_u64())
         .unwrap();

@@ -139,7 +139,7 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
             let took = timed_call(number).await;
             assert!(
                 took >= DELAY,
-                "verdict {number} after {took:?}, before any follower had synced"
+                "verdict {number} arrived after {took:?}, before any follower had synced"
             );
         }
         // The leader syncs concurrently with its followers, so slowing it too must not double the
@@ -152,14 +152,14 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
             overlapping = overlapping.min(timed_call(number).await);
         }
         println!("verdict latency with slow syncs on all nodes: {overlapping:?}");
-        assert!(overlapping < DELAY * 2, "{overlapping:?}");
+        assert!(overlapping < DELAY * 2, "the syncs did not overlap: a verdict took {overlapping:?}");
     }
     // Without the delay, verdicts are fast again, which confirms that the syncs were the cause.
     let mut quick = Duration::MAX;
     for number in 9..=13 {
         quick = quick.min(timed_call(number).await);
     }
-    assert!(quick < DELAY, "{quick:?}");
+    assert!(quick < DELAY, "a verdict took {quick:?} without slow syncs");
 
     // Votes are also synced. The next leader needs its own vote and the other follower's.
     let _slow: Vec<Strace> = followers
@@ -237,7 +237,7 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
     }
     // A heartbeat waits only briefly for the state write, which is sometimes too short on a busy
     // machine. Without that wait, every heartbeat would report drift.
-    assert!(agreed >= 5, "{agreed}");
+    assert!(agreed >= 5, "only {agreed} of 20 heartbeats reported no drift");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -82,7 +82,7 @@ async fn run_mass_expiry(sessions: u64) {
     let entries = entries_in_a_second(&cluster, leader);
     println!("{entries} timer entries per second");
     assert!(entries > 0, "all timers had expired before the follower caught up");
-    assert!(catch_up_time < Duration::from_secs(3), "{catch_up_time:?}");
+    assert!(catch_up_time < Duration::from_secs(3), "catching up took {catch_up_time:?}");
     for node in 0..3 {
         let status = cluster.wait_for("the node's status", || cluster.status(node, false));
         assert_eq!(status["term"], term, "the leader changed: {status}");

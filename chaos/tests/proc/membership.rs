@@ -141,7 +141,7 @@ async fn leader_transfers_leadership_on_sigterm() {
         assert!(status.success(), "{status}");
         cluster.leader();
         // Waiting for the shutdown and an election timeout would take longer than this.
-        assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(8), "too slow: took {:?}", started.elapsed());
         cluster.start(leader);
         cluster.wait_for("the restarted node to respond", || cluster.status(leader, false));
     }

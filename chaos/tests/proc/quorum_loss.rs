@@ -48,7 +48,7 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
             assert_eq!(status.code(), Code::Unavailable, "{status:?}");
             let detail = client::error_detail(&status).expect("the status should have an error detail");
             assert_eq!(detail.code, "DAEMON_UNAVAILABLE");
-            assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+            assert!(started.elapsed() < Duration::from_secs(5), "too slow: took {:?}", started.elapsed());
             quick = if started.elapsed() < Duration::from_millis(500) {
                 quick + 1
             } else {

@@ -104,8 +104,8 @@ impl Channel {
 
     /// Delivers notifications whenever this node is the leader. This function never returns.
     pub async fn run(self: Arc<Self>, node: Node) {
-        // This is the last audit entry from before this node became the leader. A new channel
-        // starts there, because calls are decided before the channel has saved its first cursor.
+        // `start` is the last audit entry from before this node became the leader. A new channel
+        // starts there, so that it does not miss entries written before it saves its first cursor.
         let mut start = node.progress().head_sequence;
         loop {
             let head = node.progress().head_sequence;

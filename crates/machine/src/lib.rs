@@ -6,9 +6,8 @@
 //! collected in an [`Overlay`], which the caller writes atomically.
 //!
 //! The crate is deterministic. It uses no clock, random number generator or I/O: the leader puts
-//! the
-//! time and a random seed into each [`Batch`]. The same log therefore produces the same bytes on
-//! every replica.
+//! the time and a random seed into each [`Batch`]. The same log therefore produces the same bytes
+//! on every replica.
 //!
 //! # Layers
 //!

@@ -1,4 +1,4 @@
-//! Turns the rows of a backup into the state of a new cluster (section 24).
+//! Turns the rows of a backup into the state of a new cluster (section 24 of the specification).
 //!
 //! What happened after the backup was taken is unknown, so the restore is conservative. It engages
 //! a global halt, charges all open holds, ends all sessions and starts a new audit chain.

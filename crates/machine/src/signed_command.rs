@@ -1,4 +1,4 @@
-//! The canonical text that a user signs for each admin command (section 23).
+//! The canonical text that a user signs for each admin command (section 23 of the specification).
 //!
 //! The client derives the text from its request, and the state machine derives it again from the
 //! command. A node between them therefore cannot change any field that the text contains.

@@ -1,4 +1,5 @@
-//! Ticket validation, which is shared by redemption and read-only verification (section 21).
+//! Ticket validation, which is shared by redemption and read-only verification (section 21 of the
+//! specification).
 
 use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
 

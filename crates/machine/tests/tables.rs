@@ -168,8 +168,15 @@ fn request(id: &str) -> Request {
     }
 }
 
-/// A test case: the rule, the reason, whether it trips under `Behaviour` and under `EveryDenial`,
-/// the guard, the setup, and the call that is denied.
+/// A test case. The fields are:
+///
+/// 1. The rule's ID in section 7 of the specification.
+/// 2. The expected denial reason.
+/// 3. Whether the denial trips the circuit breaker under `TripPolicy::Behaviour`.
+/// 4. Whether it does so under `TripPolicy::EveryDenial`.
+/// 5. The guard.
+/// 6. A function that prepares the state.
+/// 7. A function that returns the call to be denied.
 type Case = (
     &'static str,
     &'static str,

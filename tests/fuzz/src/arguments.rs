@@ -52,7 +52,8 @@ fn valid_utf8(bytes: &[u8]) -> String {
     bytes.utf8_chunks().map(|chunk| chunk.valid()).collect()
 }
 
-/// Checks that input which is proven harmless loses that proof when a harmful suffix is appended.
+/// Checks that input that the inspector considers harmless is no longer considered harmless after a
+/// harmful suffix is appended.
 pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
     let (text, dialects) = (valid_utf8(bytes), &INSPECTIONS[&kind]);
     let inspect = &dialects[bytes.len() % dialects.len()];

@@ -44,14 +44,14 @@ impl LeaderTransfer {
             return Err(Unavailable::NoLeader.into());
         }
         let to = match to {
-            // This includes a retried request that reaches the node that it has made the leader.
+            // The target is already the leader, for example because this request is a retry.
             Some(to) if to == self.replica.raft_id() => return Ok(to),
             Some(to) => to,
             None => self.wait_for_successor().await?,
         };
         match status.members.iter().find(|member| member.raft_id == to) {
             None => return Err(MemberError::Unknown(format!("Raft ID {to}"))),
-            // This node would step down in favor of a node that cannot be elected.
+            // A learner cannot be elected, so it cannot be the target.
             Some(learner) if !learner.voter => return Err(Rejection::NotVoter(learner.member.name.clone()).into()),
             Some(_) => {}
         }

@@ -36,10 +36,11 @@ const MAX_CALLS_PER_ORGANIZATION: usize = 32;
 /// The maximum number of entries in flight: one being synced, one being replicated and one waiting.
 /// An urgent command waits only for these.
 const MAX_IN_FLIGHT: usize = 3;
-/// After an entry, calls accumulate for this multiple of the entry's apply time. A busier leader
-/// therefore writes fewer and larger entries.
+/// After applying an entry, the leader waits for more calls before it proposes the next one. This
+/// linger delay is the time that the entry took to apply, multiplied by this factor. A busier
+/// leader therefore writes fewer and larger entries.
 const LINGER_FACTOR: u32 = 4;
-/// The upper bound of that delay.
+/// The maximum linger delay.
 const MAX_LINGER: Duration = Duration::from_millis(5);
 /// There is no delay after an entry with fewer commands than this, so light traffic is not slowed.
 const LINGER_MIN_COMMANDS: usize = 8;
@@ -155,7 +156,7 @@ impl Batcher {
 
     /// Proposes entries until the queues are closed.
     ///
-    /// A log entry costs the nodes as much as several calls. New calls therefore do not wake this
+    /// Each log entry has a fixed overhead of several calls. New calls therefore do not wake this
     /// task while an entry is in flight or during the linger delay after it. Only urgent commands,
     /// and commands that did not fit into the previous entry, are proposed immediately.
     pub async fn run(mut self) {

@@ -25,8 +25,8 @@ const EXEMPT_MESSAGE_BYTES: usize = 2 << 10;
 const COUNTED_BYTES_MAX: usize = 1 << 20;
 /// The admin commands per second that one user may send, excluding stop commands.
 const COMMANDS_PER_SECOND: u32 = 100;
-/// The halts per second that one user may send, and separately the other stop commands. A script
-/// that terminates sessions therefore does not use up the limit of the kill switch.
+/// The stop commands per second that one user may send. Halts are counted separately from the other
+/// stop commands, so a script that terminates sessions cannot block the kill switch.
 const STOPS_PER_SECOND: u32 = 100;
 /// The longest time that a stop command waits for the rate limit. Beyond that, the client must
 /// retry.
@@ -79,9 +79,9 @@ impl AdminRateLimiter {
         Ok(())
     }
 
-    /// Charges one admin command and returns how long it must wait. The certificates of its
-    /// signature are also written to the log, so each full [`EXEMPT_MESSAGE_BYTES`] of them counts
-    /// as another command.
+    /// Charges one admin command and returns how long it must wait. A signed command also writes
+    /// the signer's certificates to the log, so every [`EXEMPT_MESSAGE_BYTES`] bytes of
+    /// certificates count as one more command.
     ///
     /// Only stop commands wait, and for at most a quarter of `timeout`. The remainder is needed to
     /// commit the command and for the nodes to confirm it.

@@ -1,4 +1,5 @@
-//! Allocates part of an account's budget to a named guard below it (section 11.2).
+//! Allocates part of an account's budget to a named guard below it (section 11.2 of the
+//! specification).
 
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};

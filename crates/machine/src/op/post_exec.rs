@@ -1,4 +1,5 @@
-//! Handles PostExec, which settles a call's hold at its actual cost (section 11).
+//! Handles PostExec, which settles a call's hold at its actual cost (section 11 of the
+//! specification).
 //!
 //! A call can have several partial reports and one final report. If the hold has already expired, a
 //! late final report replaces the amount that was charged at expiry.

@@ -2,7 +2,7 @@
 //!
 //! The handler looks up the facts, passes them to `decision::decide`, and then applies the verdict.
 //! The hold, the counters, any approval request and the audit entry are all written in one atomic
-//! change. Retries are answered from the stored call (section 10).
+//! change. Retries are answered from the stored call (section 10 of the specification).
 
 use audit::facts::Bytes;
 use decision::policy::Denied;
@@ -296,7 +296,7 @@ impl Decided<'_> {
             trip(turn, session, self.decision.reason.clone(), number)?;
         }
         let passes = may_pass && !trips;
-        // A retransmitted request is not misbehavior (section 10).
+        // A retransmitted request is not misbehavior (section 10 of the specification).
         let is_repeat = self.decision.rule == Rule::R3;
         if !passes && !is_repeat {
             session.denials = session.denials.saturating_add(1);
@@ -434,8 +434,8 @@ impl Decided<'_> {
             // The loop heuristics first deny with a warning that a model can act on.
             TripPolicy::Behaviour if decision.rule == Rule::Q6 => is_warned(session, self.path.tripping()),
             TripPolicy::Behaviour => decision.rule.trips_by_default(),
-            // A retransmitted request is not misbehavior (section 10), and neither is a call that
-            // arrives while another one is pending.
+            // A retransmitted request is not misbehavior (section 10 of the specification), and
+            // neither is a call that arrives while another one is pending.
             TripPolicy::EveryDenial if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused => false,
             // A session that is halted, ended, stale or already tripped does not need to trip, and
             // a probabilistic denial is not misbehavior.

@@ -1,5 +1,5 @@
-//! Redeems a ticket (section 21). Redemption goes through the log, so at most one attempt succeeds
-//! in the whole cluster.
+//! Redeems a ticket (section 21 of the specification). Redemption goes through the log, so at most
+//! one attempt succeeds in the whole cluster.
 
 use audit::{Entry, Kind};
 

@@ -1,5 +1,5 @@
 //! Handles Register, which opens a session, resumes one by its ID, or finds one by its session key
-//! (section 14).
+//! (section 14 of the specification).
 
 use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};

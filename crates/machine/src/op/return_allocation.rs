@@ -1,5 +1,5 @@
 //! Returns an allocation. The source account is charged its spend, takes over its open holds, and
-//! gets the remainder back (section 11.2).
+//! gets the remainder back (section 11.2 of the specification).
 
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};

@@ -1,4 +1,4 @@
-//! Sets or removes a meter of an account (section 11.1).
+//! Sets or removes a meter of an account (section 11.1 of the specification).
 
 use audit::{Entry, Kind};
 

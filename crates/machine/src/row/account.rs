@@ -1,4 +1,4 @@
-//! Budget accounts and allocations (section 11).
+//! Budget accounts and allocations (section 11 of the specification).
 
 use decision::{Limit, NanoUsd};
 

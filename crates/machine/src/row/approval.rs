@@ -1,4 +1,4 @@
-//! Approval requests and their decisions (section 15).
+//! Approval requests and their decisions (section 15 of the specification).
 
 use decision::labels::Findings;
 use decision::{
@@ -35,7 +35,7 @@ decision::stored! {
         11 opened_at: Timestamp,
         /// The log time at which the approval expires, unless it has finished.
         12 expires_at: Timestamp,
-        /// The digest of the details that the approver reviews ([`Approval::review_bytes`]).
+        /// The digest of the details that the approver reviews ([`Approval::shown`]).
         14 info_digest: Digest,
         /// The current status.
         15 status: ApprovalStatus,
@@ -120,8 +120,9 @@ decision::stored! {
 pub const OPEN_APPROVALS_MAX: usize = 64;
 
 impl Approval {
-    /// Returns the approval's state in the form that `decide` uses (section 8.3). An approval
-    /// counts as expired from `expires_at` on, even if its timer has not fired yet.
+    /// Returns the approval's state in the form that `decide` uses (section 8.3 of the
+    /// specification). An approval counts as expired from `expires_at` on, even if its timer has
+    /// not fired yet.
     pub fn transition(&self, now: Timestamp) -> Transition {
         let (decision, terminal) = match self.status {
             status if !status.is_over() && now >= self.expires_at => {
@@ -149,7 +150,7 @@ impl Approval {
     }
 
     /// Returns the encoding of the details that an approver reviews. `info_digest` is its SHA-256
-    /// digest (section 15.2).
+    /// digest (section 15.2 of the specification).
     ///
     /// The encoding is a label followed by the fields, each with a 4-byte length prefix. Numbers
     /// have 8 bytes. Lengths and numbers are big-endian.

@@ -1,4 +1,5 @@
-//! Guards, which are the limits and policy rules that a session runs under (section 9).
+//! Guards, which are the limits and policy rules that a session runs under (section 9 of the
+//! specification).
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -165,16 +166,16 @@ guard! {
     28 on_deny_rules: RuleSet = RuleSet::EMPTY, in_both;
     /// Whether a trip also blocks the agent's new sessions.
     29 latch_scope: LatchScope = LatchScope::Session, larger;
-    /// The maximum open sessions per agent. The default is [`DEFAULT_MAX_AGENT_SESSIONS`].
+    /// The maximum open sessions per agent. The default is [`AGENT_SESSIONS`].
     30 max_agent_sessions: Option<u32> = None, least;
     /// The maximum open sessions per organization. The default is
-    /// [`DEFAULT_MAX_ORGANIZATION_SESSIONS`].
+    /// [`ORGANIZATION_SESSIONS`].
     31 max_organization_sessions: Option<u32> = None, least;
     /// The lifetime of a ticket. If it is `None`, no tickets are issued.
     32 ticket_ttl: Option<DurationNs> = None, least;
     /// The fraction of a limit from which an ALLOW carries a warning.
     33 warn_at: Option<PerBillion> = None, least;
-    /// The most that a call is charged beyond its hold. The default is [`DEFAULT_MAX_OVERDRAFT`].
+    /// The most that a call is charged beyond its hold. The default is [`OVERDRAFT`].
     34 max_overdraft: Option<NanoUsd> = None, least, not_negative_or_unset;
     /// The policy rules.
     35 rules: Vec<Rule> = Vec::new(), own, sound_rules;

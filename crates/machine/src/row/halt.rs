@@ -1,4 +1,4 @@
-//! The state of the kill switch at one scope (section 13).
+//! The state of the kill switch at one scope (section 13 of the specification).
 
 use decision::{DurationNs, HaltMode, Timestamp};
 
@@ -12,7 +12,7 @@ decision::stored! {
     pub struct Halt {
         /// Whether the halt is in effect.
         0 engaged: bool,
-        /// The reason of the first engagement. Later engagements only enter the history.
+        /// The reason given when the halt was first engaged. Later reasons are only in `history`.
         1 reason: String,
         /// The incident ID of the first engagement.
         2 incident_id: String,
@@ -32,7 +32,7 @@ decision::stored! {
         9 two_person: bool,
         /// The first user's release request.
         10 release_requested: Option<PendingRelease>,
-        /// Whether a drain has been engaged. It stays in effect if a stricter mode is added.
+        /// Whether the halt has been engaged in drain mode, even if `mode` is now stricter.
         11 drains: bool,
         /// The cluster operator who engaged the halt, even if a tenant did so first. If this is
         /// set, only a cluster-wide role can release it.
@@ -53,8 +53,8 @@ impl Halt {
 }
 
 impl PendingRelease {
-    /// Returns whether `name` completes this request: it is another user, and the request has not
-    /// expired.
+    /// Returns whether `name` can confirm this release. That requires a different user than the
+    /// requester, and a request that has not expired.
     pub fn is_answered_by(&self, name: &str, now: Timestamp) -> bool {
         now < self.at.plus(RELEASE_ASKED_KEPT) && !person(&self.by).eq_ignore_ascii_case(person(name))
     }

@@ -1,4 +1,4 @@
-//! Holds, which reserve budget for allowed calls (section 11).
+//! Holds, which reserve budget for allowed calls (section 11 of the specification).
 
 use decision::{NanoUsd, Timestamp};
 

@@ -1,4 +1,4 @@
-//! Stored replies, which make commands safe to retry (section 10).
+//! Stored replies, which make commands safe to retry (section 10 of the specification).
 
 use decision::{Digest, DurationNs};
 

@@ -1,4 +1,5 @@
-//! Meters, which limit an account's cost, tokens or calls per calendar period (section 11.1).
+//! Meters, which limit an account's cost, tokens or calls per calendar period (section 11.1 of the
+//! specification).
 //!
 //! Meters are stored in their account's row, so checking them needs no additional read.
 

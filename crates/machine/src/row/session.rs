@@ -1,4 +1,5 @@
-//! Sessions, with their counters, circuit breaker state and pending calls (section 14).
+//! Sessions, with their counters, circuit breaker state and pending calls (section 14 of the
+//! specification).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Tickets, which are single-use authorizations that accompany an ALLOW (section 21).
+//! Tickets, which are single-use authorizations that accompany an ALLOW (section 21 of the
+//! specification).
 
 use decision::{Digest, SessionId, Timestamp, ToolName};
 

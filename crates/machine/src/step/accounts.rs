@@ -1,4 +1,4 @@
-//! Budget checks, holds and settlement (section 11).
+//! Budget checks, holds and settlement (section 11 of the specification).
 //!
 //! A call is charged to every account on its path: those of its session, its named guards, its
 //! agent and its organization. A hold or settlement changes all of them or none. The available
@@ -484,7 +484,7 @@ pub(crate) struct Order<'o> {
     pub kind: Kind,
 }
 
-/// Builds an [`AccountCommand`] from a command that has these fields.
+/// Builds an [`Order`] from a command that has these fields.
 macro_rules! order {
     ($command:ident, $kind:expr) => {
         Order {

@@ -1,4 +1,4 @@
-//! The life cycle of approvals (section 15).
+//! The life cycle of approvals (section 15 of the specification).
 //!
 //! A HITL verdict opens an approval. An approval allows at most one call, at most once.
 

@@ -1,4 +1,4 @@
-//! A session's counters and its circuit breaker (section 12).
+//! A session's counters and its circuit breaker (section 12 of the specification).
 //!
 //! Allowed calls and reports update the counters. The counters determine the warnings on an ALLOW
 //! and whether the circuit breaker trips.

@@ -1,4 +1,4 @@
-//! Deduplication of calls by request ID, call number and nonce (section 10).
+//! Deduplication of calls by request ID, call number and nonce (section 10 of the specification).
 //!
 //! A request ID identifies a retry, which gets the stored reply. A call number identifies a call
 //! within its session, and only a sliding window of numbers is remembered. A nonce can be used by

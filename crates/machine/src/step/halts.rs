@@ -1,4 +1,5 @@
-//! Changes to the kill switch that several commands and timers share (section 13).
+//! Changes to the kill switch that several commands and timers share (section 13 of the
+//! specification).
 
 use audit::Detail;
 use decision::OrganizationId;

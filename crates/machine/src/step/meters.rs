@@ -1,5 +1,5 @@
 //! Checks and charges the meters on a call's path, and records their alerts and the ends of their
-//! periods (section 11.1).
+//! periods (section 11.1 of the specification).
 
 use audit::{Entry, Kind};
 use decision::facts::Shortfall;

@@ -1,4 +1,4 @@
-//! Answers the retry of a call that already has a verdict (section 10).
+//! Answers the retry of a call that already has a verdict (section 10 of the specification).
 
 use audit::facts::DecisionInputs;
 use decision::{Facts, HumanDecision, Rule, Status, Terminal, Transition, Verdict};

@@ -1,4 +1,5 @@
-//! The life cycle of sessions: creation, idle timeout, termination and deletion (section 14).
+//! The life cycle of sessions: creation, idle timeout, termination and deletion (section 14 of the
+//! specification).
 
 use audit::{Entry, Kind};
 use decision::{GuardId, RequestId, SessionId};

@@ -1,4 +1,4 @@
-//! Verifies that an admin command was signed by its user (section 23).
+//! Verifies that an admin command was signed by its user (section 23 of the specification).
 //!
 //! Without a signature, the state machine has to trust the node that authenticated the user. With
 //! `require_signed_commands`, a compromised node cannot issue commands in a user's name.

@@ -61,7 +61,7 @@ impl World {
                 request,
             })])?;
         }
-        // An agent's membership in a halted tree is stored until the halt is released. Two users
+        // Release the halts, because some rows are kept for as long as a halt is engaged. Two users
         // release each halt, in case the two-person rule applies.
         let engaged = |(key, row): (&Key, &Row)| match (key, row) {
             (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
@@ -80,7 +80,7 @@ impl World {
                 incident_id: String::new(),
             })])?;
         }
-        // A latch is also stored until it is reset.
+        // Reset the circuit breaker latches, which never expire either.
         let latched = |(key, row): (&Key, &Row)| match (key, row) {
             (Key::Tally(scope), Row::ScopeState(_)) => Some(scope.clone()),
             _ => None,

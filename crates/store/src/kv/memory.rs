@@ -143,7 +143,7 @@ impl MemoryDisk {
     }
 }
 
-/// The access of one simulated process to a [`MemoryDisk`].
+/// One simulated process's handle to a [`MemoryDisk`]. A crash invalidates it.
 #[derive(Debug, Clone)]
 pub(crate) struct MemorySession {
     disk: MemoryDisk,

@@ -40,7 +40,7 @@ pub fn approvals_page(
 pub struct ApprovalParams {
     /// The JSON parameters of the pending call, or empty if they are unavailable.
     pub call: Vec<u8>,
-    /// The JSON parameters of the successor, or empty if they are unavailable.
+    /// The JSON parameters of the approver's replacement call, or empty if they are unavailable.
     pub successor: Vec<u8>,
 }
 
@@ -121,7 +121,8 @@ fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
     })
 }
 
-/// Converts an approval to the message that approvers see. Lists pass empty `arguments`.
+/// Converts an approval to the message that approvers see. `arguments` is empty when
+/// approvals are listed.
 pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: ApprovalParams) -> admin::Approval {
     let decided = approval.decided.as_ref();
     let noticed = approval.noticed.clone().unwrap_or_default();

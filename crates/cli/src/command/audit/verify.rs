@@ -201,12 +201,13 @@ fn verify_lines(mut lines: impl BufRead, mut checker: ExportChecker, unsealed: U
 struct ExportChecker {
     verifier: Verifier,
     replayer: Option<Replayer>,
-    /// Or the first that is wrong. It is told last: an entry that was altered has more wrong with it.
+    /// The verifier of signed commands, or its first error. That error is reported last, because an
+    /// altered entry also fails other checks.
     commands: Result<SignedCommandVerifier, (u64, SignedCommandError)>,
-    /// Lines so far, and the entry that came last.
+    /// The number of lines that have been read.
     line_number: u64,
     last_sequence: u64,
-    /// The line of a seal that does not stand right behind its last entry.
+    /// The line number of a seal that does not immediately follow its last entry.
     misplaced_seal: Option<u64>,
     /// Key lines say nothing that the chain does not say: they are for other tools. They stand together, at the end of the
     /// file.

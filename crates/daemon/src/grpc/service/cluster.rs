@@ -336,8 +336,8 @@ pub async fn list_members(node: &Node) -> Vec<proto::Member> {
     members
 }
 
-/// Fails on a follower. Only the leader changes the members and the command-signing CAs, and the
-/// status of the error directs the client to it.
+/// Fails on a follower. Only the leader may change the members and the command-signing CAs. The
+/// error tells the client to send the request to the leader.
 pub fn require_leader(node: &Node) -> Result<(), RpcError> {
     if node.status().is_leader() {
         return Ok(());

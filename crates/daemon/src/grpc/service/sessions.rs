@@ -99,8 +99,8 @@ macro_rules! session_actions {
     };
 }
 
-/// Resets the circuit breaker of a session or, if the message names a scope, the latch of that
-/// scope.
+/// Resets the circuit breaker of a session. If the message names an agent or a guard instead,
+/// clears the latch that keeps its circuit breaker open.
 pub async fn reset_circuit(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
