@@ -309,10 +309,10 @@ impl Nemesis {
 
     /// Sends many concurrent commands of up to 32 KiB from one principal.
     fn flood(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let command = Command::Refused(RecordAuthFailure {
-            by: Principal::of_cluster("cluster/auditor/mallory"),
+        let command = Command::RecordAuthFailure(RecordAuthFailure {
+            by: Principal::cluster_wide("cluster/auditor/mallory"),
             rpc: "Halts.Release".to_owned(),
-            why: "x".repeat(1 << self.rng.random_range(0..16)),
+            reason: "x".repeat(1 << self.rng.random_range(0..16)),
         });
         sim.spawn_on(&node, async move |node| {
             join_all((0..64).map(|_| node.propose(command.clone(), Priority::Call, COMMAND_TIMEOUT))).await;
@@ -331,7 +331,7 @@ impl Nemesis {
         let scope: Scope = "org/nobody".parse().ok()?;
         let command = move |sender| {
             Command::Release(Release {
-                by: Principal::of_cluster(format!("cluster/admin/mallory-{sender}")),
+                by: Principal::cluster_wide(format!("cluster/admin/mallory-{sender}")),
                 scope: scope.clone(),
                 justification: "x".repeat(Options::default().command_bytes - 256),
                 request: request.clone(),
@@ -385,5 +385,5 @@ where
 }
 
 fn admin() -> Principal {
-    Principal::of_cluster("cluster/admin/sim")
+    Principal::cluster_wide("cluster/admin/sim")
 }

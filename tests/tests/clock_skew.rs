@@ -280,7 +280,7 @@ async fn agent(mut client: Client) -> SimResult {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: false,
+            follow_approval: false,
             model: None,
             tokens: None,
         });

@@ -1,22 +1,24 @@
-//! Checks the layering of `machine`. A module may use only the modules below it, and no command
-//! handler may use another.
+//! Checks the layering of the state machine crate: a module uses only the modules below it, and no
+//! command handler uses another.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a panic fails the test and reports its location"
 )]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The modules, from lowest to highest. Each may use the ones before it. A directory covers all of
-/// its modules that are not listed separately.
-const FLOORS: &[&str] = &[
+/// The modules, lowest first. Each may use only those before it. A module that is not listed belongs
+/// to the layer of its parent, and all modules under `op::` share one layer.
+const LAYERS: &[&str] = &[
     "encoding",
     "scope",
     "principal",
     "event",
     "row::key",
+    "row::approval",
+    "refusal",
     "row::meter",
     "row::account",
     "row::nonces",
@@ -26,79 +28,83 @@ const FLOORS: &[&str] = &[
     "row::halt",
     "row::hold",
     "row::session",
-    "row::tally",
+    "row::scope_state",
     "row::ticket",
-    "row::approval",
     "row::reply",
     "row::call",
-    "row::recorded",
+    "row::idempotency",
     "row::revoked",
+    "row::credential",
+    "row::channel_cursor",
     "row",
     "command",
-    "feature",
-    "order::recorded",
-    "order",
-    "working",
-    "guard_path",
-    "above",
-    "content",
-    "stops",
-    "ticket",
-    "turn",
-    "step::guards",
+    "version",
+    "signed_command::verify",
+    "signed_command",
+    "overlay",
+    "guard::path",
+    "guard::ancestors",
+    "guard::evaluate",
+    "guard",
+    "active_halts",
+    "ticket_check",
+    "context",
+    "step::credential",
+    "step::signature",
+    "step::guard_audit",
     "step::meters",
-    "step::money",
-    "step::memory",
+    "step::accounts",
+    "step::dedup",
     "step::counters",
     "step::labels",
     "step::facts",
     "step::verdict",
-    "step::again",
-    "step::settlement",
+    "step::retry",
+    "step::hold_expiry",
     "step::approval",
     "step::halts",
     "step::session",
     "step",
-    "replay",
+    "breaker_sim",
     "op::",
     "op",
     "apply",
     "restore",
     "query",
-    "check::tree",
-    "check::meters",
-    "check",
+    "invariants::tree",
+    "invariants::meters",
+    "invariants",
     "lib",
 ];
 
 #[test]
-fn machine_uses_nothing_of_the_floors_above() {
+fn modules_use_only_lower_layers() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/machine/src");
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for file in rust_files(&src) {
         let inside = file.strip_prefix(&src).unwrap().with_extension("");
         let module = inside.to_str().unwrap().replace('/', "::");
-        let Some(floor) = floor_of(&module) else {
-            wrong.push(format!("{module} has no line in FLOORS"));
+        let Some(layer) = layer_of(&module) else {
+            violations.push(format!("{module} is not listed in LAYERS"));
             continue;
         };
-        // Where a floor's parts are named, and put together.
+        // The crate root re-exports items from all layers.
         if module == "lib" {
             continue;
         }
         for used in uses(&fs::read_to_string(&file).unwrap()) {
-            match floor_of(&used) {
-                Some(below) if below < floor => {}
-                Some(_) => wrong.push(format!("{module} uses {used}, which is not below it")),
-                None => wrong.push(format!("{module} uses {used}, which has no line in FLOORS")),
+            match layer_of(&used) {
+                Some(below) if below < layer => {}
+                Some(_) => violations.push(format!("{module} uses {used}, which is not below it")),
+                None => violations.push(format!("{module} uses {used}, which is not listed in LAYERS")),
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn imports_are_read_with_their_braces() {
+fn nested_imports_are_parsed() {
     let text =
         "use crate::step::{approval, halts};\n// crate::op::no\nuse crate::row::{Read as _, reply::{A, B}};";
     assert_eq!(
@@ -111,24 +117,24 @@ fn imports_are_read_with_their_braces() {
             "row::reply::B"
         ]
     );
-    assert_eq!(floor_of("row::reply::A"), floor_of("row::reply"));
-    assert_eq!(floor_of("op::seal"), floor_of("op::due"));
-    assert!(floor_of("step::money") < floor_of("step::memory"));
+    assert_eq!(layer_of("row::reply::A"), layer_of("row::reply"));
+    assert_eq!(layer_of("op::seal"), layer_of("op::fire_timers"));
+    assert!(layer_of("step::accounts") < layer_of("step::dedup"));
 }
 
-/// The place of the longest line that a module's path begins with.
-fn floor_of(module: &str) -> Option<usize> {
+/// Returns the index of the longest entry in `LAYERS` that is a prefix of the module's path.
+fn layer_of(module: &str) -> Option<usize> {
     let begins = |line: &str| match line.strip_suffix("::") {
         Some(_) => module.starts_with(line),
         None => module
             .strip_prefix(line)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with("::")),
     };
-    let lines = FLOORS.iter().enumerate().filter(|(_, line)| begins(line));
-    lines.max_by_key(|(_, line)| line.len()).map(|(place, _)| place)
+    let lines = LAYERS.iter().enumerate().filter(|(_, line)| begins(line));
+    lines.max_by_key(|(_, line)| line.len()).map(|(index, _)| index)
 }
 
-/// Every path of this crate that a text names, without its comments.
+/// Returns every `crate::` path in the source text, ignoring comments.
 fn uses(text: &str) -> Vec<String> {
     let code: Vec<&str> = text
         .lines()
@@ -145,7 +151,7 @@ fn uses(text: &str) -> Vec<String> {
     found
 }
 
-/// Reads one path, or the paths within braces; gives what follows.
+/// Parses one path or a brace-enclosed list of paths, and returns the remaining text.
 fn read_tree<'t>(prefix: &str, text: &'t str, found: &mut Vec<String>) -> &'t str {
     let end = text.find(|char: char| !char.is_alphanumeric() && char != '_' && char != ':');
     let (path, mut rest) = text.split_at(end.unwrap_or(text.len()));
@@ -168,9 +174,9 @@ fn read_tree<'t>(prefix: &str, text: &'t str, found: &mut Vec<String>) -> &'t st
     }
 }
 
-fn rust_files(folder: &Path) -> Vec<PathBuf> {
+fn rust_files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(rust_files(&path));

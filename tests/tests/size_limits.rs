@@ -112,10 +112,10 @@ fn queue_accepts_large_command_despite_small_entry_limit() {
     let (results_in, results) = std::sync::mpsc::channel();
     sim.spawn_on(&sim.leader().expect("a leader"), |node| async move {
         for (priority, bytes) in [(Priority::Urgent, 40 << 10), (Priority::Call, 400 << 10)] {
-            let command = Command::Refused(RecordAuthFailure {
+            let command = Command::RecordAuthFailure(RecordAuthFailure {
                 by: principal("org/acme/agent/bot-1"),
                 rpc: "Halts.Engage".to_owned(),
-                why: "x".repeat(bytes),
+                reason: "x".repeat(bytes),
             });
             results_in.send(node.propose(command, priority, LOAD_END).await.is_ok())
                 .unwrap();
@@ -129,10 +129,10 @@ fn queue_accepts_large_command_despite_small_entry_limit() {
 
 /// Returns a command whose only effect is one audit entry.
 fn auth_failure() -> Command {
-    Command::Refused(RecordAuthFailure {
+    Command::RecordAuthFailure(RecordAuthFailure {
         by: principal("org/acme/agent/bot-1"),
         rpc: "Halts.Engage".to_owned(),
-        why: "role".to_owned(),
+        reason: "role".to_owned(),
     })
 }
 

@@ -416,7 +416,7 @@ async fn follower_does_not_relay_forwarded_command() {
             node: (member + 1).to_string(),
             to_raft_id: raft_id(follower),
         }),
-        command: machine::row::bytes(&machine::Command::Due).into(),
+        command: machine::row::bytes(&machine::Command::FireTimers).into(),
         deadline_ms: 2_000,
         urgent: false,
         traceparent: String::new(),

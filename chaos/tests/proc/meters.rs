@@ -366,7 +366,7 @@ async fn approval_shows_meter_model_and_tokens() {
     );
     assert_eq!(
         shown["exceeded_meter"],
-        format!("session/{session}#words spent 0 held 0 of 100 tokens in all")
+        format!("session/{session}#words spent 0 held 0 of 100 tokens in total")
     );
     assert_eq!(
         (&shown["model"], &shown["estimated_tokens"]),

@@ -149,7 +149,7 @@ async fn upgrade_all(mixed_for: Duration) {
     cluster.set_binary(0, &binary());
     let log = cluster.start_expecting_failure(0);
     assert!(
-        log.contains(&format!("runs version {newest} of the rules")),
+        log.contains(&format!("uses state machine version {newest}")),
         "{log}"
     );
     cluster.set_binary(0, &next_binary());
@@ -171,7 +171,7 @@ async fn upgrade_all(mixed_for: Duration) {
     };
     let (before, after) = (
         count_ended("ended by its agent"),
-        count_ended("ended by its agent, in a version that is made up"),
+        count_ended("ended by its agent (test version)"),
     );
     println!("checked {checked} responses; {before} sessions ended under the old version and {after} under the new one");
     assert!(before >= 15 && before % 3 == 0 && after == 3, "{before}, {after}");

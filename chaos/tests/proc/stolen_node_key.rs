@@ -13,7 +13,7 @@ use chaos::grpc_ops::{put_guard, register, search};
 use client::{Credentials, request_id};
 use decision::{Digest, Limit, OrganizationId, RequestId};
 use machine::command::{
-    ApprovalDecision, Decide, Engage, HaltMode, Members, Principal, PutGuard, Release, Request,
+    ApprovalDecision, Decide, Engage, HaltMode, RecordMembership, Principal, PutGuard, Release, Request,
     SetAuthorities, SetBudget,
 };
 use machine::{Command, Guard, Reply};
@@ -94,10 +94,10 @@ fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
 
 /// Returns one forged command of each kind that requires a signature.
 fn forgeries(approval_id: &str, info_digest: &str, authorities: audit::signed_command::TrustStore) -> [Command; 6] {
-    let (root, reason) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
+    let (root, reason) = (|| Principal::cluster_wide(ROOT), || "forged".to_owned());
     let ada = Principal {
         organization: OrganizationId::parse("acme").ok(),
-        ..Principal::of_cluster("org/acme/approver/ada")
+        ..Principal::cluster_wide("org/acme/approver/ada")
     };
     let info_digest = decision::unhex(info_digest).unwrap();
     [
@@ -130,9 +130,9 @@ fn forgeries(approval_id: &str, info_digest: &str, authorities: audit::signed_co
             request: request(),
             justification: reason(),
         }),
-        Command::Members(Members {
+        Command::RecordMembership(RecordMembership {
             by: root(),
-            change: Members::promoting(7),
+            change: RecordMembership::promoting(7),
         }),
         Command::SetAuthorities(SetAuthorities {
             by: root(),
@@ -179,7 +179,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
         let by = command.by().unwrap().name.clone();
         let forged_statement = Statement {
             by,
-            command: machine::signed_command::of(&command).unwrap(),
+            command: machine::signed_command::from_command(&command).unwrap(),
             ..statement.clone()
         };
         let signed = |bytes| {
@@ -201,7 +201,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     }
     // Engaging a halt needs no signature, so the attacker can do it in any user's name.
     let stop = Engage {
-        by: Principal::of_cluster(ROOT),
+        by: Principal::cluster_wide(ROOT),
         scope: "global".parse().unwrap(),
         reason: "forged".to_owned(),
         incident_id: String::new(),

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use cluster::{Node, Priority};
 use machine::Command;
 use machine::command::AdvanceChannelCursor;
-use machine::row::Channel as Cursor;
+use machine::row::ChannelCursor;
 use parking_lot::Mutex;
 
 pub use crate::config::{ChannelConfig, Decide, Slack, Transport, Webhook, InvalidChannelError};
@@ -146,8 +146,8 @@ impl Channel {
     /// Returns the saved cursor. For a new channel, it first saves `head` as the cursor. Returns
     /// `None` if the cluster is not bootstrapped or the cursor could not be saved.
     async fn load_cursor(&self, node: &Node, head: u64) -> Result<Option<u64>, ChannelError> {
-        if let Some(cursor) = node.reader().row::<Cursor>(&self.config.name)? {
-            return Ok(Some(cursor.told_to));
+        if let Some(cursor) = node.reader().row::<ChannelCursor>(&self.config.name)? {
+            return Ok(Some(cursor.delivered_to));
         }
         let is_bootstrapped = node.reader().chain()?.is_some();
         Ok((is_bootstrapped && self.save_cursor(node, head).await).then_some(head))

@@ -101,7 +101,7 @@ impl Message {
                     "Approval required for {call}. Estimated cost: {} USD. Expires: {}. Reason: {}{}",
                     approval.estimate,
                     format_time(approval.expires_at),
-                    approval.why.code(),
+                    approval.reason.code(),
                     approval_details(approval),
                 ),
             ),
@@ -114,7 +114,7 @@ impl Message {
             "call_number": approval.call_number,
             "tool_name": tool.as_str(),
             "estimated_cost_usd": approval.estimate.to_string(),
-            "reason": approval.why.code(),
+            "reason": approval.reason.code(),
             "params_sha256": approval.digest.map(|digest| digest.to_string()),
             "requested_by": approval.requested_by,
             "expires_at": format_time(approval.expires_at),
@@ -195,7 +195,7 @@ impl Message {
 fn approval_details(approval: &Approval) -> String {
     let metering = &approval.metering;
     let sentences = [
-        approval.noticed.as_ref().map(ToString::to_string),
+        approval.findings.as_ref().map(ToString::to_string),
         (!metering.model.is_empty()).then(|| format!("Model: {}.", metering.model)),
         (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
         (!metering.exceeded_meter.is_empty()).then(|| format!("Meter exceeded: {}.", metering.exceeded_meter)),

@@ -486,7 +486,7 @@ mod tests {
         for (organization, agent, allowed) in rows {
             let organization = OrganizationId::parse(organization).unwrap();
             assert_eq!(
-                principal.speaks_for(&organization, &AgentId::parse(agent).unwrap()),
+                principal.may_act_as(&organization, &AgentId::parse(agent).unwrap()),
                 allowed,
                 "{agent}"
             );
@@ -494,7 +494,7 @@ mod tests {
         let all = read(&["org/acme/agent/*", "org/acme/sidecar/s"])
             .unwrap()
             .principal();
-        assert!(all.speaks_for(
+        assert!(all.may_act_as(
             &OrganizationId::parse("acme").unwrap(),
             &AgentId::parse("any").unwrap()
         ));

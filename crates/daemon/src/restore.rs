@@ -57,7 +57,7 @@ pub async fn restore(
     let member = config.member();
     // No certificate can have this name. It is cluster-wide, so organization admins cannot undo
     // these revocations.
-    let by = Principal::of_cluster(format!("cluster/restore/node-{}", member.name));
+    let by = Principal::cluster_wide(format!("cluster/restore/node-{}", member.name));
     let revocations = revoked.iter().enumerate().map(|(number, key)| {
         let request = proto::IdentitiesRevokeRequest {
             request_id: format!("{chain_id}-{number}"),
@@ -73,7 +73,7 @@ pub async fn restore(
         chain_id,
         by,
         justification,
-        founder: RegisterKey {
+        node: RegisterKey {
             node: member.name.clone(),
             public,
         },

@@ -507,7 +507,7 @@ async fn find_cluster(state: &ServerState) {
 
 /// Tries to bootstrap the cluster. Returns the reason if that fails.
 async fn bootstrap(state: &ServerState, members: Vec<store::Member>) -> Option<String> {
-    let by = Principal::of_cluster(format!("node/{}", state.config.node.id));
+    let by = Principal::cluster_wide(format!("node/{}", state.config.node.id));
     match bootstrap_config(&state.config, by, members) {
         Ok(config) => state
             .node

@@ -184,7 +184,7 @@ impl std::fmt::Debug for ServerState {
 /// signs with the key that it derives from the browser's token.
 fn sign_for_browser(node: &Node, ctx: &RequestContext, mut command: Command) -> Command {
     if let PresentedCredential::Console(_, key) = &ctx.caller.credential
-        && let Some(order) = machine::signed_command::of(&command)
+        && let Some(order) = machine::signed_command::from_command(&command)
         && let Some(by) = command.by_mut()
     {
         let statement = Statement {

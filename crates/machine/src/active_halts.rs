@@ -29,38 +29,38 @@ impl ActiveHalts {
     ///
     /// # Errors
     /// Fails if the rows cannot be read.
-    pub fn above(
+    pub fn load(
         rows: &(impl Rows + ?Sized),
         session: &Session,
         id: Option<&SessionId>,
     ) -> Result<Self, Fault> {
-        Self::on(rows, session, id, &GuardPath::of(rows, session)?)
+        Self::load_with_path(rows, session, id, &GuardPath::for_session(rows, session)?)
     }
 
     /// Loads the halts for a guard path that is already loaded. `id` is `None` for a session that
     /// is about to be opened.
-    pub(crate) fn on(
+    pub(crate) fn load_with_path(
         rows: &(impl Rows + ?Sized),
         session: &Session,
         id: Option<&SessionId>,
         path: &GuardPath,
     ) -> Result<Self, Fault> {
-        let mut stops = Self::default();
-        for kind in kinds(id, path) {
-            let Some(scope) = scope_of(&kind, session, id) else {
+        let mut halts = Self::default();
+        for kind in enclosing_scopes(id, path) {
+            let Some(scope) = full_scope(&kind, session, id) else {
                 continue;
             };
             if let Some(halt) = rows.halt(&scope)? {
-                stops.take(kind, &halt);
+                halts.add(kind, &halt);
             }
         }
-        for (kind, halt) in of_other_trees(rows, session, path)? {
-            stops.take(kind, &halt);
+        for (kind, halt) in halts_from_other_trees(rows, session, path)? {
+            halts.add(kind, &halt);
         }
-        Ok(stops)
+        Ok(halts)
     }
 
-    fn take(&mut self, kind: HaltScope, halt: &Halt) {
+    fn add(&mut self, kind: HaltScope, halt: &Halt) {
         self.epoch = self.epoch.max(halt.epoch);
         if !halt.engaged {
             return;
@@ -81,28 +81,28 @@ impl ActiveHalts {
 
     /// Returns the scope that keeps calls from running without approval: the outermost halt, or
     /// else the outermost pause.
-    pub fn any_call(&self) -> Option<&HaltScope> {
+    pub fn blocking_scope(&self) -> Option<&HaltScope> {
         self.halt.as_ref().or(self.pause.as_ref())
     }
 }
 
 /// Returns the halts that follow the agent from other guard trees. These are the trees in which it
 /// has open sessions, or had sessions when the halt was engaged.
-fn of_other_trees(
+fn halts_from_other_trees(
     rows: &(impl Rows + ?Sized),
     session: &Session,
     path: &GuardPath,
 ) -> Result<Vec<(HaltScope, Halt)>, Fault> {
     let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
     let mut halts = Vec::new();
-    for (guard, stay) in rows
-        .tally(&agent)?
-        .and_then(|tally| tally.guards)
+    for (guard, membership) in rows
+        .scope_state(&agent)?
+        .and_then(|state| state.guards)
         .into_iter()
         .flatten()
     {
-        if !path.has(guard.as_str()) {
-            halts.extend(of_guard(rows, &session.organization, &guard, &stay)?);
+        if !path.contains(guard.as_str()) {
+            halts.extend(guard_halt(rows, &session.organization, &guard, &membership)?);
         }
     }
     Ok(halts)
@@ -110,20 +110,20 @@ fn of_other_trees(
 
 /// Returns the halt or pause of a named guard, if the agent has been under that guard since it was
 /// engaged.
-pub(crate) fn of_guard(
+pub(crate) fn guard_halt(
     rows: &(impl Rows + ?Sized),
     organization: &OrganizationId,
     guard: &GuardId,
-    stay: &GuardMembership,
+    membership: &GuardMembership,
 ) -> Result<Option<(HaltScope, Halt)>, Fault> {
     let halt = rows.halt(&Scope::Guard(organization.clone(), guard.clone()))?;
-    let holds = |halt: &Halt| halt.engaged && halt.mode != HaltMode::Drain && stay.since(halt.at);
+    let applies = |halt: &Halt| halt.engaged && halt.mode != HaltMode::Drain && membership.since(halt.at);
     let kind = HaltScope::Guard(guard.as_str().to_owned());
-    Ok(halt.filter(holds).map(|halt| (kind, halt)))
+    Ok(halt.filter(applies).map(|halt| (kind, halt)))
 }
 
 /// Returns the scopes that contain a session, outermost first.
-fn kinds(id: Option<&SessionId>, path: &GuardPath) -> Vec<HaltScope> {
+fn enclosing_scopes(id: Option<&SessionId>, path: &GuardPath) -> Vec<HaltScope> {
     let guards = path
         .named()
         .map(|(guard, _)| HaltScope::Guard(guard.as_str().to_owned()));
@@ -135,7 +135,7 @@ fn kinds(id: Option<&SessionId>, path: &GuardPath) -> Vec<HaltScope> {
 }
 
 /// Expands the short scope in a denial reason to the full scope for this session.
-pub fn scope_of(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -> Option<Scope> {
+pub fn full_scope(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -> Option<Scope> {
     let organization = session.organization.clone();
     match kind {
         HaltScope::Global => Some(Scope::Global),

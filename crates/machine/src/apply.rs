@@ -39,29 +39,29 @@ pub fn apply<'c, R: Rows>(
     batch: &Batch,
 ) -> Result<Applied, Fault> {
     let mut replies = Vec::with_capacity(batch.commands.len());
-    let mut turn = ApplyContext::open(rows, context.into())?;
+    let mut ctx = ApplyContext::open(rows, context.into())?;
     for (ordinal, command) in (0..).zip(&batch.commands) {
         // The first batch determines the version that the cluster starts with.
-        if !turn.begun {
-            turn.cluster.version = batch.version;
+        if !ctx.initialized {
+            ctx.cluster.version = batch.version;
         }
-        let active = turn.version();
+        let active = ctx.version();
         version::check(active)?;
         if batch.version != active {
             replies.push(Reply::OtherVersion(active));
             continue;
         }
-        turn.begin(batch, ordinal);
-        let admitted = check_not_revoked(&mut turn, command);
-        let admitted = admitted.and_then(|()| signature::admit(&mut turn, command));
-        replies.push(match admitted.and_then(|()| dispatch(&mut turn, command)) {
+        ctx.begin(batch, ordinal);
+        let admitted = check_not_revoked(&mut ctx, command);
+        let admitted = admitted.and_then(|()| signature::admit(&mut ctx, command));
+        replies.push(match admitted.and_then(|()| dispatch(&mut ctx, command)) {
             Ok(reply) => reply,
             Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
             Err(ApplyError::Fault(fault)) => return Err(fault),
         });
-        turn.end();
+        ctx.end();
     }
-    let (entries, events) = turn.close();
+    let (entries, events) = ctx.close();
     Ok(Applied {
         replies,
         entries,
@@ -71,68 +71,68 @@ pub fn apply<'c, R: Rows>(
 
 /// Refuses a command from a revoked caller. Checking this in log order makes a revocation effective
 /// immediately, even for commands accepted by a node that has not applied it yet.
-fn check_not_revoked(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
+fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
     let Some(by) = command.by() else {
         return Ok(());
     };
-    if turn.cluster.revoked.is_some() && turn.rows.get::<Revoked>(&by.name)?.is_some() {
-        return Err(turn.permission_denied(by, AccessError::CertificateRevoked));
+    if ctx.cluster.revoked.is_some() && ctx.rows.get::<Revoked>(&by.name)?.is_some() {
+        return Err(ctx.permission_denied(by, AccessError::CertificateRevoked));
     }
     match &by.credential {
         // Logging out twice succeeds, so that the request can be retried if its reply is lost.
         Some(id)
             if matches!(command, Command::EndConsole(end) if end.only.as_ref() == Some(id))
-                && turn.find::<Credential>(id)?.is_none() =>
+                && ctx.find::<Credential>(id)?.is_none() =>
         {
             Ok(())
         }
-        Some(id) if !credential::holds(turn, id, by, command)? => {
-            Err(turn.permission_denied(by, AccessError::CredentialInvalid))
+        Some(id) if !credential::is_valid(ctx, id, by, command)? => {
+            Err(ctx.permission_denied(by, AccessError::CredentialInvalid))
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// Calls the handler for a command.
-fn dispatch(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
+fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
     match command {
-        Command::Init(init) => op::init::apply(turn, init),
+        Command::Init(init) => op::init::apply(ctx, init),
         // All other commands require an initialized cluster.
-        _ if !turn.begun => Err(Refusal::NotInitialized.into()),
-        Command::Register(register) => op::register::apply(turn, register),
-        Command::PreExec(call) => op::pre_exec::apply(turn, call),
-        Command::PostExec(report) => op::post_exec::apply(turn, report),
-        Command::RecordHeartbeats(seen) => op::record_heartbeats::apply(turn, seen),
-        Command::EndSession(end) => op::end_session::apply(turn, end),
-        Command::Due => op::fire_timers::apply(turn),
-        Command::SetBudget(set) => op::set_budget::apply(turn, set),
-        Command::GrantBudget(grant) => op::grant_budget::apply(turn, grant),
-        Command::SetMeter(set) => op::set_meter::apply(turn, set),
-        Command::AllocateBudget(allocate) => op::allocate_budget::apply(turn, allocate),
-        Command::ReturnAllocation(order) => op::return_allocation::apply(turn, order),
-        Command::PutGuard(put) => op::put_guard::apply(turn, put),
-        Command::PutBundle(bundle) => op::put_guard::apply_bundle(turn, bundle),
-        Command::ClearLabels(clear) => op::clear_labels::apply(turn, clear),
-        Command::Engage(engage) => op::engage_halt::apply(turn, engage),
-        Command::Release(release) => op::release_halt::apply(turn, release),
-        Command::Session(act) => op::session_action::apply(turn, act),
-        Command::RegisterKey(key) => op::register_key::apply(turn, key),
-        Command::Seal(seal) => op::seal::apply(turn, seal),
-        Command::Members(members) => op::record_membership::apply(turn, members),
-        Command::Refused(refused) => op::record_auth_failure::apply(turn, refused),
-        Command::AdjustSpend(adjust) => op::adjust_spend::apply(turn, adjust),
-        Command::Redeem(redeem) => op::redeem::apply(turn, redeem),
-        Command::Decide(decide) => op::decide_approval::apply(turn, decide),
-        Command::ActivateVersion(activate) => op::activate_version::apply(turn, activate),
-        Command::ResetLatch(reset) => op::reset_latch::apply(turn, reset),
-        Command::RetireKey(retire) => op::retire_key::apply(turn, retire),
-        Command::SetRevocation(order) => op::set_revocation::apply(turn, order),
-        Command::SetAuthorities(set) => op::set_authorities::apply(turn, set),
-        Command::IssueCredential(order) => op::issue_credential::apply(turn, order),
-        Command::RevokeCredential(order) => op::revoke_credential::apply(turn, order),
-        Command::OpenConsole(order) => op::open_console::apply(turn, order),
-        Command::ConsoleUsed(used) => op::touch_console_session::apply(turn, used),
-        Command::EndConsole(order) => op::end_console::apply(turn, order),
-        Command::AdvanceChannelCursor(told) => op::advance_channel_cursor::apply(turn, told),
+        _ if !ctx.initialized => Err(Refusal::NotInitialized.into()),
+        Command::Register(register) => op::register::apply(ctx, register),
+        Command::PreExec(call) => op::pre_exec::apply(ctx, call),
+        Command::PostExec(report) => op::post_exec::apply(ctx, report),
+        Command::RecordHeartbeats(heartbeats) => op::record_heartbeats::apply(ctx, heartbeats),
+        Command::EndSession(end) => op::end_session::apply(ctx, end),
+        Command::FireTimers => op::fire_timers::apply(ctx),
+        Command::SetBudget(set) => op::set_budget::apply(ctx, set),
+        Command::GrantBudget(grant) => op::grant_budget::apply(ctx, grant),
+        Command::SetMeter(set) => op::set_meter::apply(ctx, set),
+        Command::AllocateBudget(allocate) => op::allocate_budget::apply(ctx, allocate),
+        Command::ReturnAllocation(command) => op::return_allocation::apply(ctx, command),
+        Command::PutGuard(put) => op::put_guard::apply(ctx, put),
+        Command::PutBundle(bundle) => op::put_guard::apply_bundle(ctx, bundle),
+        Command::ClearLabels(clear) => op::clear_labels::apply(ctx, clear),
+        Command::Engage(engage) => op::engage_halt::apply(ctx, engage),
+        Command::Release(release) => op::release_halt::apply(ctx, release),
+        Command::Session(action) => op::session_action::apply(ctx, action),
+        Command::RegisterKey(key) => op::register_key::apply(ctx, key),
+        Command::Seal(seal) => op::seal::apply(ctx, seal),
+        Command::RecordMembership(members) => op::record_membership::apply(ctx, members),
+        Command::RecordAuthFailure(failure) => op::record_auth_failure::apply(ctx, failure),
+        Command::AdjustSpend(adjust) => op::adjust_spend::apply(ctx, adjust),
+        Command::Redeem(redeem) => op::redeem::apply(ctx, redeem),
+        Command::Decide(decide) => op::decide_approval::apply(ctx, decide),
+        Command::ActivateVersion(activate) => op::activate_version::apply(ctx, activate),
+        Command::ResetLatch(reset) => op::reset_latch::apply(ctx, reset),
+        Command::RetireKey(retire) => op::retire_key::apply(ctx, retire),
+        Command::SetRevocation(command) => op::set_revocation::apply(ctx, command),
+        Command::SetAuthorities(set) => op::set_authorities::apply(ctx, set),
+        Command::IssueCredential(command) => op::issue_credential::apply(ctx, command),
+        Command::RevokeCredential(command) => op::revoke_credential::apply(ctx, command),
+        Command::OpenConsole(command) => op::open_console::apply(ctx, command),
+        Command::TouchConsoleSession(touch) => op::touch_console_session::apply(ctx, touch),
+        Command::EndConsole(command) => op::end_console::apply(ctx, command),
+        Command::AdvanceChannelCursor(advance) => op::advance_channel_cursor::apply(ctx, advance),
     }
 }

@@ -12,12 +12,12 @@ use decision::{
 
 use crate::command::{Params, PostExec, PreExec, Principal};
 use crate::row::{Guard, Session};
-use crate::step::counters::{count, is_warned, note_outcome, warn};
-use crate::step::facts::behaviour;
+use crate::step::counters::{count, warnings_exhausted, record_outcome, warn};
+use crate::step::facts::behavior_facts;
 
 /// Simulates the circuit breakers of one session under one guard.
 #[derive(Debug)]
-pub struct Replay<'g> {
+pub struct BreakerSimulator<'g> {
     guard: &'g Guard,
     session: Session,
     by: Principal,
@@ -26,7 +26,7 @@ pub struct Replay<'g> {
     pub tripped: bool,
 }
 
-impl<'g> Replay<'g> {
+impl<'g> BreakerSimulator<'g> {
     /// Starts a simulated session.
     ///
     /// # Errors
@@ -35,8 +35,8 @@ impl<'g> Replay<'g> {
         let (organization, agent) = (OrganizationId::parse("replay")?, AgentId::parse("replay")?);
         Ok(Self {
             guard,
-            session: Session::opened(organization, agent, BTreeMap::new(), Timestamp::ZERO),
-            by: Principal::of_cluster(""),
+            session: Session::new(organization, agent, BTreeMap::new(), Timestamp::ZERO),
+            by: Principal::cluster_wide(""),
             id: SessionId::parse("replay")?,
             tripped: false,
         })
@@ -44,7 +44,7 @@ impl<'g> Replay<'g> {
 
     /// Evaluates a call and returns the reasons for denying it, in rule order. The result is empty
     /// if the call is allowed.
-    pub fn ask(&mut self, number: u64, tool: ToolName, digest: Digest) -> Vec<Reason> {
+    pub fn evaluate(&mut self, number: u64, tool: ToolName, digest: Digest) -> Vec<Reason> {
         if self.tripped {
             return vec![Reason::CircuitOpen];
         }
@@ -62,16 +62,16 @@ impl<'g> Replay<'g> {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: false,
+            follow_approval: false,
             model: None,
             tokens: None,
         };
-        let decision = decide(&behaviour(&self.session, self.guard, &call));
+        let decision = decide(&behavior_facts(&self.session, self.guard, &call));
         match decision.rule {
             Rule::R6 => self.tripped = true,
             Rule::Q6 => {
                 warn(&mut self.session, &call, self.guard, &decision.reason);
-                self.tripped = is_warned(&self.session, self.guard);
+                self.tripped = warnings_exhausted(&self.session, self.guard);
             }
             _ => count(&mut self.session, &call, self.guard, Timestamp::ZERO),
         }
@@ -100,6 +100,6 @@ impl<'g> Replay<'g> {
             labels: None,
             usage: None,
         };
-        note_outcome(&mut self.session, &report);
+        record_outcome(&mut self.session, &report);
     }
 }

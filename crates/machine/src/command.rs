@@ -64,7 +64,7 @@ decision::stored! {
         /// Ends a session at its agent's request.
         5 EndSession(EndSession),
         /// Fires the timers that are due at the current log time.
-        6 Due,
+        6 FireTimers,
         /// Sets an account's limit.
         7 SetBudget(SetBudget),
         /// Adds to an account's limit.
@@ -76,15 +76,15 @@ decision::stored! {
         /// Releases the kill switch.
         11 Release(Release),
         /// Resets, pauses, resumes or terminates a session.
-        12 Session(SessionAct),
+        12 Session(ControlSession),
         /// Registers a node's public key for signing the audit log.
         13 RegisterKey(RegisterKey),
         /// Adds signatures over a range of audit entries.
         14 Seal(Seal),
         /// Records a Raft membership change in the audit log.
-        15 Members(Members),
+        15 RecordMembership(RecordMembership),
         /// Records an authorization failure of the API layer in the audit log.
-        16 Refused(RecordAuthFailure),
+        16 RecordAuthFailure(RecordAuthFailure),
         /// Records an approver's decision on a pending call.
         19 Decide(Decide),
         /// Adjusts an account's spend with a compensating entry.
@@ -107,7 +107,7 @@ decision::stored! {
         /// Creates a console link, or exchanges one for a console session.
         28 OpenConsole(OpenConsole),
         /// Extends a console session that is in use.
-        29 ConsoleUsed(ConsoleUsed),
+        29 TouchConsoleSession(TouchConsoleSession),
         /// Ends a user's console sessions.
         30 EndConsole(EndConsole),
         /// Records the delivery progress of a notification channel.
@@ -129,34 +129,34 @@ decision::stored! {
 
 /// Implements `Command::by`. The first list names the commands that have a caller, and the pattern
 /// matches the internal commands.
-macro_rules! whose {
-    ($($ordered:ident)*; $nobodys:pat) => {
+macro_rules! impl_caller {
+    ($($with_caller:ident)*; $internal:pat) => {
         impl Command {
             /// Returns the caller, or `None` for an internal command that a node proposes.
             pub fn by(&self) -> Option<&Principal> {
                 match self {
-                    $(Self::$ordered(it) => Some(&it.by),)*
-                    $nobodys => None,
+                    $(Self::$with_caller(command) => Some(&command.by),)*
+                    $internal => None,
                 }
             }
 
             /// Returns a mutable reference to the caller, or `None` for an internal command.
             pub fn by_mut(&mut self) -> Option<&mut Principal> {
                 match self {
-                    $(Self::$ordered(it) => Some(&mut it.by),)*
-                    $nobodys => None,
+                    $(Self::$with_caller(command) => Some(&mut command.by),)*
+                    $internal => None,
                 }
             }
         }
     };
 }
 
-whose! {
+impl_caller! {
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation AdjustSpend PutGuard
-    PutBundle ClearLabels Engage Release Session Decide Redeem Members ActivateVersion ResetLatch
+    PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership ActivateVersion ResetLatch
     RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole EndConsole SetAuthorities;
-    Self::Init(_) | Self::RecordHeartbeats(_) | Self::ConsoleUsed(_) | Self::AdvanceChannelCursor(_) | Self::Due | Self::RegisterKey(_)
-        | Self::Seal(_) | Self::Refused(_)
+    Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_) | Self::FireTimers | Self::RegisterKey(_)
+        | Self::Seal(_) | Self::RecordAuthFailure(_)
 }
 
 decision::stored! {
@@ -240,7 +240,7 @@ decision::stored! {
         12 rules: Option<RuleFacts>,
         /// Whether to use any approval in this session for the same tool and parameters. This is
         /// for callers that cannot remember an approval ID.
-        15 follows: bool,
+        15 follow_approval: bool,
         /// The model that the caller says this call uses.
         16 model: Option<String>,
         /// The number of tokens that the call is expected to use.
@@ -542,13 +542,13 @@ decision::stored! {
     }
 
     /// Applies an operator's action to one session.
-    pub struct SessionAct {
+    pub struct ControlSession {
         /// The authenticated caller.
         0 by: Principal,
         /// The session that the command applies to.
         1 session: SessionId,
         /// The action to apply.
-        2 act: SessionAction,
+        2 action: SessionAction,
         /// The caller's justification, for the audit log.
         3 justification: String,
         /// The idempotency key.
@@ -604,7 +604,7 @@ pub const BUNDLE_GUARDS_MAX: usize = 16;
 
 impl PutBundle {
     /// Returns the data that a policy key signs for these guards.
-    pub fn signed(guards: &[(GuardScope, Guard)]) -> Bundle {
+    pub fn signed_data(guards: &[(GuardScope, Guard)]) -> Bundle {
         Bundle::new(
             guards
                 .iter()
@@ -614,7 +614,7 @@ impl PutBundle {
 }
 
 /// Constructors for the description of a membership change, which is part of the signed text.
-impl Members {
+impl RecordMembership {
     /// Describes the addition of a learner.
     pub fn adding(node: impl std::fmt::Display, raft_id: u64) -> String {
         format!("add learner {node} as {raft_id}")
@@ -626,14 +626,14 @@ impl Members {
     }
 
     /// Describes the removal of a member.
-    pub fn removing(raft_id: u64, forced: bool, why: &str) -> String {
-        format!("remove {raft_id}{}: {why}", if forced { ", forced" } else { "" })
+    pub fn removing(raft_id: u64, forced: bool, reason: &str) -> String {
+        format!("remove {raft_id}{}: {reason}", if forced { ", forced" } else { "" })
     }
 }
 
 impl ApprovalDecision {
     /// Returns the name that is used in audit entries and signed commands.
-    pub const fn word(&self) -> &'static str {
+    pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Approve => "approve",
             Self::Reject => "reject",
@@ -655,7 +655,7 @@ decision::stored! {
     }
 
     /// Records a Raft membership change in the audit log.
-    pub struct Members {
+    pub struct RecordMembership {
         /// The operator who requested the change, or the node itself if it joined automatically.
         0 by: Principal,
         /// A description of the change, such as `promote 5`.
@@ -701,7 +701,7 @@ decision::stored! {
         /// The authenticated caller.
         0 by: Principal,
         /// The revocation key. See [`Revoked`](crate::row::Revoked) for its forms.
-        1 mark: String,
+        1 revocation_key: String,
         /// `true` revokes and `false` reinstates.
         2 revoke: bool,
         /// The caller's reason, for the audit log.
@@ -709,12 +709,12 @@ decision::stored! {
         /// The idempotency key.
         4 request: Request,
         /// The revocation keys of the caller's own certificate, besides its identity.
-        5 own: Vec<String>,
+        5 caller_keys: Vec<String>,
         /// Whether reinstating requires two users.
         6 two_person: bool,
         /// For the revocation of a node, the halt epoch at which the proposer verified that a
         /// quorum would remain.
-        7 judged_at: Option<u64>,
+        7 quorum_checked_at: Option<u64>,
     }
 
     /// Replaces the command-signing CAs.
@@ -767,7 +767,7 @@ decision::stored! {
         /// The SHA-256 digest of its secret.
         2 secret: Digest,
         /// The revocation keys of the user's certificate, besides its identity.
-        3 marks: Vec<String>,
+        3 revocation_keys: Vec<String>,
         /// The time at which the user's certificate expires.
         4 until: Option<Timestamp>,
         /// The public key that is derived from the secret. If this command is signed, that key can
@@ -776,7 +776,7 @@ decision::stored! {
     }
 
     /// Extends the idle timeout of a console session.
-    pub struct ConsoleUsed {
+    pub struct TouchConsoleSession {
         /// The ID of the console session.
         0 id: CredentialId,
     }
@@ -794,7 +794,7 @@ decision::stored! {
         /// The authenticated caller.
         0 by: Principal,
         /// The user whose sessions end.
-        1 person: Principal,
+        1 user: Principal,
         /// The one session to end, or `None` to end all of them.
         2 only: Option<CredentialId>,
         /// The caller's reason, for the audit log.
@@ -808,6 +808,6 @@ decision::stored! {
         /// The name of the RPC that was refused.
         1 rpc: String,
         /// The reason for the failure.
-        2 why: String,
+        2 reason: String,
     }
 }

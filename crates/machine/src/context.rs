@@ -15,7 +15,7 @@ use crate::overlay::RowsMut;
 use crate::refusal::{AccessError, ConflictError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    Answer, Chain, Cluster, Fault, IdempotencyRecord, Key, LeaderTerm, REQUEST_KEPT, Read, Record, Requester,
+    StoredReply, Chain, Cluster, Fault, IdempotencyRecord, Key, LeaderTerm, REQUEST_RETENTION, Read, Record, Requester,
     Row, Rows, Session, Table, Timer,
 };
 use crate::scope::Scope;
@@ -40,8 +40,8 @@ pub trait Entries {
 impl Entries for [Entry] {
     fn entries(&self, from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
         let start = self.partition_point(|entry| entry.sequence < from);
-        let within = self.iter().skip(start).take_while(|entry| entry.sequence <= to);
-        Ok(within.cloned().collect())
+        let in_range = self.iter().skip(start).take_while(|entry| entry.sequence <= to);
+        Ok(in_range.cloned().collect())
     }
 }
 
@@ -113,10 +113,10 @@ pub(crate) type ApplyResult<T = Reply> = Result<T, ApplyError>;
 pub(crate) struct ApplyContext<'t> {
     pub rows: &'t mut dyn RowsMut,
     /// Whether the cluster is initialized.
-    pub begun: bool,
+    pub initialized: bool,
     pub cluster: Cluster,
     pub chain: Chain,
-    context: ApplyInput<'t>,
+    input: ApplyInput<'t>,
     /// The random seed of the current command.
     seed: Digest,
     authenticated_by_node: Option<&'t String>,
@@ -124,16 +124,16 @@ pub(crate) struct ApplyContext<'t> {
     /// The proof that the user signed the current command, if it has a valid one.
     pub proof: Option<String>,
     clock: Option<Timestamp>,
-    minted: u32,
+    random_count: u32,
     entries: Vec<Entry>,
     /// Audit entries for side effects of the current command. They are appended after its own
     /// entries.
-    consequences: Vec<Entry>,
+    deferred_entries: Vec<Entry>,
     events: Vec<Event>,
 }
 
 impl<'t> ApplyContext<'t> {
-    pub fn open(rows: &'t mut dyn RowsMut, context: ApplyInput<'t>) -> Result<Self, Fault> {
+    pub fn open(rows: &'t mut dyn RowsMut, input: ApplyInput<'t>) -> Result<Self, Fault> {
         let found = rows.cluster()?;
         let begun = found.is_some();
         let cluster = found.unwrap_or_default();
@@ -144,18 +144,18 @@ impl<'t> ApplyContext<'t> {
         };
         Ok(Self {
             rows,
-            begun,
+            initialized: begun,
             cluster,
             chain,
-            context,
+            input,
             seed: Digest::sha256(&[]),
             authenticated_by_node: None,
             credential: None,
             proof: None,
             clock: None,
-            minted: 0,
+            random_count: 0,
             entries: Vec::new(),
-            consequences: Vec::new(),
+            deferred_entries: Vec::new(),
             events: Vec::new(),
         })
     }
@@ -164,23 +164,23 @@ impl<'t> ApplyContext<'t> {
     pub fn begin(&mut self, batch: &'t Batch, ordinal: u64) {
         // INVARIANT: log time never moves backwards, even if a new leader's clock is behind.
         self.cluster.now = self.cluster.now.max(batch.proposed);
-        let term = self.context.at.term;
-        if self.cluster.led.is_none_or(|led| led.term != term) {
+        let term = self.input.at.term;
+        if self.cluster.leader_term.is_none_or(|led| led.term != term) {
             let since = self.cluster.now;
-            self.cluster.led = Some(LeaderTerm { term, since });
+            self.cluster.leader_term = Some(LeaderTerm { term, since });
         }
         self.seed = Digest::sha256(&[batch.seed.as_slice(), &ordinal.to_be_bytes()].concat());
-        self.minted = 0;
+        self.random_count = 0;
         (self.proof, self.clock) = (None, batch.clock);
-        let place = usize::try_from(ordinal).unwrap_or(usize::MAX);
-        self.authenticated_by_node = batch.authenticated_by_node.get(place).and_then(Option::as_ref);
-        let by = batch.commands.get(place).and_then(Command::by);
+        let index = usize::try_from(ordinal).unwrap_or(usize::MAX);
+        self.authenticated_by_node = batch.authenticated_by_node.get(index).and_then(Option::as_ref);
+        let by = batch.commands.get(index).and_then(Command::by);
         self.credential = by.and_then(|by| by.credential.as_ref());
     }
 
     /// Finishes the current command by appending its deferred audit entries.
     pub fn end(&mut self) {
-        for entry in std::mem::take(&mut self.consequences) {
+        for entry in std::mem::take(&mut self.deferred_entries) {
             self.record(entry);
         }
     }
@@ -188,11 +188,11 @@ impl<'t> ApplyContext<'t> {
     /// Finishes the batch. Saves the cluster and chain rows, updates the digest of state changes,
     /// and returns the new audit entries and events.
     pub fn close(mut self) -> (Vec<Entry>, Vec<Event>) {
-        if self.begun {
+        if self.initialized {
             self.rows.put(Key::Cluster, Row::Cluster(self.cluster));
             let mut changes = Vec::new();
             self.rows.append_changes(&mut changes);
-            self.chain.state_moved(&changes);
+            self.chain.add_changes(&changes);
             self.rows.put(Key::Chain, Row::Chain(self.chain));
         }
         (self.entries, self.events)
@@ -216,7 +216,7 @@ impl<'t> ApplyContext<'t> {
 
     /// Returns the Raft IDs of the voters and learners, in ascending order.
     pub fn members(&self) -> &[u64] {
-        self.context.members
+        self.input.members
     }
 
     // Rows and timers.
@@ -254,11 +254,11 @@ impl<'t> ApplyContext<'t> {
     }
 
     /// Writes a key without a value, such as an index entry or a timer.
-    pub fn mark(&mut self, key: Key) {
-        self.rows.put(key, Row::Mark);
+    pub fn put_key(&mut self, key: Key) {
+        self.rows.put(key, Row::Empty);
     }
 
-    pub fn unmark(&mut self, key: Key) {
+    pub fn delete_key(&mut self, key: Key) {
         self.rows.delete(key);
     }
 
@@ -266,12 +266,12 @@ impl<'t> ApplyContext<'t> {
         Rows::scan(&*self.rows, from, until, limit)
     }
 
-    pub fn schedule(&mut self, at: Timestamp, work: Timer) {
-        self.mark(Key::Due(at, work));
+    pub fn schedule(&mut self, at: Timestamp, timer: Timer) {
+        self.put_key(Key::Timer(at, timer));
     }
 
-    pub fn disarm(&mut self, at: Timestamp, work: Timer) {
-        self.unmark(Key::Due(at, work));
+    pub fn cancel(&mut self, at: Timestamp, timer: Timer) {
+        self.delete_key(Key::Timer(at, timer));
     }
 
     // Authorization.
@@ -279,21 +279,21 @@ impl<'t> ApplyContext<'t> {
     /// Loads a session. A session whose retention period is over is reported as not found, even if
     /// its rows have not been removed yet.
     pub fn session(&self, id: &SessionId) -> ApplyResult<Record<Session>> {
-        let there = |session: &Record<Session>| {
+        let is_retained = |session: &Record<Session>| {
             let ended = session.ended_at;
-            ended.is_none_or(|ended| self.now() < ended.plus(session.kept()))
+            ended.is_none_or(|ended| self.now() < ended.plus(session.retention()))
         };
-        Ok(self.find(id)?.filter(there).ok_or(Refusal::SessionNotFound)?)
+        Ok(self.find(id)?.filter(is_retained).ok_or(Refusal::SessionNotFound)?)
     }
 
     /// Loads a session, and checks that the caller may act as its agent.
-    pub fn session_of_agent(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
-        self.session_where(by, id, |it| by.speaks_for(&it.organization, &it.agent))
+    pub fn session_for_agent(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
+        self.session_where(by, id, |session| by.may_act_as(&session.organization, &session.agent))
     }
 
     /// Loads a session, and checks that the caller may access its organization.
-    pub fn session_in_reach(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
-        self.session_where(by, id, |it| by.reaches(&it.organization))
+    pub fn accessible_session(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
+        self.session_where(by, id, |session| by.may_access(&session.organization))
     }
 
     /// Loads a session, and checks access to it with the given predicate.
@@ -301,10 +301,10 @@ impl<'t> ApplyContext<'t> {
         &mut self,
         by: &Principal,
         id: &SessionId,
-        is_theirs: impl FnOnce(&Session) -> bool,
+        is_authorized: impl FnOnce(&Session) -> bool,
     ) -> ApplyResult<Record<Session>> {
         let session = self.session(id)?;
-        if is_theirs(&session) {
+        if is_authorized(&session) {
             return Ok(session);
         }
         let error = AccessError::Scope(Scope::Session(id.clone()));
@@ -313,17 +313,17 @@ impl<'t> ApplyContext<'t> {
 
     /// Checks that the caller may access an organization. `None` stands for a cluster-wide
     /// resource, which requires a cluster-wide role.
-    pub fn reaches(
+    pub fn check_access(
         &mut self,
         by: &Principal,
         organization: Option<&OrganizationId>,
         error: impl FnOnce() -> AccessError,
     ) -> ApplyResult<()> {
-        let within = match organization {
+        let in_range = match organization {
             None => by.organization.is_none(),
-            Some(organization) => by.reaches(organization),
+            Some(organization) => by.may_access(organization),
         };
-        if within {
+        if in_range {
             return Ok(());
         }
         Err(self.permission_denied(by, error()))
@@ -340,7 +340,7 @@ impl<'t> ApplyContext<'t> {
         not_found: Refusal,
         ) -> ApplyError {
         let denied = self.permission_denied(by, error);
-        if !by.reaches(owner) {
+        if !by.may_access(owner) {
             return not_found.into();
         }
         denied
@@ -378,10 +378,10 @@ impl<'t> ApplyContext<'t> {
         };
         let id = (by, request.id.clone());
         if let Some(recorded) = self.find::<IdempotencyRecord>(&id)? {
-            let Answer::Reply(earlier) = recorded.row.answer_to(request)? else {
-                return Err(used_for_another(request).into());
+            let StoredReply::Reply(earlier) = recorded.row.reply_for(request)? else {
+                return Err(request_id_reused(request).into());
             };
-            return Ok(earlier.again());
+            return Ok(earlier.into_replayed());
         }
         let before = self.chain.head.sequence;
         let reply = act(self)?;
@@ -389,17 +389,17 @@ impl<'t> ApplyContext<'t> {
         if self.chain.head.sequence == before {
             return Ok(reply);
         }
-        self.remember(id, request, Answer::Reply(Box::new(reply.clone())));
+        self.remember(id, request, StoredReply::Reply(Box::new(reply.clone())));
         Ok(reply)
     }
 
-    pub fn remember(&mut self, id: (Requester, RequestId), request: &Request, answer: Answer) {
+    pub fn remember(&mut self, id: (Requester, RequestId), request: &Request, answer: StoredReply) {
         if let (by @ Requester::Identity(_), id) = &id {
-            let until = self.now().plus(REQUEST_KEPT);
+            let until = self.now().plus(REQUEST_RETENTION);
             self.schedule(until, Timer::RequestExpiry(by.clone(), id.clone()));
         }
         let payload = request.payload;
-        self.save(Record::new(id, IdempotencyRecord { payload, answer }));
+        self.save(Record::new(id, IdempotencyRecord { payload, reply: answer }));
     }
 
     // Audit entries and events.
@@ -410,7 +410,7 @@ impl<'t> ApplyContext<'t> {
     }
 
     /// Returns an audit entry for an admin command, with its caller, request ID and reason.
-    pub fn order(&self, kind: Kind, by: &Principal, request: &Request, reason: &str) -> Entry {
+    pub fn admin_entry(&self, kind: Kind, by: &Principal, request: &Request, reason: &str) -> Entry {
         Entry {
             operator_id: by.name.clone(),
             request_id: request.id.as_str().to_owned(),
@@ -420,7 +420,7 @@ impl<'t> ApplyContext<'t> {
     }
 
     /// Returns an audit entry for a session, with its organization and agent.
-    pub fn entry_of(&self, kind: Kind, session: &Record<Session>) -> Entry {
+    pub fn session_entry(&self, kind: Kind, session: &Record<Session>) -> Entry {
         Entry {
             session_id: session.id.as_str().to_owned(),
             agent_id: session.agent.as_str().to_owned(),
@@ -431,15 +431,15 @@ impl<'t> ApplyContext<'t> {
 
     /// Appends an entry to the audit chain and returns its sequence number.
     pub fn record(&mut self, mut entry: Entry) -> u64 {
-        entry.log_term = self.context.at.term;
-        entry.log_index = self.context.at.index;
+        entry.log_term = self.input.at.term;
+        entry.log_index = self.input.at.index;
         self.authenticated_by_node
             .map_or(&String::new(), |name| name)
             .clone_into(&mut entry.authenticated_by_node);
         if let Some(credential) = self.credential {
             credential.as_str().clone_into(&mut entry.credential_id);
         }
-        if self.proof.is_some() && signed_command::told(&entry).is_some() {
+        if self.proof.is_some() && signed_command::from_entry(&entry).is_some() {
             entry.signed_command.clone_from(&self.proof);
         }
         let Linked { entry, head } = link(&self.chain.head, entry);
@@ -452,12 +452,12 @@ impl<'t> ApplyContext<'t> {
     /// Defers an entry until the current command has finished, so that a cause precedes its effect
     /// in the audit log.
     pub fn record_after(&mut self, entry: Entry) {
-        self.consequences.push(entry);
+        self.deferred_entries.push(entry);
     }
 
     /// Returns the audit entries in `from..=to`, including those of this batch.
     pub fn entries(&self, from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
-        let mut found = self.context.entries.entries(from, to)?;
+        let mut found = self.input.entries.entries(from, to)?;
         found.extend(self.entries.as_slice().entries(from, to)?);
         Ok(found)
     }
@@ -472,9 +472,9 @@ impl<'t> ApplyContext<'t> {
     }
 
     /// Returns the commit position for a reply. `sequence` is 0 if the command has no audit entry.
-    pub fn place(&self, sequence: u64) -> CommitPosition {
+    pub fn position(&self, sequence: u64) -> CommitPosition {
         CommitPosition {
-            log_index: self.context.at.index,
+            log_index: self.input.at.index,
             sequence,
             halt_epoch: self.cluster.halt_epoch,
             time: self.now(),
@@ -485,13 +485,13 @@ impl<'t> ApplyContext<'t> {
     // every replica generates the same ones.
 
     pub fn random(&mut self) -> [u8; 32] {
-        self.minted = self.minted.saturating_add(1);
-        let source = [self.seed.as_bytes().as_slice(), &self.minted.to_be_bytes()].concat();
+        self.random_count = self.random_count.saturating_add(1);
+        let source = [self.seed.as_bytes().as_slice(), &self.random_count.to_be_bytes()].concat();
         *Digest::sha256(&source).as_bytes()
     }
 
     /// Generates an ID that consists of the prefix and 16 random bytes in hexadecimal.
-    pub fn mint(&mut self, prefix: &str) -> String {
+    pub fn generate_id(&mut self, prefix: &str) -> String {
         let random = self.random();
         prefix.to_owned() + &hex(random.first_chunk::<16>().unwrap_or(&[0; 16]))
     }
@@ -499,15 +499,15 @@ impl<'t> ApplyContext<'t> {
 
 impl IdempotencyRecord {
     /// Returns the stored reply, or a conflict if the request's payload differs from the original.
-    pub(crate) fn answer_to(self, request: &Request) -> Result<Answer, Refusal> {
+    pub(crate) fn reply_for(self, request: &Request) -> Result<StoredReply, Refusal> {
         if self.payload == request.payload {
-            Ok(self.answer)
+            Ok(self.reply)
         } else {
-            Err(used_for_another(request))
+            Err(request_id_reused(request))
         }
     }
 }
 
-pub(crate) fn used_for_another(request: &Request) -> Refusal {
+pub(crate) fn request_id_reused(request: &Request) -> Refusal {
     ConflictError::RequestIdReused(request.id.clone()).into()
 }

@@ -18,13 +18,13 @@ pub(crate) fn append<T: Encode<()>>(value: &T, bytes: &mut Vec<u8>) {
         clippy::expect_used,
         reason = "a derived encoder fails only if its writer fails, and this writer is infallible"
     )]
-    minicbor::encode(value, Growing(bytes)).expect("encoding into memory should not fail");
+    minicbor::encode(value, VecWriter(bytes)).expect("encoding into memory should not fail");
 }
 
 /// A writer with a fast path for single bytes. Most CBOR writes are one header byte.
-struct Growing<'b>(&'b mut Vec<u8>);
+struct VecWriter<'b>(&'b mut Vec<u8>);
 
-impl minicbor::encode::Write for Growing<'_> {
+impl minicbor::encode::Write for VecWriter<'_> {
     type Error = Infallible;
 
     #[inline]
@@ -46,7 +46,7 @@ impl minicbor::encode::Write for Growing<'_> {
 pub(crate) struct Canonical(Vec<u8>);
 
 impl Canonical {
-    pub fn of(label: &str) -> Self {
+    pub fn new(label: &str) -> Self {
         Self(format!("{label}\n").into_bytes())
     }
 
@@ -74,13 +74,13 @@ impl Canonical {
     /// Decodes the field with this tag from a canonical encoding.
     pub fn field<'b, T: Decode<'b, ()>>(bytes: &'b [u8], tag: u8) -> Option<T> {
         let mut rest = bytes.splitn(2, |byte| *byte == b'\n').nth(1)?;
-        while let Some(([found, length @ ..], behind)) = rest.split_first_chunk::<5>() {
+        while let Some(([found, length @ ..], tail)) = rest.split_first_chunk::<5>() {
             let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
-            let (value, behind) = behind.split_at_checked(length)?;
+            let (value, tail) = tail.split_at_checked(length)?;
             if *found == tag {
                 return minicbor::decode(value).ok();
             }
-            rest = behind;
+            rest = tail;
         }
         T::nil()
     }
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn unset_fields_are_omitted() {
         let put = |later: Option<u32>| {
-            Canonical::of("label")
+            Canonical::new("label")
                 .put(0, &7_u32)
                 .put(1, &later)
                 .put(2, &"x")

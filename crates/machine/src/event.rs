@@ -63,7 +63,7 @@ pub enum Event {
 impl Event {
     /// Returns whether streaming RPCs wait for this event. Frequent events are excluded, because
     /// each published event may wake thousands of streams.
-    pub fn is_followed(&self) -> bool {
+    pub fn is_watched(&self) -> bool {
         match self {
             Self::Tripped { .. }
             | Self::CircuitReset { .. }

@@ -14,7 +14,7 @@ use decision::{
 };
 
 use crate::row::{
-    Account, Answer, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
+    Account, StoredReply, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
     Requester, Row, Rows, Run, ScopeState, Session, SessionStatus, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
@@ -23,18 +23,18 @@ use crate::scope::{AccountId, GuardScope, Scope};
 ///
 /// # Errors
 /// Fails if the rows cannot be read.
-pub fn broken_in<R: Rows>(rows: &R) -> Result<Vec<String>, Fault> {
-    Ok(broken(&rows_of(rows)?))
+pub fn check<R: Rows>(rows: &R) -> Result<Vec<String>, Fault> {
+    Ok(violations(&read_rows(rows)?))
 }
 
 /// Reads all rows that the invariants cover.
 ///
 /// # Errors
 /// Fails if the rows cannot be read.
-pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
+pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     let (first, last) = (SessionId::below_all(), SessionId::above_all());
-    let least = OrganizationId::below_all;
-    let of_guard = || AccountId::Guard(OrganizationId::above_all(), GuardId::above_all());
+    let first_organization = OrganizationId::below_all;
+    let last_account = || AccountId::Guard(OrganizationId::above_all(), GuardId::above_all());
     let tables = [
         (Key::Cluster, Key::Chain),
         (
@@ -49,17 +49,17 @@ pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             Key::Halt(Scope::Guard(OrganizationId::above_all(), GuardId::above_all())),
         ),
         (
-            Key::Account(AccountId::Organization(least())),
-            Key::Account(of_guard()),
+            Key::Account(AccountId::Organization(first_organization())),
+            Key::Account(last_account()),
         ),
         (
-            Key::Tally(AccountId::Organization(least())),
-            Key::Tally(of_guard()),
+            Key::ScopeState(AccountId::Organization(first_organization())),
+            Key::ScopeState(last_account()),
         ),
         (Key::Session(first.clone()), Key::Session(last.clone())),
         (
-            Key::SessionOf(OrganizationId::below_all(), AgentId::below_all(), first.clone()),
-            Key::SessionOf(OrganizationId::above_all(), AgentId::above_all(), last.clone()),
+            Key::SessionIndex(OrganizationId::below_all(), AgentId::below_all(), first.clone()),
+            Key::SessionIndex(OrganizationId::above_all(), AgentId::above_all(), last.clone()),
         ),
         (Key::Call(first.clone(), 0), Key::Call(last.clone(), 0)),
         (Key::Hold(first.clone(), 0), Key::Hold(last.clone(), 0)),
@@ -73,8 +73,8 @@ pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             Key::Approval(ApprovalId::above_all()),
         ),
         (
-            Key::ApprovalOf(OrganizationId::below_all(), ApprovalId::below_all()),
-            Key::ApprovalOf(OrganizationId::above_all(), ApprovalId::above_all()),
+            Key::ApprovalIndex(OrganizationId::below_all(), ApprovalId::below_all()),
+            Key::ApprovalIndex(OrganizationId::above_all(), ApprovalId::above_all()),
         ),
         (
             Key::Run(
@@ -89,8 +89,8 @@ pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             ),
         ),
         (
-            Key::Due(Timestamp::ZERO, Timer::first()),
-            Key::Due(Timestamp::MAX, Timer::first()),
+            Key::Timer(Timestamp::ZERO, Timer::first()),
+            Key::Timer(Timestamp::MAX, Timer::first()),
         ),
     ];
     let mut all = BTreeMap::new();
@@ -102,12 +102,12 @@ pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
 
 /// Returns a description of each violated invariant. The result is empty if the state is
 /// consistent.
-pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
+pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     let mut check = Check {
         rows,
         held: BTreeMap::new(),
-        tallies: BTreeMap::new(),
-        broken: Vec::new(),
+        scope_states: BTreeMap::new(),
+        violations: Vec::new(),
     };
     for (key, row) in rows {
         match (key, row) {
@@ -118,15 +118,15 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
                 check.request(id, request, recorded);
             }
             (Key::Approval(id), Row::Approval(approval)) => check.approval(id, approval),
-            (Key::Due(at, Timer::HoldExpiry(id, number)), Row::Mark) => check.timer(*at, id, *number),
-            (Key::Due(at, Timer::ApprovalExpiry(id)), Row::Mark) => check.approval_timer(*at, id),
-            (Key::Due(at, Timer::DrainEnd(scope)), Row::Mark) => check.drain_timer(*at, scope),
-            (Key::ApprovalOf(of, id), Row::Mark) => check.approval_index(of, id),
+            (Key::Timer(at, Timer::HoldExpiry(id, number)), Row::Empty) => check.timer(*at, id, *number),
+            (Key::Timer(at, Timer::ApprovalExpiry(id)), Row::Empty) => check.approval_timer(*at, id),
+            (Key::Timer(at, Timer::DrainEnd(scope)), Row::Empty) => check.drain_timer(*at, scope),
+            (Key::ApprovalIndex(organization, id), Row::Empty) => check.approval_index(organization, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
-            (Key::Run(of, agent, name), Row::Run(run)) => check.run((of, agent, name), run),
-            (Key::Account(AccountId::Session(id)) | Key::Nonces(id, _) | Key::SessionOf(_, _, id), _) => {
-                check.of_a_session(key, id);
+            (Key::Run(organization, agent, name), Row::Run(run)) => check.run((organization, agent, name), run),
+            (Key::Account(AccountId::Session(id)) | Key::Nonces(id, _) | Key::SessionIndex(_, _, id), _) => {
+                check.session_exists(key, id);
             }
             _ => {}
         }
@@ -134,9 +134,9 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     check.allocations();
     check.meters();
     check.accounts();
-    check.tallies();
+    check.scope_states();
     check.labels();
-    check.broken
+    check.violations
 }
 
 struct Check<'a> {
@@ -144,14 +144,14 @@ struct Check<'a> {
     /// The amount held on each account, recomputed from the open holds.
     held: BTreeMap<AccountId, NanoUsd>,
     /// The state of each scope, recomputed from the sessions.
-    tallies: BTreeMap<AccountId, ScopeState>,
-    broken: Vec<String>,
+    scope_states: BTreeMap<AccountId, ScopeState>,
+    violations: Vec<String>,
 }
 
 impl Check<'_> {
-    fn fail(&mut self, holds: bool, what: impl FnOnce() -> String) {
-        if !holds {
-            self.broken.push(what());
+    fn require(&mut self, condition: bool, describe: impl FnOnce() -> String) {
+        if !condition {
+            self.violations.push(describe());
         }
     }
 
@@ -185,30 +185,30 @@ impl Check<'_> {
 
     /// Returns whether the session is past its retention period, so that some of its rows may be
     /// gone.
-    fn is_going(&self, id: &SessionId) -> bool {
+    fn is_being_removed(&self, id: &SessionId) -> bool {
         let Some(Row::Cluster(cluster)) = self.rows.get(&Key::Cluster) else {
             return false;
         };
         let is_over = |session: &Session| {
             let ended = session.ended_at;
-            ended.is_some_and(|ended| cluster.now >= ended.plus(session.kept()))
+            ended.is_some_and(|ended| cluster.now >= ended.plus(session.retention()))
         };
         self.find_session(id).is_some_and(is_over)
     }
 
-    fn of_a_session(&mut self, key: &Key, id: &SessionId) {
-        let there = self.find_session(id).is_some();
-        self.fail(there, || format!("{key:?} belongs to a session that does not exist"));
+    fn session_exists(&mut self, key: &Key, id: &SessionId) {
+        let exists = self.find_session(id).is_some();
+        self.require(exists, || format!("{key:?} belongs to a session that does not exist"));
     }
 
     fn session(&mut self, id: &SessionId, session: &Session) {
         self.count(session);
         let waiting = session.waiting.len();
-        self.fail(waiting <= OPEN_APPROVALS_MAX, || {
+        self.require(waiting <= OPEN_APPROVALS_MAX, || {
             format!("session {id} has too many pending calls: {waiting}")
         });
-        let goes_on = matches!(session.status, SessionStatus::Paused | SessionStatus::Active);
-        self.fail(goes_on || session.waiting.is_empty(), || {
+        let can_proceed = matches!(session.status, SessionStatus::Paused | SessionStatus::Active);
+        self.require(can_proceed || session.waiting.is_empty(), || {
             format!(
                 "session {id} has a pending call, but its status is {:?}",
                 session.status
@@ -219,75 +219,75 @@ impl Check<'_> {
             let waits = self
                 .find_call(id, number)
                 .is_some_and(|call| call.phase == Phase::AwaitingApproval);
-            self.fail(waits, || {
+            self.require(waits, || {
                 format!("session {id} lists call {number} as pending, but the call is not")
             });
-            let asked = self.find_approval(&waiting.approval_id).is_some_and(|approval| {
-                !approval.status.is_over() && approval.session == *id && approval.call_number == number
+            let has_approval = self.find_approval(&waiting.approval_id).is_some_and(|approval| {
+                !approval.status.is_final() && approval.session == *id && approval.call_number == number
             });
-            self.fail(asked, || {
+            self.require(has_approval, || {
                 format!("session {id}: pending call {number} has no open approval")
             });
         }
         let ended = session.status == SessionStatus::Terminated;
-        self.fail(ended == session.ended_at.is_some(), || {
+        self.require(ended == session.ended_at.is_some(), || {
             format!("session {id}: status and ended_at are inconsistent")
         });
         if let Some(name) = &session.key {
             let run = Key::Run(session.organization.clone(), session.agent.clone(), name.clone());
             let found = matches!(self.rows.get(&run), Some(Row::Run(run)) if run.session == *id);
-            self.fail(found, || format!("session {id} is not indexed under its session key {name}"));
+            self.require(found, || format!("session {id} is not indexed under its session key {name}"));
         }
-        let index = Key::SessionOf(session.organization.clone(), session.agent.clone(), id.clone());
+        let index = Key::SessionIndex(session.organization.clone(), session.agent.clone(), id.clone());
         let indexed = self.rows.contains_key(&index);
-        self.fail(indexed, || format!("session {id} is not in its agent's index"));
+        self.require(indexed, || format!("session {id} is not in its agent's index"));
     }
 
-    fn run(&mut self, (of, agent, name): (&OrganizationId, &AgentId, &SessionKey), run: &Run) {
-        let is_its = |session: &Session| {
-            (&session.organization, &session.agent, session.key.as_ref()) == (of, agent, Some(name))
+    fn run(&mut self, (organization, agent, name): (&OrganizationId, &AgentId, &SessionKey), run: &Run) {
+        let has_key = |session: &Session| {
+            (&session.organization, &session.agent, session.key.as_ref()) == (organization, agent, Some(name))
         };
-        let holds = self.find_session(&run.session).is_some_and(is_its);
-        self.fail(holds, || {
+        let condition = self.find_session(&run.session).is_some_and(has_key);
+        self.require(condition, || {
             format!(
-                "session key {name} of {of}/{agent} points to session {}, which does not have that key",
+                "session key {name} of {organization}/{agent} points to session {}, which does not have that key",
                 run.session
             )
         });
     }
 
     fn call(&mut self, id: &SessionId, number: u64, call: &Call) {
-        let answered = call.answer.call_number;
-        self.fail(answered == number, || {
+        let answered = call.reply.call_number;
+        self.require(answered == number, || {
             format!("call {id}/{number} stores the reply of call {answered}")
         });
         let Some(session) = self.find_session(id) else {
-            return self.fail(false, || format!("call {id}/{number} has no session"));
+            return self.require(false, || format!("call {id}/{number} has no session"));
         };
         let waits = session
             .waiting
             .iter()
             .any(|waiting| waiting.call_number == number);
-        let (beyond, going) = (number > session.highest_call, self.is_going(id));
-        self.fail(waits == (call.phase == Phase::AwaitingApproval), || {
+        let (beyond, is_being_removed) = (number > session.highest_call, self.is_being_removed(id));
+        self.require(waits == (call.phase == Phase::AwaitingApproval), || {
             format!("call {id}/{number} and its session disagree on whether it is pending")
         });
-        self.fail(!beyond, || format!("call {id}/{number} is above the session's highest call number"));
+        self.require(!beyond, || format!("call {id}/{number} is above the session's highest call number"));
         let needs_hold = match call.phase {
             Phase::Allowed => true,
-            Phase::Expired(_) => !going,
+            Phase::Expired(_) => !is_being_removed,
             Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval => false,
             Phase::Cancelled | Phase::Settled { .. } => false,
         };
         let has_hold = self.rows.contains_key(&Key::Hold(id.clone(), number));
-        self.fail(has_hold || !needs_hold, || {
+        self.require(has_hold || !needs_hold, || {
             format!("call {id}/{number} is {:?} without a hold", call.phase)
         });
         let ran = matches!(
             call.phase,
             Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_)
         );
-        self.fail(ran || call.ticket.is_none(), || {
+        self.require(ran || call.ticket.is_none(), || {
             format!(
                 "call {id}/{number} is {:?}, but has a ticket",
                 call.phase
@@ -299,7 +299,7 @@ impl Check<'_> {
         );
         let nonces = self.rows.get(&Key::Nonces(id.clone(), Nonces::block(call.nonce)));
         let seen = matches!(nonces, Some(Row::Nonces(nonces)) if nonces.has(call.nonce));
-        self.fail(seen || !spends || going, || {
+        self.require(seen || !spends || is_being_removed, || {
             format!("call {id}/{number}: nonce {} is not marked as used", call.nonce)
         });
     }
@@ -310,21 +310,21 @@ impl Check<'_> {
         let waits = self
             .find_session(&approval.session)
             .is_some_and(|session| session.waiting.iter().any(|waiting| waiting.approval_id == *id));
-        let over = approval.status.is_over();
-        self.fail(waits != over, || {
+        let over = approval.status.is_final();
+        self.require(waits != over, || {
             format!(
                 "approval {id} is {:?}, but pending in its session is {waits}",
                 approval.status
             )
         });
-        let due = Key::Due(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
-        let armed = self.rows.contains_key(&due);
-        self.fail(armed != over, || {
-            format!("approval {id}: wrong expiry timer state (scheduled: {armed})")
+        let due = Key::Timer(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
+        let scheduled = self.rows.contains_key(&due);
+        self.require(scheduled != over, || {
+            format!("approval {id}: wrong expiry timer state (scheduled: {scheduled})")
         });
-        let index = Key::ApprovalOf(approval.organization.clone(), id.clone());
+        let index = Key::ApprovalIndex(approval.organization.clone(), id.clone());
         let indexed = self.rows.contains_key(&index);
-        self.fail(indexed, || {
+        self.require(indexed, || {
             format!("approval {id} is not in its organization's index")
         });
     }
@@ -340,42 +340,42 @@ impl Check<'_> {
         }
         let phase = self.find_call(id, number).map(|call| call.phase);
         let open = phase == Some(Phase::Allowed);
-        self.fail(open || matches!(phase, Some(Phase::Expired(_))), || {
+        self.require(open || matches!(phase, Some(Phase::Expired(_))), || {
             format!("hold {id}/{number} belongs to a call in phase {phase:?}")
         });
-        let due = Key::Due(hold.expires_at, Timer::HoldExpiry(id.clone(), number));
-        let armed = self.rows.contains_key(&due) || hold.expires_at == Timestamp::MAX;
-        self.fail(open == armed, || {
+        let due = Key::Timer(hold.expires_at, Timer::HoldExpiry(id.clone(), number));
+        let scheduled = self.rows.contains_key(&due) || hold.expires_at == Timestamp::MAX;
+        self.require(open == scheduled, || {
             format!("hold {id}/{number}: the expiry timer does not match its state (open: {open})")
         });
-        self.fail(open || hold.open == NanoUsd::ZERO, || {
+        self.require(open || hold.open == NanoUsd::ZERO, || {
             format!("hold {id}/{number}: {} is still held for a closed call", hold.open)
         });
         let below_zero = [hold.amount, hold.open, hold.charged]
             .iter()
             .any(|amount| amount.is_negative());
-        self.fail(!below_zero, || format!("hold {id}/{number} has a negative amount"));
+        self.require(!below_zero, || format!("hold {id}/{number} has a negative amount"));
     }
 
     fn timer(&mut self, at: Timestamp, id: &SessionId, number: u64) {
-        let armed_for = match self.rows.get(&Key::Hold(id.clone(), number)) {
+        let expires_at = match self.rows.get(&Key::Hold(id.clone(), number)) {
             Some(Row::Hold(hold)) => Some(hold.expires_at),
             _ => None,
         };
-        self.fail(armed_for == Some(at), || {
-            format!("hold {id}/{number} has a timer at {at}, but expires at {armed_for:?}")
+        self.require(expires_at == Some(at), || {
+            format!("hold {id}/{number} has a timer at {at}, but expires at {expires_at:?}")
         });
     }
 
     /// Checks that an idempotency record points to a call with the same request ID.
     fn request(&mut self, id: &SessionId, request: &RequestId, recorded: &IdempotencyRecord) {
-        let Answer::Call(number) = recorded.answer else {
-            return self.of_a_session(&Key::Session(id.clone()), id);
+        let StoredReply::Call(number) = recorded.reply else {
+            return self.session_exists(&Key::Session(id.clone()), id);
         };
         let own = self
             .find_call(id, number)
             .is_some_and(|call| call.request.as_ref() == Some(request));
-        self.fail(own, || {
+        self.require(own, || {
             format!("request {id}/{request} points to call {number}, which has another request ID")
         });
     }
@@ -387,18 +387,18 @@ impl Check<'_> {
             };
             let sum = self.held.remove(id).unwrap_or_default();
             let Account { spent, held, .. } = *account;
-            self.fail(account.estimated <= Some(spent), || {
+            self.require(account.estimated <= Some(spent), || {
                 format!("account {id}: the estimated spend exceeds the total spend")
             });
-            self.fail(sum == held, || {
+            self.require(sum == held, || {
                 format!("account {id}: held {held} but its holds sum to {sum}")
             });
-            self.fail(!held.is_negative() && !spent.is_negative(), || {
+            self.require(!held.is_negative() && !spent.is_negative(), || {
                 format!("account {id} has a negative amount: spent {spent}, held {held}")
             });
         }
         for (id, sum) in std::mem::take(&mut self.held) {
-            self.fail(sum == NanoUsd::ZERO, || {
+            self.require(sum == NanoUsd::ZERO, || {
                 format!("account {id} does not exist, but {sum} is held on it")
             });
         }

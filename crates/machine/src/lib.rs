@@ -51,9 +51,9 @@ mod step;
 pub mod ticket_check;
 pub mod version;
 
-pub use active_halts::{ActiveHalts, scope_of};
+pub use active_halts::{ActiveHalts, full_scope};
 pub use apply::{Applied, apply};
-pub use breaker_sim::Replay;
+pub use breaker_sim::BreakerSimulator;
 pub use command::{Batch, Command};
 pub use context::{ApplyInput, Entries, Position};
 pub use event::Event;

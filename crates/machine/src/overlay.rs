@@ -55,38 +55,38 @@ pub struct Overlay<'a, R> {
     /// The changes of finished batches.
     changed: BTreeMap<Key, OverlayEntry>,
     /// The changes of the current batch, which take precedence.
-    fresh: BTreeMap<Key, OverlayEntry>,
+    current: BTreeMap<Key, OverlayEntry>,
     /// The start key of the last scan, and the key up to which all base rows were shadowed by
     /// changes. The next scan with the same start skips that range. Timers are always deleted at
     /// the start of the scanned range, so this avoids quadratic work.
-    passed: RefCell<Option<(Key, Key)>>,
+    shadowed: RefCell<Option<(Key, Key)>>,
 }
 
 impl<R: Rows> Rows for Overlay<'_, R> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        match self.fresh.get(key).or_else(|| self.changed.get(key)) {
-            Some(laid) => Ok(laid.row.clone()),
+        match self.current.get(key).or_else(|| self.changed.get(key)) {
+            Some(changes_in) => Ok(changes_in.row.clone()),
             None => self.base.read(key),
         }
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
-        let passed = self
-            .passed
+        let shadowed = self
+            .shadowed
             .take()
             .filter(|(began, to)| began == from && to < until);
-        let begin = passed.as_ref().map_or(from, |(_, to)| to);
+        let begin = shadowed.as_ref().map_or(from, |(_, to)| to);
         // Changes may shadow some base rows, so read that many more.
-        let hidden = self.laid(begin, until).count();
+        let hidden = self.changes_in(begin, until).count();
         let found = self.base.scan(begin, until, limit.saturating_add(hidden))?;
         let is_hidden =
-            |(key, _): &&(Key, Row)| self.changed.contains_key(key) || self.fresh.contains_key(key);
+            |(key, _): &&(Key, Row)| self.changed.contains_key(key) || self.current.contains_key(key);
         let last_hidden = found.iter().take_while(is_hidden).last();
-        let passed = last_hidden.map(|(key, _)| (from.clone(), key.clone())).or(passed);
-        self.passed.replace(passed);
+        let shadowed = last_hidden.map(|(key, _)| (from.clone(), key.clone())).or(shadowed);
+        self.shadowed.replace(shadowed);
         let mut rows: BTreeMap<Key, Row> = found.into_iter().collect();
-        for (key, laid) in self.laid(from, until) {
-            match &laid.row {
+        for (key, changes_in) in self.changes_in(from, until) {
+            match &changes_in.row {
                 Some(row) => rows.insert(key.clone(), row.clone()),
                 None => rows.remove(key),
             };
@@ -101,73 +101,73 @@ impl<'a, R: Rows> Overlay<'a, R> {
         Self {
             base,
             changed: BTreeMap::new(),
-            fresh: BTreeMap::new(),
-            passed: RefCell::default(),
+            current: BTreeMap::new(),
+            shadowed: RefCell::default(),
         }
     }
 
     /// Returns the changes in key order.
     pub fn into_changes(mut self) -> Vec<Change> {
-        self.settle(|_, _| ());
+        self.finish_batch(|_, _| ());
         self.changed
             .into_iter()
-            .map(|(key, laid)| match laid.row {
-                Some(row) => Change::Put(key, row, laid.bytes),
+            .map(|(key, changes_in)| match changes_in.row {
+                Some(row) => Change::Put(key, row, changes_in.bytes),
                 None => Change::Delete(key),
             })
             .collect()
     }
 
-    fn lay(&mut self, key: Key, row: Option<Row>) {
-        let laid = OverlayEntry {
+    fn set(&mut self, key: Key, row: Option<Row>) {
+        let changes_in = OverlayEntry {
             row,
             bytes: Vec::new(),
         };
-        self.fresh.insert(key, laid);
+        self.current.insert(key, changes_in);
     }
 
     /// Iterates over the changes in a key range. If a key occurs twice, its newest change comes
     /// last.
-    fn laid(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &OverlayEntry)> {
-        let newest = self.fresh.range(from..until);
+    fn changes_in(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &OverlayEntry)> {
+        let newest = self.current.range(from..until);
         self.changed.range(from..until).chain(newest)
     }
 
     /// Finishes the current batch: encodes its changes, passes each one to `visit`, and merges them
     /// into those of the earlier batches.
-    fn settle(&mut self, mut show: impl FnMut(&Key, &OverlayEntry)) {
-        for (key, laid) in &mut self.fresh {
-            laid.bytes = laid.row.as_ref().map(bytes).unwrap_or_default();
-            show(key, laid);
+    fn finish_batch(&mut self, mut visit: impl FnMut(&Key, &OverlayEntry)) {
+        for (key, changes_in) in &mut self.current {
+            changes_in.bytes = changes_in.row.as_ref().map(bytes).unwrap_or_default();
+            visit(key, changes_in);
         }
-        let fresh = std::mem::take(&mut self.fresh);
+        let current = std::mem::take(&mut self.current);
         if self.changed.is_empty() {
-            self.changed = fresh;
+            self.changed = current;
         } else {
-            self.changed.extend(fresh);
+            self.changed.extend(current);
         }
     }
 }
 
 impl<R: Rows> RowsMut for Overlay<'_, R> {
     fn put(&mut self, key: Key, row: Row) {
-        self.lay(key, Some(row));
+        self.set(key, Some(row));
     }
 
     fn delete(&mut self, key: Key) {
-        self.lay(key, None);
+        self.set(key, None);
     }
 
     fn append_changes(&mut self, to: &mut Vec<u8>) {
         /// The CBOR header of a two-element array.
         const PAIR: u8 = 0x82;
         const NULL: &[u8] = &[0xf6];
-        self.settle(|key, laid| {
+        self.finish_batch(|key, changes_in| {
             // The chain row is excluded, because it stores the digest of these changes.
             if *key != Key::Chain {
                 to.push(PAIR);
                 append(key, to);
-                to.extend_from_slice(if laid.row.is_some() { &laid.bytes } else { NULL });
+                to.extend_from_slice(if changes_in.row.is_some() { &changes_in.bytes } else { NULL });
             }
         });
     }
@@ -199,34 +199,34 @@ mod tests {
     #[test]
     fn repeated_scans_skip_deleted_prefix() {
         let base = Counting(
-            (0..1_000).map(|number| (Key::Seal(number), Row::Mark)).collect(),
+            (0..1_000).map(|number| (Key::Seal(number), Row::Empty)).collect(),
             Cell::new(0),
         );
-        let mut working = Overlay::over(&base);
+        let mut overlay = Overlay::over(&base);
         let (first, last) = (Key::Seal(0), Key::Seal(u64::MAX));
         let mut expected = 0..1_000_u64;
         // Each round deletes the first ten rows. A row that is later inserted into the skipped
         // range must still be found.
         for round in 0..50 {
             base.1.set(0);
-            let rows = working.scan(&first, &last, 10).unwrap();
+            let rows = overlay.scan(&first, &last, 10).unwrap();
             let keys: Vec<Key> = rows.into_iter().map(|(key, _)| key).collect();
             let wanted: Vec<Key> = expected.by_ref().take(10).map(Key::Seal).collect();
             assert_eq!(keys, wanted, "round {round}");
             assert!(base.1.get() <= 21, "round {round} read {} rows", base.1.get());
-            keys.into_iter().for_each(|key| working.delete(key));
+            keys.into_iter().for_each(|key| overlay.delete(key));
         }
-        working.put(Key::Seal(5), Row::Mark);
-        let rows = working.scan(&first, &last, 2).unwrap();
+        overlay.put(Key::Seal(5), Row::Empty);
+        let rows = overlay.scan(&first, &last, 2).unwrap();
         assert_eq!(
             rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>(),
             [Key::Seal(5), Key::Seal(500)]
         );
         // A scan with another start key skips nothing.
-        working.put(Key::Seal(7), Row::Mark);
+        overlay.put(Key::Seal(7), Row::Empty);
         assert_eq!(
-            working.scan(&Key::Seal(6), &last, 1).unwrap(),
-            [(Key::Seal(7), Row::Mark)]
+            overlay.scan(&Key::Seal(6), &last, 1).unwrap(),
+            [(Key::Seal(7), Row::Empty)]
         );
     }
 }

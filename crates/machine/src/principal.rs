@@ -55,7 +55,7 @@ impl fmt::Display for AgentPattern {
 
 impl Principal {
     /// Creates the principal of a node, or of a user with a cluster-wide role.
-    pub fn of_cluster(name: impl Into<String>) -> Self {
+    pub fn cluster_wide(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
             organization: None,
@@ -77,14 +77,14 @@ impl Principal {
     }
 
     /// Returns whether this principal may act as the agent.
-    pub fn speaks_for(&self, organization: &OrganizationId, agent: &AgentId) -> bool {
+    pub fn may_act_as(&self, organization: &OrganizationId, agent: &AgentId) -> bool {
         self.organization.as_ref() == Some(organization)
             && self.agents.iter().any(|pattern| pattern.matches(agent))
     }
 
     /// Returns whether this principal may access the organization. A cluster-wide role may access
     /// all organizations.
-    pub fn reaches(&self, organization: &OrganizationId) -> bool {
+    pub fn may_access(&self, organization: &OrganizationId) -> bool {
         self.organization.as_ref().is_none_or(|own| own == organization)
     }
 }

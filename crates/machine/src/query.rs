@@ -16,7 +16,7 @@ use decision::{
     AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp,
 };
 
-use crate::active_halts::{ActiveHalts, scope_of};
+use crate::active_halts::{ActiveHalts, full_scope};
 use crate::command::Register;
 use crate::guard::path::GuardPath;
 use crate::principal::Principal;
@@ -27,12 +27,12 @@ use crate::row::{
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
-pub use accounts::{AccountsWanted, accounts, open_holds, reaches_account};
-pub use credentials::{CredentialPlace, credential, credentials};
+pub use accounts::{AccountFilter, accounts, open_holds, may_access_account};
+pub use credentials::{CredentialCursor, credential, credentials};
 
 /// The maximum number of rows that are examined for one page. It bounds the cost of a request, so a
 /// page may be short even though more items follow.
-const LOOKED_AT_MAX: usize = 20_000;
+const PAGE_SCAN_MAX: usize = 20_000;
 /// The number of rows that one storage scan reads.
 const CHUNK: usize = 500;
 /// The maximum number of latches that are listed.
@@ -51,7 +51,7 @@ pub struct Page<T> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionFilter {
     /// The organization or agent to list, or `None` for all that the caller may access.
-    pub of: Option<Scope>,
+    pub scope: Option<Scope>,
     /// The statuses to include. An empty list includes all.
     pub statuses: Vec<SessionStatus>,
     /// Whether to include only sessions with a tripped circuit breaker.
@@ -75,9 +75,9 @@ pub struct SessionCursor {
 }
 
 impl SessionCursor {
-    fn of(key: Key) -> Option<Self> {
+    fn from_key(key: Key) -> Option<Self> {
         match key {
-            Key::SessionOf(organization, agent, session) => Some(Self {
+            Key::SessionIndex(organization, agent, session) => Some(Self {
                 organization,
                 agent,
                 session,
@@ -87,7 +87,7 @@ impl SessionCursor {
     }
 
     fn key(&self) -> Key {
-        Key::SessionOf(
+        Key::SessionIndex(
             self.organization.clone(),
             self.agent.clone(),
             self.session.clone(),
@@ -98,20 +98,20 @@ impl SessionCursor {
 /// The error for a string that is not a valid cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid page cursor")]
-pub struct InvalidPlace;
+pub struct InvalidCursor;
 
 impl FromStr for SessionCursor {
-    type Err = InvalidPlace;
+    type Err = InvalidCursor;
 
-    fn from_str(text: &str) -> Result<Self, InvalidPlace> {
+    fn from_str(text: &str) -> Result<Self, InvalidCursor> {
         let parts: Vec<_> = text.split('/').collect();
         let [organization, agent, session] = parts.as_slice() else {
-            return Err(InvalidPlace);
+            return Err(InvalidCursor);
         };
         Ok(Self {
-            organization: OrganizationId::parse(organization).map_err(|_| InvalidPlace)?,
-            agent: AgentId::parse(agent).map_err(|_| InvalidPlace)?,
-            session: SessionId::parse(session).map_err(|_| InvalidPlace)?,
+            organization: OrganizationId::parse(organization).map_err(|_| InvalidCursor)?,
+            agent: AgentId::parse(agent).map_err(|_| InvalidCursor)?,
+            session: SessionId::parse(session).map_err(|_| InvalidCursor)?,
         })
     }
 }
@@ -137,15 +137,15 @@ impl ScopeCursor {
     fn scope(&self) -> Scope {
         match self {
             Self::Named(scope) => scope.clone(),
-            Self::Session(place) => Scope::Session(place.session.clone()),
+            Self::Session(cursor) => Scope::Session(cursor.session.clone()),
         }
     }
 }
 
 impl FromStr for ScopeCursor {
-    type Err = InvalidPlace;
+    type Err = InvalidCursor;
 
-    fn from_str(text: &str) -> Result<Self, InvalidPlace> {
+    fn from_str(text: &str) -> Result<Self, InvalidCursor> {
         match text.parse() {
             Ok(scope) => Ok(Self::Named(scope)),
             Err(_) => text.parse().map(Self::Session),
@@ -157,7 +157,7 @@ impl fmt::Display for ScopeCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Named(scope) => scope.fmt(f),
-            Self::Session(place) => place.fmt(f),
+            Self::Session(cursor) => cursor.fmt(f),
         }
     }
 }
@@ -191,18 +191,18 @@ pub struct SessionView {
 /// # Errors
 /// Fails if the rows cannot be read.
 pub fn is_due(rows: &(impl Rows + ?Sized), now: Timestamp) -> Result<bool, Fault> {
-    let first = Key::Due(Timestamp::ZERO, Timer::first());
-    let until = Key::Due(now.just_after(), Timer::first());
+    let first = Key::Timer(Timestamp::ZERO, Timer::first());
+    let until = Key::Timer(now.just_after(), Timer::first());
     Ok(!rows.scan(&first, &until, 1)?.is_empty())
 }
 
 /// Returns the keys of all revocations.
-pub fn revoked_marks<R: Rows>(rows: &R) -> Result<BTreeSet<String>, Fault> {
+pub fn revocation_keys<R: Rows>(rows: &R) -> Result<BTreeSet<String>, Fault> {
     let (first, last) = (Key::Revoked(String::new()), Key::Revoked("\u{10ffff}".to_owned()));
     let found = rows.scan(&first, &last, REVOKED_MAX)?.into_iter();
     Ok(found
         .filter_map(|(key, _)| match key {
-            Key::Revoked(mark) => Some(mark),
+            Key::Revoked(key) => Some(key),
             _ => None,
         })
         .collect())
@@ -223,11 +223,11 @@ pub fn revoked<R: Rows>(
     let first = first.max(page.after.clone().unwrap_or_default());
     let mut list = List::new(page.limit);
     scan(rows, Key::Revoked(first), &Key::Revoked(last), |key, row| {
-        let (Key::Revoked(mark), Row::Revoked(revoked)) = (key, row) else {
+        let (Key::Revoked(key), Row::Revoked(revoked)) = (key, row) else {
             return Ok(ControlFlow::Continue(()));
         };
-        let wanted = page.after.as_ref() != Some(&mark);
-        Ok(list.look(wanted.then(|| (mark.clone(), revoked)), mark))
+        let wanted = page.after.as_ref() != Some(&key);
+        Ok(list.push(wanted.then(|| (key.clone(), revoked)), key))
     })?;
     Ok(list.listed())
 }
@@ -237,8 +237,8 @@ pub fn revoked<R: Rows>(
 pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
     let sessions = |organization: &OrganizationId, agents: [AgentId; 2]| {
         let [first, last] = agents;
-        let first = Key::SessionOf(organization.clone(), first, SessionId::below_all());
-        let last = Key::SessionOf(organization.clone(), last, SessionId::above_all());
+        let first = Key::SessionIndex(organization.clone(), first, SessionId::below_all());
+        let last = Key::SessionIndex(organization.clone(), last, SessionId::above_all());
         rows.scan(&first, &last, 1).map(|found| !found.is_empty())
     };
     Ok(match scope {
@@ -256,10 +256,10 @@ pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
                 || sessions(organization, [AgentId::below_all(), AgentId::above_all()])?
         }
         Scope::Agent(organization, agent) => {
-            let (of, named) = (organization.clone(), agent.clone());
-            rows.account(&AccountId::Agent(of.clone(), named.clone()))?
+            let (owner, named) = (organization.clone(), agent.clone());
+            rows.account(&AccountId::Agent(owner.clone(), named.clone()))?
                 .is_some()
-                || rows.guard(&GuardScope::Agent(of, named))?.is_some()
+                || rows.guard(&GuardScope::Agent(owner, named))?.is_some()
                 || sessions(organization, [agent.clone(), agent.clone()])?
         }
     })
@@ -277,19 +277,19 @@ pub struct Listed<T, P> {
 /// Reads a session together with its account, guard, halt and labels.
 pub fn session_view<R: Rows>(rows: &R, id: &SessionId, log_index: u64) -> Result<Option<SessionView>, Fault> {
     match rows.session(id)? {
-        Some(session) => view_of(rows, id.clone(), session, log_index).map(Some),
+        Some(session) => build_view(rows, id.clone(), session, log_index).map(Some),
         None => Ok(None),
     }
 }
 
-fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -> Result<SessionView, Fault> {
-    let path = GuardPath::of(rows, &session)?;
-    let stops = ActiveHalts::on(rows, &session, Some(&id), &path)?;
+fn build_view<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -> Result<SessionView, Fault> {
+    let path = GuardPath::for_session(rows, &session)?;
+    let halts = ActiveHalts::load_with_path(rows, &session, Some(&id), &path)?;
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
     Ok(SessionView {
-        halted_by: stops
-            .any_call()
-            .and_then(|kind| scope_of(kind, &session, Some(&id))),
+        halted_by: halts
+            .blocking_scope()
+            .and_then(|kind| full_scope(kind, &session, Some(&id))),
         account: rows.account(&AccountId::Session(id.clone()))?,
         guard: path.effective().clone(),
         guard_path: path.guards().iter().map(|(scope, _)| scope.clone()).collect(),
@@ -304,7 +304,7 @@ fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -
 /// Looks up a session by the request's session key without going through the log. Returns `None` if
 /// the registration must be proposed, because the session does not exist, is stale or has another
 /// guard.
-pub fn found_again<R: Rows>(
+pub fn find_by_session_key<R: Rows>(
     rows: &R,
     register: &Register,
     log_index: u64,
@@ -319,17 +319,17 @@ pub fn found_again<R: Rows>(
     else {
         return Ok(None);
     };
-    let goes_on = |session: &Session| {
+    let can_proceed = |session: &Session| {
         session.status != SessionStatus::Stale
             && (register.guard.is_none() || register.guard == session.guard)
     };
-    let (Some(session), Some(cluster)) = (session.filter(goes_on), rows.cluster()?) else {
+    let (Some(session), Some(cluster)) = (session.filter(can_proceed), rows.cluster()?) else {
         return Ok(None);
     };
     Ok(Some(Registered {
-        guard: GuardPath::of(rows, &session)?.effective().clone(),
+        guard: GuardPath::for_session(rows, &session)?.effective().clone(),
         session: id,
-        place: CommitPosition {
+        position: CommitPosition {
             log_index,
             sequence: 0,
             halt_epoch: cluster.halt_epoch,
@@ -341,7 +341,7 @@ pub fn found_again<R: Rows>(
 /// Returns the available amount of the account that rule R5 checks for this session, or `None` if
 /// there is no limit.
 pub fn budget_left<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Option<NanoUsd>, Fault> {
-    let path = GuardPath::of(rows, session)?;
+    let path = GuardPath::for_session(rows, session)?;
     let account = session.account(id, path.effective().budget_scope);
     Ok(path.payer(rows, &account)?.as_ref().and_then(Account::available))
 }
@@ -353,11 +353,11 @@ pub fn halted<R: Rows>(
     id: &SessionId,
     session: &Session,
 ) -> Result<Option<(HaltScope, Halt)>, Fault> {
-    let stops = ActiveHalts::above(rows, session, Some(id))?;
-    let Some(kind) = stops.any_call().cloned() else {
+    let halts = ActiveHalts::load(rows, session, Some(id))?;
+    let Some(kind) = halts.blocking_scope().cloned() else {
         return Ok(None);
     };
-    let halt = match scope_of(&kind, session, Some(id)) {
+    let halt = match full_scope(&kind, session, Some(id)) {
         Some(scope) => rows.halt(&scope)?,
         None => None,
     };
@@ -372,7 +372,7 @@ pub fn awaited<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, F
         return Ok(None);
     };
     if approval.status.is_open()
-        && matches!(approval.why, Reason::RunHalted(_))
+        && matches!(approval.reason, Reason::RunHalted(_))
         && let Some(session) = rows.session(&approval.session)?
         && halted(rows, &approval.session, &session)?.is_none()
     {
@@ -391,7 +391,7 @@ pub fn halts<R: Rows>(
         Row::Halt(halt) if halt.engaged => Some((scope.clone(), halt)),
         _ => None,
     };
-    of_scopes(rows, parts(by), page, |scope| Some(Key::Halt(scope)), item)
+    list_by_scope(rows, parts(by), page, |scope| Some(Key::Halt(scope)), item)
 }
 
 /// Lists the guards that the caller may access, including the default guard. The ceiling is the
@@ -401,13 +401,13 @@ pub fn guards<R: Rows>(
     by: &Principal,
     page: Page<ScopeCursor>,
 ) -> Result<Listed<(GuardScope, SharedGuard), ScopeCursor>, Fault> {
-    let item = |scope: &Scope, row| match (GuardScope::of(scope.clone()), row) {
+    let item = |scope: &Scope, row| match (GuardScope::from_scope(scope.clone()), row) {
         (Some(scope), Row::SharedGuard(guard)) => Some((scope, guard)),
         _ => None,
     };
-    let key = |scope| GuardScope::of(scope).map(Key::Guard);
+    let key = |scope| GuardScope::from_scope(scope).map(Key::Guard);
     let is_first = page.after.is_none();
-    let mut listed = of_scopes(rows, parts(by), page, key, item)?;
+    let mut listed = list_by_scope(rows, parts(by), page, key, item)?;
     if is_first && let Some(ceiling) = rows.guard(&GuardScope::Ceiling)? {
         listed.items.insert(0, (GuardScope::Ceiling, ceiling));
     }
@@ -451,22 +451,22 @@ pub fn approvals<R: Rows>(
         Some(own) => (own.clone(), own.clone()),
         None => (OrganizationId::below_all(), OrganizationId::above_all()),
     };
-    let mut first = Key::ApprovalOf(first_org, ApprovalId::below_all());
-    let last = Key::ApprovalOf(last_org, ApprovalId::above_all());
+    let mut first = Key::ApprovalIndex(first_org, ApprovalId::below_all());
+    let last = Key::ApprovalIndex(last_org, ApprovalId::above_all());
     if let Some((organization, id)) = page.after.clone() {
         // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
-        first = first.max(Key::ApprovalOf(organization, id));
+        first = first.max(Key::ApprovalIndex(organization, id));
     }
     let mut list = List::new(page.limit);
     scan(rows, first, &last, |key, _| {
-        let Key::ApprovalOf(organization, id) = key else {
+        let Key::ApprovalIndex(organization, id) = key else {
             return Ok(ControlFlow::Continue(()));
         };
-        let place = (organization, id.clone());
-        let wanted = page.after.as_ref() != Some(&place);
+        let cursor = (organization, id.clone());
+        let wanted = page.after.as_ref() != Some(&cursor);
         let row = if wanted { rows.approval(&id)? } else { None };
-        let row = row.filter(|row| all || !row.status.is_over());
-        Ok(list.look(row.map(|row| (id, row)), place))
+        let row = row.filter(|row| all || !row.status.is_final());
+        Ok(list.push(row.map(|row| (id, row)), cursor))
     })?;
     Ok(list.listed())
 }
@@ -478,7 +478,7 @@ pub fn sessions<R: Rows>(
     wanted: &SessionFilter,
     log_index: u64,
 ) -> Result<Listed<SessionView, SessionCursor>, Fault> {
-    let agents = match (&wanted.of, &by.organization) {
+    let agents = match (&wanted.scope, &by.organization) {
         (Some(Scope::Agent(organization, agent)), _) => {
             [(); 2].map(|()| (organization.clone(), agent.clone()))
         }
@@ -492,28 +492,28 @@ pub fn sessions<R: Rows>(
         ],
     };
     let [(first_org, first_agent), (last_org, last_agent)] = agents;
-    let mut first = Key::SessionOf(first_org, first_agent, SessionId::below_all());
-    let last = Key::SessionOf(last_org, last_agent, SessionId::above_all());
+    let mut first = Key::SessionIndex(first_org, first_agent, SessionId::below_all());
+    let last = Key::SessionIndex(last_org, last_agent, SessionId::above_all());
     if let Some(after) = &wanted.page.after {
         // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
         first = first.max(after.key());
     }
     let mut list = List::new(wanted.page.limit);
     scan(rows, first, &last, |key, _| {
-        let Some(place) = SessionCursor::of(key) else {
+        let Some(cursor) = SessionCursor::from_key(key) else {
             return Ok(ControlFlow::Continue(()));
         };
-        let id = place.session.clone();
+        let id = cursor.session.clone();
         let mut item = None;
-        if by.reaches(&place.organization)
-            && wanted.page.after.as_ref() != Some(&place)
+        if by.may_access(&cursor.organization)
+            && wanted.page.after.as_ref() != Some(&cursor)
             && let Some(session) = rows.session(&id)?
             && (wanted.statuses.is_empty() || wanted.statuses.contains(&session.status))
             && (!wanted.tripped || session.trip.is_some())
         {
-            item = Some(view_of(rows, id, session, log_index)?);
+            item = Some(build_view(rows, id, session, log_index)?);
         }
-        Ok(list.look(item, place))
+        Ok(list.push(item, cursor))
     })?;
     Ok(list.listed())
 }
@@ -525,11 +525,11 @@ pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Faul
     parts.retain(|part| !matches!(part, Part::Sessions(..)));
     let (limit, after) = (LATCHED_MAX, None);
     let item = |scope: &Scope, row| match row {
-        Row::ScopeState(tally) if tally.latch.is_some() => AccountId::of(scope.clone()),
+        Row::ScopeState(state) if state.latch.is_some() => AccountId::from_scope(scope.clone()),
         _ => None,
     };
-    let key = |scope| AccountId::of(scope).map(Key::Tally);
-    Ok(of_scopes(rows, parts, Page { limit, after }, key, item)?.items)
+    let key = |scope| AccountId::from_scope(scope).map(Key::ScopeState);
+    Ok(list_by_scope(rows, parts, Page { limit, after }, key, item)?.items)
 }
 
 /// A contiguous part of a table that is keyed by scope.
@@ -546,7 +546,7 @@ enum Part {
 fn parts(by: &Principal) -> Vec<Part> {
     let mut parts = vec![Part::One(Scope::Global)];
     match &by.organization {
-        Some(own) => parts.extend(of_organization(own)),
+        Some(own) => parts.extend(organization_parts(own)),
         None => parts.push(Part::Range(
             Scope::Organization(OrganizationId::below_all()),
             Scope::Guard(OrganizationId::above_all(), GuardId::above_all()),
@@ -555,19 +555,19 @@ fn parts(by: &Principal) -> Vec<Part> {
     parts
 }
 
-fn of_organization(of: &OrganizationId) -> [Part; 4] {
-    let agent = |agent| Scope::Agent(of.clone(), agent);
-    let guard = |guard| Scope::Guard(of.clone(), guard);
+fn organization_parts(owner: &OrganizationId) -> [Part; 4] {
+    let agent = |agent| Scope::Agent(owner.clone(), agent);
+    let guard = |guard| Scope::Guard(owner.clone(), guard);
     [
-        Part::One(Scope::Organization(of.clone())),
+        Part::One(Scope::Organization(owner.clone())),
         Part::Range(agent(AgentId::below_all()), agent(AgentId::above_all())),
-        Part::Sessions(of.clone(), None),
+        Part::Sessions(owner.clone(), None),
         Part::Range(guard(GuardId::below_all()), guard(GuardId::above_all())),
     ]
 }
 
 /// Lists the rows of a table that is keyed by scope, one part after another.
-fn of_scopes<R: Rows, T>(
+fn list_by_scope<R: Rows, T>(
     rows: &R,
     parts: Vec<Part>,
     page: Page<ScopeCursor>,
@@ -588,7 +588,7 @@ fn of_scopes<R: Rows, T>(
                     .flatten();
                 let found = row.and_then(|row| item(&scope, row));
                 // If this fills the page, the check at the top of the loop ends it.
-                let _more = list.look(found, ScopeCursor::Named(scope));
+                let _more = list.push(found, ScopeCursor::Named(scope));
             }
             Part::Range(first, last) if after.as_ref().is_none_or(|after| *after < last) => {
                 let first = after.clone().map_or(first.clone(), |after| after.max(first));
@@ -598,7 +598,7 @@ fn of_scopes<R: Rows, T>(
                 scan(rows, first, &last, |key, row| {
                     let scope = match key {
                         Key::Halt(scope) => scope,
-                        Key::Account(id) | Key::Tally(id) => id.into(),
+                        Key::Account(id) | Key::ScopeState(id) => id.into(),
                         Key::Guard(scope) => scope.into(),
                         _ => return Ok(ControlFlow::Continue(())),
                     };
@@ -607,35 +607,35 @@ fn of_scopes<R: Rows, T>(
                     } else {
                         item(&scope, row)
                     };
-                    Ok(list.look(found, ScopeCursor::Named(scope)))
+                    Ok(list.push(found, ScopeCursor::Named(scope)))
                 })?;
             }
-            Part::Sessions(of, agent) => {
+            Part::Sessions(owner, agent) => {
                 let [first, last] = match agent {
                     Some(agent) => [(); 2].map(|()| agent.clone()),
                     None => [AgentId::below_all(), AgentId::above_all()],
                 };
-                let mut first = Key::SessionOf(of.clone(), first, SessionId::below_all());
-                let last = Key::SessionOf(of, last, SessionId::above_all());
+                let mut first = Key::SessionIndex(owner.clone(), first, SessionId::below_all());
+                let last = Key::SessionIndex(owner, last, SessionId::above_all());
                 match &page.after {
                     Some(ScopeCursor::Session(at)) => first = first.max(at.key()),
                     Some(ScopeCursor::Named(Scope::Guard(..))) => continue,
                     Some(ScopeCursor::Named(_)) | None => {}
                 }
                 scan(rows, first, &last, |index, _| {
-                    let Some(place) = SessionCursor::of(index) else {
+                    let Some(cursor) = SessionCursor::from_key(index) else {
                         return Ok(ControlFlow::Continue(()));
                     };
-                    let scope = Scope::Session(place.session.clone());
-                    let place = ScopeCursor::Session(place);
+                    let scope = Scope::Session(cursor.session.clone());
+                    let cursor = ScopeCursor::Session(cursor);
                     let mut found = None;
-                    if page.after.as_ref() != Some(&place)
+                    if page.after.as_ref() != Some(&cursor)
                         && let Some(key) = key(scope.clone())
                         && let Some(row) = rows.read(&key)?
                     {
                         found = item(&scope, row);
                     }
-                    Ok(list.look(found, place))
+                    Ok(list.push(found, cursor))
                 })?;
             }
             Part::One(_) | Part::Range(..) => {}
@@ -648,7 +648,7 @@ fn of_scopes<R: Rows, T>(
 struct List<T, P> {
     items: Vec<T>,
     limit: usize,
-    looked_at: usize,
+    scanned: usize,
     last: Option<P>,
     /// The cursor for the next page. It is set when this page is complete.
     next: Option<P>,
@@ -659,7 +659,7 @@ impl<T, P> List<T, P> {
         Self {
             items: Vec::new(),
             limit,
-            looked_at: 0,
+            scanned: 0,
             last: None,
             next: None,
         }
@@ -667,18 +667,18 @@ impl<T, P> List<T, P> {
 
     /// Processes one row, where `item` is `None` if the row is filtered out. The page ends before
     /// the first item that does not fit, or when the maximum number of rows has been examined.
-    fn look(&mut self, item: Option<T>, place: P) -> ControlFlow<()> {
+    fn push(&mut self, item: Option<T>, cursor: P) -> ControlFlow<()> {
         if item.is_some() && self.items.len() >= self.limit {
             self.next = self.last.take();
             return ControlFlow::Break(());
         }
         self.items.extend(item);
-        self.looked_at = self.looked_at.saturating_add(1);
-        if self.looked_at >= LOOKED_AT_MAX {
-            self.next = Some(place);
+        self.scanned = self.scanned.saturating_add(1);
+        if self.scanned >= PAGE_SCAN_MAX {
+            self.next = Some(cursor);
             return ControlFlow::Break(());
         }
-        self.last = Some(place);
+        self.last = Some(cursor);
         ControlFlow::Continue(())
     }
 

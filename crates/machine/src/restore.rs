@@ -20,12 +20,12 @@ use crate::row::{
     Unsettled,
 };
 use crate::scope::{GuardScope, Scope};
-use crate::step::session::{DUE_MAX, forget_run, terminate};
+use crate::step::session::{WORK_PER_COMMAND_MAX, release_session_key, terminate};
 use crate::step::{credential, guard_audit, hold_expiry};
 use crate::version;
 
 /// The reason that is recorded for the halt and for the holds and sessions that are closed.
-const WHY: &str = "restored from a backup";
+const REASON: &str = "restored from a backup";
 
 /// The parameters of a restore.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ pub struct Restore {
     /// The justification for the audit log.
     pub justification: String,
     /// The only node of the new cluster, and its signing key.
-    pub founder: RegisterKey,
+    pub node: RegisterKey,
     /// The time of the restore.
     pub now: Timestamp,
     /// The digest that identifies the backup.
@@ -73,25 +73,25 @@ impl Restore {
         at: Position,
         from: &Key,
     ) -> Result<Result<Step, Refusal>, Fault> {
-        let mut turn = ApplyContext::open(rows, at.into())?;
-        version::check(turn.version())?;
-        let stamp = Batch {
+        let mut ctx = ApplyContext::open(rows, at.into())?;
+        version::check(ctx.version())?;
+        let batch = Batch {
             proposed: self.now,
             seed: [0; 16],
-            version: turn.version(),
+            version: ctx.version(),
             commands: Vec::new(),
-            authenticated_by_node: vec![Some(self.founder.node.clone())],
+            authenticated_by_node: vec![Some(self.node.node.clone())],
             clock: None,
         };
-        turn.begin(&stamp, 0);
+        ctx.begin(&batch, 0);
         let done = match from {
-            Key::Cluster => self.begin(&mut turn),
-            from => self.sweep(&mut turn, from),
+            Key::Cluster => self.begin(&mut ctx),
+            from => self.sweep(&mut ctx, from),
         };
-        turn.end();
+        ctx.end();
         match done {
             Ok(next) => Ok(Ok(Step {
-                entries: turn.close().0,
+                entries: ctx.close().0,
                 next,
             })),
             Err(ApplyError::Refused(refusal)) => Ok(Err(refusal)),
@@ -100,45 +100,45 @@ impl Restore {
     }
 
     /// Starts the new audit chain, registers the node's signing key and engages the global halt.
-    fn begin(&self, turn: &mut ApplyContext<'_>) -> ApplyResult<Option<Key>> {
-        let known = turn.rows.keys()?.unwrap_or_default();
+    fn begin(&self, ctx: &mut ApplyContext<'_>) -> ApplyResult<Option<Key>> {
+        let known = ctx.rows.keys()?.unwrap_or_default();
         let is_retired =
-            |key: &audit::PublicKey| key.public == self.founder.public && key.retired_at.is_some();
+            |key: &audit::PublicKey| key.public == self.node.public && key.retired_at.is_some();
         if known.iter().any(is_retired) {
             return Err(PreconditionError::SigningKeyRetired.into());
         }
-        turn.remove::<KeyRing>(&());
-        let old = std::mem::replace(&mut turn.chain, Chain::empty(&self.chain_id)).head;
-        let cluster = &mut turn.cluster;
+        ctx.remove::<KeyRing>(&());
+        let old = std::mem::replace(&mut ctx.chain, Chain::empty(&self.chain_id)).head;
+        let cluster = &mut ctx.cluster;
         cluster.chain_id.clone_from(&self.chain_id);
-        cluster.entries_before = Some(cluster.lasting(old.sequence));
+        cluster.entries_before = Some(cluster.unique_id(old.sequence));
         cluster.unrecorded_from = Some(GuardScope::Default);
-        self.genesis(turn, old)?;
-        op::register_key::apply(turn, &self.founder)?;
-        op::engage_halt::apply(turn, &self.halt()?)?;
+        self.genesis(ctx, old)?;
+        op::register_key::apply(ctx, &self.node)?;
+        op::engage_halt::apply(ctx, &self.halt()?)?;
         for revocation in &self.revocations {
-            op::set_revocation::apply(turn, revocation)?;
+            op::set_revocation::apply(ctx, revocation)?;
         }
         // Verdicts refer to guards by digest, so the new chain needs their bodies.
-        guard_audit::keep_older(turn)?;
+        guard_audit::record_restored(ctx)?;
         Ok(tables().into_iter().map(|(first, _)| first).next())
     }
 
-    fn genesis(&self, turn: &mut ApplyContext<'_>, head: ChainHead) -> Result<(), Fault> {
-        let guard = turn.require::<SharedGuard>(&GuardScope::Default)?;
+    fn genesis(&self, ctx: &mut ApplyContext<'_>, head: ChainHead) -> Result<(), Fault> {
+        let guard = ctx.require::<SharedGuard>(&GuardScope::Default)?;
         let backup = self.backup;
-        turn.record(Entry {
+        ctx.record(Entry {
             operator_id: self.by.name.clone(),
             reason: self.justification.clone(),
             detail: Detail::Restored { head, backup }.to_string(),
             policy_digest: guard.digest().as_bytes().to_vec(),
             facts: Some(guard.body().into()),
             signed_command: self.authorities.as_ref().map(|first| first.to_command().to_string()),
-            ..turn.entry(Kind::Genesis)
+            ..ctx.entry(Kind::Genesis)
         });
         match &self.authorities {
-            Some(first) => turn.save(Record::new((), first.clone())),
-            None => turn.remove::<TrustStore>(&()),
+            Some(first) => ctx.save(Record::new((), first.clone())),
+            None => ctx.remove::<TrustStore>(&()),
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl Restore {
         Ok(Engage {
             by: self.by.clone(),
             scope: Scope::Global,
-            reason: WHY.to_owned(),
+            reason: REASON.to_owned(),
             incident_id: String::new(),
             request: Request {
                 id,
@@ -162,64 +162,64 @@ impl Restore {
 
     /// Closes or deletes a bounded number of rows that must not outlive the old cluster, starting
     /// at `from`.
-    fn sweep(&self, turn: &mut ApplyContext<'_>, from: &Key) -> ApplyResult<Option<Key>> {
+    fn sweep(&self, ctx: &mut ApplyContext<'_>, from: &Key) -> ApplyResult<Option<Key>> {
         let mut ahead = tables()
             .into_iter()
             .skip_while(|(first, until)| from < first || until <= from);
         let Some((_, until)) = ahead.next() else {
             return Ok(None);
         };
-        for (count, (key, _)) in turn.scan(from, &until, DUE_MAX + 1)?.into_iter().enumerate() {
+        for (count, (key, _)) in ctx.scan(from, &until, WORK_PER_COMMAND_MAX + 1)?.into_iter().enumerate() {
             match key {
-                next if count == DUE_MAX => return Ok(Some(next)),
-                Key::Hold(session, number) => charge(turn, session, number)?,
-                Key::Session(id) => self.end(turn, &id)?,
-                Key::ConsoleOf(_, id) => {
-                    let browser = turn.require::<Credential>(&id)?;
-                    credential::remove(turn, browser);
+                next if count == WORK_PER_COMMAND_MAX => return Ok(Some(next)),
+                Key::Hold(session, number) => charge(ctx, session, number)?,
+                Key::Session(id) => self.end(ctx, &id)?,
+                Key::ConsoleIndex(_, id) => {
+                    let browser = ctx.require::<Credential>(&id)?;
+                    credential::remove(ctx, browser);
                 }
-                of_the_old_chain => turn.unmark(of_the_old_chain),
+                obsolete => ctx.delete_key(obsolete),
             }
         }
         Ok(ahead.next().map(|(first, _)| first))
     }
 
     /// Ends a session, which also cancels its approvals and invalidates its tickets.
-    fn end(&self, turn: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
-        let mut session = turn.require::<Session>(id)?;
+    fn end(&self, ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
+        let mut session = ctx.require::<Session>(id)?;
         if session.status == SessionStatus::Terminated {
             return Ok(());
         }
         // Free the session key so that the agent can open a new session, unless that would let it
         // escape a trip, pause or halt.
-        let halt = turn.rows.halt(&Scope::Session(id.clone()))?;
+        let halt = ctx.rows.halt(&Scope::Session(id.clone()))?;
         if session.trip.is_none() && !session.paused_by_operator && !halt.is_some_and(|halt| halt.engaged) {
-            forget_run(turn, &mut session);
+            release_session_key(ctx, &mut session);
         }
-        terminate(turn, session, &self.by.name, WHY, DUE_MAX).map(drop)
+        terminate(ctx, session, &self.by.name, REASON, WORK_PER_COMMAND_MAX).map(drop)
     }
 }
 
 /// Charges an open hold, even if its guard would release it. The call may have run, and its report
 /// may have been lost with the old cluster.
-fn charge(turn: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
-    let mut hold = turn.require::<Hold>(&(session.clone(), number))?;
+fn charge(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
+    let mut hold = ctx.require::<Hold>(&(session.clone(), number))?;
     if hold.unsettled == Unsettled::Release {
         hold.unsettled = Unsettled::Charge;
-        turn.save(hold);
+        ctx.save(hold);
     }
-    hold_expiry::expire_hold(turn, &session, number, WHY).map(drop)
+    hold_expiry::expire_hold(ctx, &session, number, REASON).map(drop)
 }
 
 /// Returns the key ranges to sweep, in order. Holds come first, because ending a session would
 /// settle them according to its guard.
 fn tables() -> [(Key, Key); 5] {
     let (first, last) = (SessionId::below_all, SessionId::above_all);
-    let of_person = |name| Key::ConsoleOf(name, CredentialId::below_all());
+    let console_key = |name| Key::ConsoleIndex(name, CredentialId::below_all());
     [
         (Key::Hold(first(), 0), Key::Hold(last(), 0)),
         (Key::Session(first()), Key::Session(last())),
-        (of_person(String::new()), of_person(char::MAX.to_string())),
+        (console_key(String::new()), console_key(char::MAX.to_string())),
         (Key::Seal(0), Key::Seal(u64::MAX)),
         (Key::Channel(String::new()), Key::Channel(char::MAX.to_string())),
     ]

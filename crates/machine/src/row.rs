@@ -38,25 +38,25 @@ pub use crate::encoding::bytes;
 pub use account::Account;
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
-pub use channel_cursor::Channel;
+pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm};
 pub use credential::{
-    CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_NOTED, CONSOLE_SESSIONS_MAX, CREDENTIAL_LEAST,
-    CREDENTIAL_MOST, CREDENTIALS_MAX, ConsoleSession, Credential,
+    CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_TOUCH_INTERVAL, CONSOLE_SESSIONS_MAX, API_KEY_TTL_MIN,
+    API_KEY_TTL_MAX, CREDENTIALS_MAX, ConsoleSession, Credential,
 };
 pub use decision::{HaltMode, Limit};
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, SharedGuard, ToolLimit, TripPolicy, Unsettled, Window,
 };
-pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, RELEASE_ASKED_KEPT};
+pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
 pub use hold::Hold;
-pub use idempotency::{Answer, IdempotencyRecord, REQUEST_KEPT};
+pub use idempotency::{StoredReply, IdempotencyRecord, REQUEST_RETENTION};
 pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
-pub use revoked::{MARK_BYTES_MAX, REVOKED_MAX, REVOKED_OF_ONE_MAX, Revoked};
+pub use revoked::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
-    LastCall, REJECTED_MAX, Run, SESSION_IDLE, SESSION_KEPT, SESSION_TTL, Session, SessionStatus, Trip,
+    LastCall, REJECTED_MAX, Run, SESSION_STALE_AFTER, SESSION_RETENTION, SESSION_TTL, Session, SessionStatus, Trip,
     WINDOW_TOOLS_MAX, Waiting,
 };
 pub use ticket::{Authorization, Ticket};
@@ -89,7 +89,7 @@ decision::stored! {
         /// The signatures over a range of audit entries.
         11 Seal(Seal),
         /// A row without a value, such as an index entry or a timer.
-        12 Mark,
+        12 Empty,
         /// An approval request.
         13 Approval(Box<Approval>),
         /// The session counts, latch and labels of a scope.
@@ -101,7 +101,7 @@ decision::stored! {
         /// An API key, console link or console session.
         17 Credential(Credential),
         /// The delivery progress of a notification channel.
-        18 Channel(Channel),
+        18 ChannelCursor(ChannelCursor),
         /// The command-signing CAs.
         20 TrustStore(TrustStore),
     }
@@ -253,17 +253,17 @@ tables! {
     SharedGuard() by GuardScope: |scope| Key::Guard(scope.clone());
     Halt() by Scope: |scope| Key::Halt(scope.clone());
     Account() by AccountId: |id| Key::Account(id.clone());
-    ScopeState() by AccountId: |of| Key::Tally(of.clone());
+    ScopeState() by AccountId: |owner| Key::ScopeState(owner.clone());
     Session(boxed timed) by SessionId: |id| Key::Session(id.clone());
     Call(boxed) by (SessionId, u64): |(session, number)| Key::Call(session.clone(), *number);
     Hold() by (SessionId, u64): |(session, number)| Key::Hold(session.clone(), *number);
     Nonces() by (SessionId, u64): |(session, block)| Key::Nonces(session.clone(), *block);
     IdempotencyRecord() by (Requester, RequestId): |(by, request)| Key::Request(by.clone(), request.clone());
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
-    Revoked() by String: |mark| Key::Revoked(mark.clone());
-    Run() by (OrganizationId, AgentId, SessionKey): |(of, agent, key)| Key::Run(of.clone(), agent.clone(), key.clone());
+    Revoked() by String: |key| Key::Revoked(key.clone());
+    Run() by (OrganizationId, AgentId, SessionKey): |(owner, agent, key)| Key::Run(owner.clone(), agent.clone(), key.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
-    Channel() by String: |name| Key::Channel(name.clone());
+    ChannelCursor() by String: |name| Key::Channel(name.clone());
     TrustStore() by (): |()| Key::Authorities;
 }
 
@@ -310,8 +310,8 @@ pub trait Read: Rows {
     }
 
     /// Reads the state of an organization, agent or named guard.
-    fn tally(&self, of: &AccountId) -> Result<Option<ScopeState>, Fault> {
-        self.get(of)
+    fn scope_state(&self, owner: &AccountId) -> Result<Option<ScopeState>, Fault> {
+        self.get(owner)
     }
 
     /// Reads a session, with its status as of the current log time.

@@ -67,7 +67,7 @@ impl Scope {
     /// ID does not contain it.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
-            Self::Organization(of) | Self::Agent(of, _) | Self::Guard(of, _) => Some(of),
+            Self::Organization(organization) | Self::Agent(organization, _) | Self::Guard(organization, _) => Some(organization),
             Self::Global | Self::Session(_) => None,
         }
     }
@@ -75,13 +75,13 @@ impl Scope {
 
 impl AccountId {
     /// Returns the account of a scope. The global scope has none.
-    pub fn of(scope: Scope) -> Option<Self> {
+    pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
             Scope::Global => None,
-            Scope::Organization(of) => Some(Self::Organization(of)),
-            Scope::Agent(of, agent) => Some(Self::Agent(of, agent)),
+            Scope::Organization(organization) => Some(Self::Organization(organization)),
+            Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent)),
             Scope::Session(id) => Some(Self::Session(id)),
-            Scope::Guard(of, guard) => Some(Self::Guard(of, guard)),
+            Scope::Guard(organization, guard) => Some(Self::Guard(organization, guard)),
         }
     }
 
@@ -89,7 +89,7 @@ impl AccountId {
     /// it.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
-            Self::Organization(of) | Self::Agent(of, _) | Self::Guard(of, _) => Some(of),
+            Self::Organization(organization) | Self::Agent(organization, _) | Self::Guard(organization, _) => Some(organization),
             Self::Session(_) => None,
         }
     }
@@ -98,10 +98,10 @@ impl AccountId {
 impl From<AccountId> for Scope {
     fn from(id: AccountId) -> Self {
         match id {
-            AccountId::Organization(of) => Self::Organization(of),
-            AccountId::Agent(of, agent) => Self::Agent(of, agent),
+            AccountId::Organization(organization) => Self::Organization(organization),
+            AccountId::Agent(organization, agent) => Self::Agent(organization, agent),
             AccountId::Session(id) => Self::Session(id),
-            AccountId::Guard(of, guard) => Self::Guard(of, guard),
+            AccountId::Guard(organization, guard) => Self::Guard(organization, guard),
         }
     }
 }
@@ -110,22 +110,22 @@ impl From<GuardScope> for Scope {
     fn from(scope: GuardScope) -> Self {
         match scope {
             GuardScope::Ceiling | GuardScope::Default => Self::Global,
-            GuardScope::Organization(of) => Self::Organization(of),
-            GuardScope::Agent(of, agent) => Self::Agent(of, agent),
-            GuardScope::Named(of, guard) => Self::Guard(of, guard),
+            GuardScope::Organization(organization) => Self::Organization(organization),
+            GuardScope::Agent(organization, agent) => Self::Agent(organization, agent),
+            GuardScope::Named(organization, guard) => Self::Guard(organization, guard),
         }
     }
 }
 
 impl GuardScope {
     /// Returns the guard scope for a scope. A session has none.
-    pub fn of(scope: Scope) -> Option<Self> {
+    pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
             Scope::Global => Some(Self::Default),
-            Scope::Organization(of) => Some(Self::Organization(of)),
-            Scope::Agent(of, agent) => Some(Self::Agent(of, agent)),
+            Scope::Organization(organization) => Some(Self::Organization(organization)),
+            Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent)),
             Scope::Session(_) => None,
-            Scope::Guard(of, guard) => Some(Self::Named(of, guard)),
+            Scope::Guard(organization, guard) => Some(Self::Named(organization, guard)),
         }
     }
 
@@ -133,7 +133,7 @@ impl GuardScope {
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Default | Self::Ceiling => None,
-            Self::Organization(of) | Self::Agent(of, _) | Self::Named(of, _) => Some(of),
+            Self::Organization(organization) | Self::Agent(organization, _) | Self::Named(organization, _) => Some(organization),
         }
     }
 
@@ -184,7 +184,7 @@ impl FromStr for AccountId {
     type Err = InvalidScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidScope> {
-        let named = Scope::read(text).and_then(Self::of);
+        let named = Scope::read(text).and_then(Self::from_scope);
         named.ok_or_else(|| InvalidScope::new(text, ACCOUNTS))
     }
 }
@@ -197,7 +197,7 @@ impl FromStr for GuardScope {
             "ceiling" => Some(Self::Ceiling),
             "default" => Some(Self::Default),
             "global" => None,
-            _ => Scope::read(text).and_then(Self::of),
+            _ => Scope::read(text).and_then(Self::from_scope),
         };
         named.ok_or_else(|| InvalidScope::new(text, GUARDS))
     }

@@ -12,134 +12,134 @@ use crate::command::{ApprovalDecision, Command, Decide, MeterChange, Request, Se
 use crate::row::Guard;
 use crate::scope::{AccountId, GuardScope};
 
-pub(crate) use verify::told;
+pub(crate) use verify::from_entry;
 pub use verify::{SignedCommandError, SignedCommandVerifier};
 
 /// Returns the text to sign for a command. It is `None` for commands that are never signed: those
 /// of agents and nodes, and those that only stop something.
-pub fn of(command: &Command) -> Option<AdminCommand> {
+pub fn from_command(command: &Command) -> Option<AdminCommand> {
     Some(match command {
-        Command::Release(it)
-            if verify::is_drill(&it.by.name, it.by.organization.as_ref().map_or("", AsRef::as_ref)) =>
+        Command::Release(command)
+            if verify::is_drill(&command.by.name, command.by.organization.as_ref().map_or("", AsRef::as_ref)) =>
         {
             return None;
         }
-        Command::Release(it) => asked(CommandKind::Release, &it.request, &it.justification)
-            .with("scope", &it.scope)
-            .with("incident_id", &it.incident_id),
-        Command::SetBudget(it) => of_account(
+        Command::Release(command) => with_request(CommandKind::Release, &command.request, &command.justification)
+            .with("scope", &command.scope)
+            .with("incident_id", &command.incident_id),
+        Command::SetBudget(command) => with_account(
             CommandKind::SetBudget,
-            &it.request,
-            &it.justification,
-            &it.account,
+            &command.request,
+            &command.justification,
+            &command.account,
         )
-        .with("limit", it.limit),
-        Command::GrantBudget(it) => of_amount(
+        .with("limit", command.limit),
+        Command::GrantBudget(command) => with_amount(
             CommandKind::Grant,
-            &it.request,
-            &it.justification,
-            &it.account,
-            it.amount,
+            &command.request,
+            &command.justification,
+            &command.account,
+            command.amount,
         ),
-        Command::AdjustSpend(it) => of_amount(
+        Command::AdjustSpend(command) => with_amount(
             CommandKind::Adjust,
-            &it.request,
-            &it.justification,
-            &it.account,
-            it.amount,
+            &command.request,
+            &command.justification,
+            &command.account,
+            command.amount,
         ),
-        Command::AllocateBudget(it) => of_amount(
+        Command::AllocateBudget(command) => with_amount(
             CommandKind::Allocate,
-            &it.request,
-            &it.justification,
-            &it.account,
-            it.amount,
+            &command.request,
+            &command.justification,
+            &command.account,
+            command.amount,
         )
-        .with("guard", &it.guard),
-        Command::ReturnAllocation(it) => {
-            of_account(CommandKind::Return, &it.request, &it.justification, &it.account)
+        .with("guard", &command.guard),
+        Command::ReturnAllocation(command) => {
+            with_account(CommandKind::Return, &command.request, &command.justification, &command.account)
         }
-        Command::SetMeter(it) => {
-            let (verb, meter) = match &it.change {
+        Command::SetMeter(command) => {
+            let (kind, meter) = match &command.change {
                 MeterChange::Put(meter) => (CommandKind::SetMeter, format!("{} {meter}", meter.name)),
                 MeterChange::Remove(name) => (CommandKind::RemoveMeter, name.to_string()),
             };
-            of_account(verb, &it.request, &it.justification, &it.account).with("meter", meter)
+            with_account(kind, &command.request, &command.justification, &command.account).with("meter", meter)
         }
-        Command::PutGuard(it) => with_guard(
-            asked(CommandKind::PutGuards, &it.request, &it.justification),
-            &it.scope,
-            &it.guard,
+        Command::PutGuard(command) => with_guard(
+            with_request(CommandKind::PutGuards, &command.request, &command.justification),
+            &command.scope,
+            &command.guard,
         ),
-        Command::PutBundle(it) => {
-            let order = asked(CommandKind::PutGuards, &it.request, &it.justification);
-            let order = it
+        Command::PutBundle(command) => {
+            let text = with_request(CommandKind::PutGuards, &command.request, &command.justification);
+            let text = command
                 .guards
                 .iter()
-                .fold(order, |order, (scope, guard)| with_guard(order, scope, guard));
-            order.with("bundle_signature", hex(&it.signature))
+                .fold(text, |text, (scope, guard)| with_guard(text, scope, guard));
+            text.with("bundle_signature", hex(&command.signature))
         }
-        Command::Decide(it) => return decision(it),
-        Command::Session(it) => {
-            let verb = match it.act {
+        Command::Decide(command) => return decision(command),
+        Command::Session(command) => {
+            let kind = match command.action {
                 SessionAction::ResetCircuit => CommandKind::ResetCircuit,
                 SessionAction::Resume => CommandKind::Resume,
                 SessionAction::Pause | SessionAction::Terminate => return None,
             };
-            asked(verb, &it.request, &it.justification).with("session", &it.session)
+            with_request(kind, &command.request, &command.justification).with("session", &command.session)
         }
-        Command::ResetLatch(it) => {
-            asked(CommandKind::ResetLatch, &it.request, &it.justification).with("scope", &it.scope)
+        Command::ResetLatch(command) => {
+            with_request(CommandKind::ResetLatch, &command.request, &command.justification).with("scope", &command.scope)
         }
-        Command::ClearLabels(it) => asked(CommandKind::ClearLabels, &it.request, &it.justification)
-            .with("session", &it.session)
-            .with_each("label", it.labels.iter().map(|label| label.as_str())),
-        Command::IssueCredential(it) => {
+        Command::ClearLabels(command) => with_request(CommandKind::ClearLabels, &command.request, &command.justification)
+            .with("session", &command.session)
+            .with_each("label", command.labels.iter().map(|label| label.as_str())),
+        Command::IssueCredential(command) => {
             // An agent's own key implicitly covers that agent, so the agent is not listed.
             let is_itself =
-                it.holder
+                command.holder
                     .organization
                     .iter()
-                    .zip(&it.holder.agents)
+                    .zip(&command.holder.agents)
                     .any(|(organization, agent)| {
-                        it.holder.agents.len() == 1
-                            && it.holder.name == format!("org/{organization}/agent/{agent}")
+                        command.holder.agents.len() == 1
+                            && command.holder.name == format!("org/{organization}/agent/{agent}")
                     });
-            let agents = it.holder.agents.iter().filter(|_| !is_itself);
-            issue_key(it.request.id.as_str(), &it.holder.name, agents, it.valid_for)
+            let agents = command.holder.agents.iter().filter(|_| !is_itself);
+            issue_key(command.request.id.as_str(), &command.holder.name, agents, command.valid_for)
         }
-        Command::SetRevocation(it) if !it.revoke => {
-            asked(CommandKind::ReinstateIdentity, &it.request, &it.reason).with("identity", &it.mark)
+        Command::SetRevocation(command) if !command.revoke => {
+            with_request(CommandKind::ReinstateIdentity, &command.request, &command.reason).with("identity", &command.revocation_key)
         }
-        Command::RetireKey(it) => {
-            asked(CommandKind::RetireKey, &it.request, &it.justification).with("key", &it.key_id)
+        Command::RetireKey(command) => {
+            with_request(CommandKind::RetireKey, &command.request, &command.justification).with("key", &command.key_id)
         }
-        Command::ActivateVersion(it) => activate_version(it.version),
+        Command::ActivateVersion(command) => activate_version(command.version),
         // Nodes make some changes on their own, to readmit a wiped node or finish an interrupted
         // change.
-        Command::Members(it) if !it.by.name.starts_with("node/") => change_members(&it.change),
-        Command::SetAuthorities(it) => {
-            let mut order = asked(CommandKind::SetAuthorities, &it.request, &it.justification);
-            order.fields.extend(it.authorities.to_command().fields);
-            order
+        Command::RecordMembership(command) if !command.by.name.starts_with("node/") => change_members(&command.change),
+        Command::SetAuthorities(command) => {
+            let mut text = with_request(CommandKind::SetAuthorities, &command.request, &command.justification);
+            text.fields.extend(command.authorities.to_command().fields);
+            text
         }
-        Command::OpenConsole(it) => open_console(it.key.map(Into::into)),
+        Command::OpenConsole(command) => open_console(command.key.map(Into::into)),
         Command::Init(_)
         | Command::Register(_)
         | Command::PreExec(_)
         | Command::PostExec(_)
         | Command::RecordHeartbeats(_)
         | Command::EndSession(_)
-        | Command::Due
+        | Command::FireTimers
         | Command::Engage(_)
         | Command::RegisterKey(_)
         | Command::Seal(_)
-        | Command::Members(_)
-        | Command::Refused(_)
+        | Command::RecordMembership(_)
+        | Command::RecordAuthFailure(_)
         | Command::Redeem(_)
         | Command::SetRevocation(_)
         | Command::RevokeCredential(_)
-        | Command::ConsoleUsed(_)
+        | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)
         | Command::AdvanceChannelCursor(_) => return None,
     })
@@ -177,43 +177,43 @@ pub fn open_console(key: Option<[u8; 32]>) -> AdminCommand {
     AdminCommand::new(CommandKind::OpenConsole).with_each("key", key.map(|key| hex(&key)))
 }
 
-fn asked(verb: CommandKind, request: &Request, reason: &str) -> AdminCommand {
-    AdminCommand::new(verb)
+fn with_request(kind: CommandKind, request: &Request, reason: &str) -> AdminCommand {
+    AdminCommand::new(kind)
         .with("request", &request.id)
         .with("reason", reason)
 }
 
-fn of_account(verb: CommandKind, request: &Request, reason: &str, account: &AccountId) -> AdminCommand {
-    asked(verb, request, reason).with("account", account)
+fn with_account(kind: CommandKind, request: &Request, reason: &str, account: &AccountId) -> AdminCommand {
+    with_request(kind, request, reason).with("account", account)
 }
 
-fn of_amount(
-    verb: CommandKind,
+fn with_amount(
+    kind: CommandKind,
     request: &Request,
     reason: &str,
     account: &AccountId,
     amount: NanoUsd,
 ) -> AdminCommand {
-    of_account(verb, request, reason, account).with("amount", amount)
+    with_account(kind, request, reason, account).with("amount", amount)
 }
 
-fn with_guard(order: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCommand {
+fn with_guard(text: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCommand {
     let replaces = (guard.version != 0).then_some(guard.version);
-    order
+    text
         .with("guard", verify::named(scope, guard.clone()))
         .with_each("replaces", replaces)
 }
 
 fn decision(decide: &Decide) -> Option<AdminCommand> {
-    let order = asked(CommandKind::Decide, &decide.request, &decide.note)
+    let text = with_request(CommandKind::Decide, &decide.request, &decide.note)
         .with("approval", &decide.approval)
-        .with("decision", decide.decision.word())
+        .with("decision", decide.decision.as_str())
         .with("shown", decide.info_digest);
     match &decide.decision {
         ApprovalDecision::Reject => None,
-        ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(order),
+        ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(text),
         ApprovalDecision::Modify(successor) => Some(
-            order
+            text
                 .with("arguments", successor.digest)
                 .with("call_number", successor.call_number)
                 .with("nonce", successor.nonce)

@@ -19,11 +19,11 @@ pub fn rejection_reason(
     call: Option<&Call>,
     ticket_id: &str,
 ) -> Result<Option<Reason>, Fault> {
-    let path = GuardPath::of(rows, session)?;
-    let stops = ActiveHalts::on(rows, session, Some(session_id), &path)?;
-    let failed = failed_check(now, &path, session, stops.epoch, call, ticket_id);
+    let path = GuardPath::for_session(rows, session)?;
+    let halts = ActiveHalts::load_with_path(rows, session, Some(session_id), &path)?;
+    let failed = failed_check(now, &path, session, halts.epoch, call, ticket_id);
     let decision = decide(&Facts {
-        halt: stops.any_call().cloned(),
+        halt: halts.blocking_scope().cloned(),
         status: match session.status {
             SessionStatus::Terminated => Status::Terminated,
             SessionStatus::Stale => Status::Stale,

@@ -202,7 +202,7 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: false,
+        follow_approval: false,
         model: None,
         tokens: None,
     };
@@ -246,7 +246,7 @@ fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
             failed: false,
         }),
         highest_call: 1,
-        ..Session::opened(organization(), agent(), BTreeMap::new(), Timestamp::ZERO)
+        ..Session::new(organization(), agent(), BTreeMap::new(), Timestamp::ZERO)
     }
 }
 
@@ -278,7 +278,7 @@ fn account(facts: &Facts<'_>) -> Result<Option<Account>, SkipReason> {
     }
     Ok(Some(Account {
         spent,
-        ..Account::opened(limit)
+        ..Account::new(limit)
     }))
 }
 
@@ -329,7 +329,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
             transition.original_nonce.unwrap_or(FRESH_NONCE + 1)
         },
         estimate: facts.estimate,
-        why: Reason::HitlAllCalls,
+        reason: Reason::HitlAllCalls,
         policy_digest: Digest::sha256(&[]),
         opened_at: Timestamp::ZERO,
         expires_at: Timestamp::MAX,
@@ -337,7 +337,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         status,
         decided: None,
         successor,
-        noticed: None,
+        findings: None,
         metering: Box::default(),
     };
     let held = approval.transition(Timestamp::from_nanos(1));
@@ -406,7 +406,7 @@ fn nothing_bound() -> Transition {
 /// Inserts the rows for an approval and for call 1, which requested it.
 fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Approval) {
     let approval_id = ApprovalId::parse("apr_1").unwrap();
-    let over = approval.status.is_over();
+    let over = approval.status.is_final();
     if !over {
         session.waiting.push(Waiting {
             call_number: 1,
@@ -421,7 +421,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         } else {
             Phase::AwaitingApproval
         },
-        answer: VerdictReply {
+        reply: VerdictReply {
             session: id(),
             call_number: 1,
             verdict: decision::Verdict::Hitl,
@@ -432,11 +432,11 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
             approval_id: Some(approval_id.clone()),
             blocked_by: None,
             replayed: false,
-            place: CommitPosition::default(),
+            position: CommitPosition::default(),
             warnings: Vec::new(),
             authorization: None,
             retry_after: None,
-            because: None,
+            findings: None,
         },
         tool: call.tool.clone(),
         digest: approval.digest,

@@ -84,7 +84,7 @@ impl CountingRows {
         let (mut replies, changes) = self.compute_changes(at, &batch);
         let encoded = changes
             .iter()
-            .filter(|change| matches!(change, Change::Put(_, row, _) if *row != Row::Mark))
+            .filter(|change| matches!(change, Change::Put(_, row, _) if *row != Row::Empty))
             .count();
         self.store_changes(changes);
         (replies.pop().unwrap(), self.reads.get(), encoded)
@@ -164,7 +164,7 @@ fn call(session: &SessionId, number: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: false,
+        follow_approval: false,
         model: None,
         tokens: None,
     })

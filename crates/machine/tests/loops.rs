@@ -11,7 +11,7 @@
 
 use decision::params::json::Value;
 use decision::{Breakers, Digest, Loops, Reason, ToolName, ToolPattern};
-use machine::{Guard, Replay};
+use machine::{Guard, BreakerSimulator};
 
 #[test]
 fn loop_detectors_match_the_table() {
@@ -96,7 +96,7 @@ fn guard(from: &str, set: &Value<'_>) -> Guard {
 }
 
 fn run(guard: &Guard, steps: &str) -> String {
-    let mut session = Replay::new(guard).unwrap();
+    let mut session = BreakerSimulator::new(guard).unwrap();
     let mut actual: Vec<String> = Vec::new();
     for (number, step) in (1_u64..).zip(steps.split(' ').filter(|step| !step.is_empty())) {
         let end = step.find(['+', '~', '?']).unwrap_or(step.len());
@@ -118,7 +118,7 @@ fn run(guard: &Guard, steps: &str) -> String {
         }
         let (tool, arguments) = head.split_once('/').unwrap();
         let was_tripped = session.tripped;
-        let reasons = session.ask(
+        let reasons = session.evaluate(
             number,
             ToolName::parse(tool).unwrap(),
             Digest::sha256(arguments.as_bytes()),

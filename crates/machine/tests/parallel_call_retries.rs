@@ -147,7 +147,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: false,
+        follow_approval: false,
         model: None,
         tokens: None,
     })

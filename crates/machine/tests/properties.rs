@@ -65,14 +65,14 @@ proptest! {
         }
         let mut rows = world.rows.clone();
         restore::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
-        prop_assert_eq!(machine::invariants::broken(&rows), [""; 0]);
+        prop_assert_eq!(machine::invariants::violations(&rows), [""; 0]);
         prop_assert!(rows.halt(&machine::Scope::Global).unwrap().is_some_and(|halt| halt.engaged && halt.until.is_none()));
         for (key, before) in &world.rows {
             match (before, rows.get(key)) {
                 (_, Some(Row::Session(session))) => prop_assert_eq!(session.status, SessionStatus::Terminated),
-                (_, Some(Row::Approval(approval))) => prop_assert!(approval.status.is_over()),
+                (_, Some(Row::Approval(approval))) => prop_assert!(approval.status.is_final()),
                 (_, Some(Row::Credential(credential))) => prop_assert!(credential.console.is_none()),
-                (Row::Seal(_) | Row::Channel(_), after) => prop_assert_eq!(after, None),
+                (Row::Seal(_) | Row::ChannelCursor(_), after) => prop_assert_eq!(after, None),
                 (Row::Account(before), Some(Row::Account(after))) => {
                     prop_assert_eq!(after.held, after.allocated.unwrap_or_default());
                     prop_assert!(after.spent >= before.spent);

@@ -12,7 +12,7 @@ use decision::{
 use machine::Guard;
 use machine::command::{Limit, Principal};
 use machine::query::{
-    AccountsWanted, Listed, Page, SessionFilter, accounts, approvals, guard, guards, halted, halts, latched,
+    AccountFilter, Listed, Page, SessionFilter, accounts, approvals, guard, guards, halted, halts, latched,
     open_holds, revoked, sessions,
 };
 use machine::row::{
@@ -50,7 +50,7 @@ fn page<T>(limit: usize, after: Option<T>) -> Page<T> {
 }
 
 fn session(organization: &str, agent_id: &str) -> Session {
-    Session::opened(
+    Session::new(
         org(organization),
         agent(agent_id),
         BTreeMap::new(),
@@ -72,7 +72,7 @@ fn halt(engaged: bool) -> Row {
         two_person: false,
         release_requested: None,
         drains: false,
-        provider: None,
+        cluster_operator: None,
     })
 }
 
@@ -100,17 +100,17 @@ fn table() -> Table {
     ] {
         let row = session(organization, agent_id);
         rows.insert(
-            Key::SessionOf(org(organization), agent(agent_id), id(name)),
-            Row::Mark,
+            Key::SessionIndex(org(organization), agent(agent_id), id(name)),
+            Row::Empty,
         );
         rows.insert(Key::Session(id(name)), Row::Session(Box::new(row)));
-        let account = Account::opened(Limit::Amount(NanoUsd::new(5)));
+        let account = Account::new(Limit::Amount(NanoUsd::new(5)));
         rows.insert(Key::Account(AccountId::Session(id(name))), Row::Account(account));
     }
     for account in ["org/acme", "org/globex", "org/acme/agent/bot-1"] {
         rows.insert(
             Key::Account(account.parse().unwrap()),
-            Row::Account(Account::opened(Limit::Unlimited)),
+            Row::Account(Account::new(Limit::Unlimited)),
         );
     }
     for scope in [
@@ -144,7 +144,7 @@ fn lists_are_limited_to_the_callers_organization() {
     assert_eq!(halts_of(Some("globex")), ["global", "org/globex", "session/s4"]);
 
     let accounts_of = |by, below: Option<&str>| {
-        let wanted = AccountsWanted {
+        let wanted = AccountFilter {
             below: below.map(|text| text.parse().unwrap()),
             page: page(10, None),
         };
@@ -192,7 +192,7 @@ fn lists_are_limited_to_the_callers_organization() {
 fn pages_are_contiguous_and_the_last_has_no_token() {
     let rows = table();
     let mut wanted = SessionFilter {
-        of: None,
+        scope: None,
         statuses: Vec::new(),
         tripped: false,
         page: page(2, None),
@@ -223,7 +223,7 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
     };
     let listed = sessions(&rows, &principal(Some("globex")), &theirs, 9).unwrap();
     assert_eq!(listed.items.len(), 1);
-    theirs.of = Some(Scope::Agent(org("acme"), agent("bot-1")));
+    theirs.scope = Some(Scope::Agent(org("acme"), agent("bot-1")));
     assert_eq!(sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(), 2);
     theirs.statuses = vec![SessionStatus::Stale];
     assert_eq!(sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(), 0);
@@ -251,7 +251,7 @@ fn latches_of_removed_sessions_are_listed_per_organization() {
         ("org/acme/guard/team", latch.clone()),
         ("org/globex/agent/bot-1", latch),
     ] {
-        rows.insert(Key::Tally(scope.parse().unwrap()), tripped(latch));
+        rows.insert(Key::ScopeState(scope.parse().unwrap()), tripped(latch));
     }
     let listed_items = |by| {
         let scopes = latched(&rows, &principal(by)).unwrap();
@@ -302,7 +302,7 @@ fn listed_items(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
     walk(
         &mut listed_items,
         limit,
-        |page| accounts(rows, by, AccountsWanted { below: None, page }).unwrap(),
+        |page| accounts(rows, by, AccountFilter { below: None, page }).unwrap(),
         |(id, _)| id.to_string(),
     );
     walk(
@@ -328,7 +328,7 @@ fn listed_items(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
         }
     }
     let of_all = |page| SessionFilter {
-        of: None,
+        scope: None,
         statuses: Vec::new(),
         tripped: false,
         page,
@@ -353,7 +353,7 @@ fn pending_approval(organization: &str) -> Row {
         digest: None,
         nonce: 1,
         estimate: NanoUsd::ZERO,
-        why: Reason::HitlAllCalls,
+        reason: Reason::HitlAllCalls,
         policy_digest: Digest::sha256(b""),
         opened_at: Timestamp::ZERO,
         expires_at: Timestamp::ZERO,
@@ -361,7 +361,7 @@ fn pending_approval(organization: &str) -> Row {
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-        noticed: None,
+        findings: None,
         metering: Box::default(),
     }))
 }
@@ -372,7 +372,7 @@ fn approval_metering_encoding_is_stable() {
         panic!("expected an approval row")
     };
     let id = decision::ApprovalId::parse("a").unwrap();
-    let before = approval.shown(&id);
+    let before = approval.review_bytes(&id);
     let metering = &mut approval.metering;
     (metering.model, metering.tokens, metering.exceeded_meter) = ("m".to_owned(), 7, "s".to_owned());
     assert_eq!(
@@ -380,7 +380,7 @@ fn approval_metering_encoding_is_stable() {
         "83616d076173"
     );
     assert_eq!(
-        decision::hex(approval.shown(&id).strip_prefix(&*before).unwrap()),
+        decision::hex(approval.review_bytes(&id).strip_prefix(&*before).unwrap()),
         "000000016d0000000800000000000000070000000173"
     );
 }
@@ -391,7 +391,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
         Key::Session(id) | Key::Account(AccountId::Session(id)) | Key::Halt(Scope::Session(id)) => {
             !["s4"].contains(&id.as_str())
         }
-        Key::SessionOf(of, ..) | Key::ApprovalOf(of, _) => *of == org("acme"),
+        Key::SessionIndex(of, ..) | Key::ApprovalIndex(of, _) => *of == org("acme"),
         Key::Account(id) => id.organization() == Some(&org("acme")),
         Key::Halt(scope) => scope.organization().is_none_or(|of| *of == org("acme")),
         Key::Guard(scope) => scope.organization().is_none_or(|of| *of == org("acme")),
@@ -416,7 +416,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
         ("acme", "apr_4"),
     ] {
         let name = ApprovalId::parse(name).unwrap();
-        shared.insert(Key::ApprovalOf(org(organization), name.clone()), Row::Mark);
+        shared.insert(Key::ApprovalIndex(org(organization), name.clone()), Row::Empty);
         shared.insert(Key::Approval(name), pending_approval(organization));
     }
     let alone: Table = shared.clone().into_iter().filter(|(key, _)| own(key)).collect();
@@ -427,10 +427,10 @@ fn lists_are_unaffected_by_other_tenants_rows() {
             let account = AccountId::Agent(other.clone(), agent(&format!("b{number}")));
             shared.insert(
                 Key::Account(account),
-                Row::Account(Account::opened(Limit::Unlimited)),
+                Row::Account(Account::new(Limit::Unlimited)),
             );
             let approval = ApprovalId::parse(&format!("apr_{number}")).unwrap();
-            shared.insert(Key::ApprovalOf(other.clone(), approval), Row::Mark);
+            shared.insert(Key::ApprovalIndex(other.clone(), approval), Row::Empty);
             shared.insert(Key::Halt(Scope::Session(name)), halt(true));
             shared.insert(Key::Revoked(format!("org/{other}/agent/b{number}")), revoked());
         }
@@ -451,7 +451,7 @@ fn long_list_is_paginated_without_gaps() {
     let mut rows = Table::new();
     for number in 0..1_234_u32 {
         let key = Key::Account(AccountId::Session(id(&format!("s{number:04}"))));
-        rows.insert(key, Row::Account(Account::opened(Limit::Unlimited)));
+        rows.insert(key, Row::Account(Account::new(Limit::Unlimited)));
     }
     let mut after = None;
     let mut count = 0;
@@ -459,7 +459,7 @@ fn long_list_is_paginated_without_gaps() {
         let listed = accounts(
             &rows,
             &principal(None),
-            AccountsWanted {
+            AccountFilter {
                 below: None,
                 page: page(1_000, after),
             },
@@ -538,7 +538,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
     rows.insert(Key::Hold(id("s1"), 3), hold(0));
     let drawn = Account {
         held: NanoUsd::new(6),
-        ..Account::opened(Limit::Unlimited)
+        ..Account::new(Limit::Unlimited)
     };
     for (account, expected) in [
         ("session/s1", 2),
@@ -552,7 +552,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
             "{account}"
         );
     }
-    let undrawn = Account::opened(Limit::Unlimited);
+    let undrawn = Account::new(Limit::Unlimited);
     assert_eq!(
         open_holds(&rows, &"org/acme".parse().unwrap(), &undrawn).unwrap(),
         0

@@ -24,10 +24,10 @@ use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
     AdvanceChannelCursor, AgentPattern, EndSession, Engage, Init, IssueCredential, Params, PostExec, PreExec,
     Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release,
-    Request, ResetLatch, RetireKey, RevokeCredential, SessionAct, SessionAction, SetRevocation, Usage,
+    Request, ResetLatch, RetireKey, RevokeCredential, ControlSession, SessionAction, SetRevocation, Usage,
 };
 use machine::reply::{Reply, VerdictReply};
-use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
+use machine::row::{API_KEY_TTL_MIN, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use machine::{Change, Overlay};
 use parse::{ScriptError, flag, guard, id, number, operator, request, required, root, signer, parse_duration};
@@ -160,7 +160,7 @@ impl Script {
                 let by = self.owner(args, &session)?;
                 Command::EndSession(EndSession { by, session })
             }
-            "due" => Command::Due,
+            "due" => Command::FireTimers,
             "budget" | "grant" | "adjust" | "meter" | "allocate" | "return" => self.money(name, args)?,
             "guard" => {
                 let by = operator(args)?;
@@ -196,10 +196,10 @@ impl Script {
             }
             "engage" | "release" => self.halt(name, args)?,
             "approve" | "reject" | "modify" | "defer" | "escalate" => self.decide(name, args)?,
-            "reset" | "pause" | "resume" | "terminate" => Command::Session(SessionAct {
+            "reset" | "pause" | "resume" | "terminate" => Command::Session(ControlSession {
                 by: operator(args)?,
                 session: self.session(args.next_pos().unwrap_or("1"))?,
-                act: match name {
+                action: match name {
                     "reset" => SessionAction::ResetCircuit,
                     "pause" => SessionAction::Pause,
                     "resume" => SessionAction::Resume,
@@ -216,13 +216,13 @@ impl Script {
             }),
             "revoke" | "reinstate" => Command::SetRevocation(SetRevocation {
                 by: operator(args)?,
-                mark: args.next_pos().ok_or("missing identity")?.to_owned(),
+                revocation_key: args.next_pos().ok_or("missing identity")?.to_owned(),
                 revoke: name == "revoke",
                 reason: "looked at".to_owned(),
                 request: required(request(args)?, &format!("{name}{}", self.index)),
-                own: args.take_key("own").map(str::to_owned).into_iter().collect(),
+                caller_keys: args.take_key("own").map(str::to_owned).into_iter().collect(),
                 two_person: flag(args, "two_person")?,
-                judged_at: args.take_key("judged").map(str::parse).transpose()?,
+                quorum_checked_at: args.take_key("judged").map(str::parse).transpose()?,
             }),
             "issue" => {
                 let holder = args.take_key("to").unwrap_or("org/acme/agent/bot-1");
@@ -231,7 +231,7 @@ impl Script {
                     id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
                     holder: self.agent_named(holder)?,
                     secret: Digest::sha256(b"secret"),
-                    valid_for: args.take_key("ttl").map_or(Ok(CREDENTIAL_LEAST), parse_duration)?,
+                    valid_for: args.take_key("ttl").map_or(Ok(API_KEY_TTL_MIN), parse_duration)?,
                     request: required(request(args)?, &format!("issue{}", self.index)),
                 })
             }
@@ -259,10 +259,10 @@ impl Script {
                     seed => signer(seed.unwrap_or("1"))?.public(),
                 },
             }),
-            "refused" => Command::Refused(RecordAuthFailure {
+            "refused" => Command::RecordAuthFailure(RecordAuthFailure {
                 by: operator(args)?,
                 rpc: "Halts.Release".to_owned(),
-                why: "needs role admin".to_owned(),
+                reason: "needs role admin".to_owned(),
             }),
             other => return Err(format!("unknown command: {other}").into()),
         })
@@ -306,7 +306,7 @@ impl Script {
                 .map(|number| self.approval(number))
                 .transpose()?,
             session,
-            follows: flag(args, "follow")?,
+            follow_approval: flag(args, "follow")?,
             model: args.take_key("model").map(str::to_owned),
             tokens: args.take_key("tokens").map(str::parse).transpose()?,
         })
@@ -504,7 +504,7 @@ impl Script {
         }
         self.head = Some(head);
         self.entries.extend(applied.entries.iter().cloned());
-        let broken = invariants::broken(&self.rows);
+        let broken = invariants::violations(&self.rows);
         if broken.is_empty() {
             Ok(applied)
         } else {
@@ -549,7 +549,7 @@ impl Script {
                 approval: None,
                 numbers: Vec::new(),
                 rules: None,
-                follows: false,
+                follow_approval: false,
                 model: None,
                 tokens: None,
             });

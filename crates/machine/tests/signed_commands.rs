@@ -64,7 +64,7 @@ impl World {
 
     /// Signs the command as the principal that it names, if this kind of command is signed.
     fn signed(&self, authority: &Authority, command: Command) -> Command {
-        match signed_command::of(&command) {
+        match signed_command::from_command(&command) {
             Some(_) => self.by(&authority.issue(&command.by().unwrap().name), command),
             None => command,
         }
@@ -100,14 +100,14 @@ impl World {
 fn checked(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
     let mut verifier = SignedCommandVerifier::default();
     chain.iter().try_for_each(|entry| verifier.push(entry))?;
-    Ok((verifier.signed, verifier.vouched))
+    Ok((verifier.signed, verifier.unsigned))
 }
 
 fn named(name: &str) -> Principal {
     let organization = person(name).and_then(|(own, _)| OrganizationId::parse(own?).ok());
     Principal {
         organization,
-        ..Principal::of_cluster(name)
+        ..Principal::cluster_wide(name)
     }
 }
 
@@ -145,7 +145,7 @@ fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (Wor
             if let Command::Decide(decide) = &mut command {
                 decide.by.name = decide.by.name.replace("/admin/", "/approver/");
             }
-            let verb = signed_command::of(&command).map(|order| order.verb);
+            let verb = signed_command::from_command(&command).map(|order| order.verb);
             let before = verb
                 .filter(|verb| !firsts.contains_key(verb))
                 .map(|verb| (verb, world.clone()));
@@ -187,7 +187,7 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
             bytes[bit / 8] ^= 1 << (bit % 8);
             let changed = minicbor::decode::<Command>(&bytes).ok();
             // Commands that only stop something need no signature.
-            let Some(mut changed) = changed.filter(|changed| signed_command::of(changed).is_some()) else {
+            let Some(mut changed) = changed.filter(|changed| signed_command::from_command(changed).is_some()) else {
                 continue;
             };
             changed.by_mut().unwrap().signature.clone_from(&signature);
@@ -255,28 +255,28 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
             "belongs to a different identity",
         ),
         (world.by(&authority.issue(tenant), order(ROOT)), "belongs to a different identity"),
-        (world.signed(&authority, order("node/2")), "not for its role"),
+        (world.signed(&authority, order("node/2")), "role does not permit"),
         (
             world.signed(&authority, order("cluster/auditor/aki")),
-            "not for its role",
+            "role does not permit",
         ),
         (
             world.signed(&authority, order("org/acme/agent/bot-1")),
-            "not for its role",
+            "role does not permit",
         ),
         (
-            world.signed(&authority, grant(Principal::of_cluster(tenant), "g")),
-            "not for its role",
+            world.signed(&authority, grant(Principal::cluster_wide(tenant), "g")),
+            "role does not permit",
         ),
-        (world.signed(&authority, order(tenant)), "may not act on org/acme"),
+        (world.signed(&authority, order(tenant)), "permission denied for org/acme"),
         (root.sign(order(ROOT), "staging", now), "not valid for this command"),
         (
             root.sign(order(ROOT), "chain", now - 301 * SECOND),
-            "set the clock",
+            "correct the clock",
         ),
         (
             root.sign(order(ROOT), "chain", now + 301 * SECOND),
-            "set the clock",
+            "correct the clock",
         ),
     ];
     for (command, because) in rows {
@@ -299,13 +299,13 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
     let mark = revocation_keys(&root.certificate).remove(1);
     let revoke = Command::SetRevocation(SetRevocation {
         by: named("cluster/admin/eve"),
-        mark,
+        revocation_key: mark,
         revoke: true,
         reason: "lost".into(),
         request: request("r", ""),
-        own: Vec::new(),
+        caller_keys: Vec::new(),
         two_person: false,
-        judged_at: None,
+        quorum_checked_at: None,
     });
     assert_eq!(world.refusal(revoke), None, "a revocation needs no signature");
     world.assert_rejected(world.by(&root, grant(named(ROOT), "h")), "revoked, by spki/");
@@ -341,7 +341,7 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
 
     assert_eq!(world.refusal(grant(named(ROOT), "c")), None, "an exempt user needs no signature");
     world.assert_rejected(grant(named("cluster/admin/eve"), "d"), "not signed");
-    world.assert_rejected(grant(named("org/acme/approver/ada"), "d"), "not for its role");
+    world.assert_rejected(grant(named("org/acme/approver/ada"), "d"), "role does not permit");
     world.assert_rejected(set(new.trust_store(), "e"), "not signed");
 
     assert_eq!(world.refusal(world.signed(&new, set(new.trust_store(), "e"))), None);
@@ -366,7 +366,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
             by,
             id: id(secret),
             secret: Digest::sha256(secret.as_bytes()),
-            marks: Vec::new(),
+            revocation_keys: Vec::new(),
             until: None,
             key: Some(browser_key(secret).public().into()),
         })
@@ -396,12 +396,12 @@ fn browser_key_signs_only_during_a_signed_console_session() {
     assert_eq!(world.refusal(with("b", grant(shows("b"), "g"))), None);
     let end = EndConsole {
         by: named(ROOT),
-        person: named(ROOT),
+        user: named(ROOT),
         only: None,
         reason: "out".into(),
     };
     assert_eq!(world.refusal(Command::EndConsole(end)), None);
-    world.assert_rejected(with("b", grant(shows("b"), "h")), "revoked, or has expired");
+    world.assert_rejected(with("b", grant(shows("b"), "h")), "has expired or was revoked");
     assert_eq!(checked(&world.chain), Ok((6, 1)));
 }
 
@@ -411,30 +411,30 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     let authority = Authority::new();
     let mut world = World::under(&authority, Some(authority.trust_store()));
     let open = OpenConsole {
-        by: Principal::of_cluster("org/acme/admin/ann"),
+        by: Principal::cluster_wide("org/acme/admin/ann"),
         id: CredentialId::parse("a").unwrap(),
         secret: Digest::sha256(&[]),
-        marks: Vec::new(),
+        revocation_keys: Vec::new(),
         until: None,
         key: None,
     };
-    world.assert_rejected(Command::OpenConsole(open), "not for its role");
+    world.assert_rejected(Command::OpenConsole(open), "role does not permit");
 
     let order = |by: Principal, mark: &str, revoke, two_person, id: &str| {
         Command::SetRevocation(SetRevocation {
             by,
-            mark: format!("org/acme/operator/{mark}"),
+            revocation_key: format!("org/acme/operator/{mark}"),
             revoke,
             reason: "lost".into(),
             request: request(&format!("{mark}-{id}"), ""),
-            own: Vec::new(),
+            caller_keys: Vec::new(),
             two_person,
-            judged_at: None,
+            quorum_checked_at: None,
         })
     };
     let (ann, thief) = (
         || named("org/acme/admin/ann"),
-        || Principal::of_cluster("org/acme/admin/x"),
+        || Principal::cluster_wide("org/acme/admin/x"),
     );
     let twice = [
         ("olga", [(ann(), true), (thief(), false)]),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use decision::{AgentId, Digest, DurationNs, HitlRule, NanoUsd, OrganizationId, Reason, SessionId, ToolName};
 use machine::command::{
     AgentPattern, Engage, Init, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register, Request,
-    SessionAct, SessionAction, SetBudget,
+    ControlSession, SessionAction, SetBudget,
 };
 use machine::row::{Key, Row};
 use machine::{AccountId, BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Scope, TripPolicy, Window};
@@ -51,7 +51,7 @@ impl World {
         self.index += 1;
         let batch = batch(self.index, 1, vec![command]);
         let mut applied = run(&mut self.rows, &[], self.index, &batch);
-        assert_eq!(machine::invariants::broken(&self.rows), Vec::<String>::new());
+        assert_eq!(machine::invariants::violations(&self.rows), Vec::<String>::new());
         applied.replies.pop().unwrap()
     }
 
@@ -78,7 +78,7 @@ impl World {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: false,
+            follow_approval: false,
             model: None,
             tokens: None,
         }
@@ -393,10 +393,10 @@ fn halted(world: &mut World) {
 
 fn act(world: &mut World, act: SessionAction) {
     let session = world.session.clone();
-    world.apply(Command::Session(SessionAct {
+    world.apply(Command::Session(ControlSession {
         by: root(),
         session,
-        act,
+        action: act,
         justification: "so".into(),
         request: request("act"),
     }));
@@ -539,13 +539,13 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
             AgentId::parse(agent).unwrap(),
         );
         assert_eq!(
-            principal.speaks_for(&organization, &agent),
+            principal.may_act_as(&organization, &agent),
             may_act,
             "{principal:?} {agent}"
         );
         let reaches = own.is_none_or(|own| own == organization.as_str());
         assert_eq!(
-            principal.reaches(&organization),
+            principal.may_access(&organization),
             reaches,
             "{principal:?} {organization}"
         );
@@ -646,7 +646,7 @@ fn default_session_limits_apply_if_the_guard_sets_none() {
     for (key, max) in [("org/acme/agent/bot-1", 1_000), ("org/acme", 100_000)] {
         for (open, opens) in [(max - 1, true), (max, false)] {
             let mut world = World::under(Guard::default());
-            let key = Key::Tally(key.parse().unwrap());
+            let key = Key::ScopeState(key.parse().unwrap());
             let Some(Row::ScopeState(tally)) = world.rows.get_mut(&key) else {
                 panic!("{key:?}")
             };

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use audit::{Entry, Signer, seal};
 use decision::Timestamp;
-use machine::command::{ActivateVersion, Engage, Init, Members, Principal, RegisterKey, Request};
-use machine::row::{Answer, Fault, HaltMode, Key, Read as _, Row};
+use machine::command::{ActivateVersion, Engage, Init, RecordMembership, Principal, RegisterKey, Request};
+use machine::row::{StoredReply, Fault, HaltMode, Key, Read as _, Row};
 use machine::version::OLDEST;
 use machine::{
     ApplyInput, Batch, Change, Command, Guard, Overlay, Position, Refusal, Reply, Scope, VERSION, apply,
@@ -107,7 +107,7 @@ fn activate(version: u32, members: &[u64]) -> Command {
 }
 
 fn members(change: &str) -> Command {
-    Command::Members(Members {
+    Command::RecordMembership(RecordMembership {
         by: root(),
         change: change.into(),
     })
@@ -126,7 +126,7 @@ fn batch_with_another_version_is_not_applied() {
     let mut world = World::initialized();
     let (rows, entries) = (world.rows.clone(), world.entries.clone());
     for version in [OLDEST - 1, OLDEST + 1] {
-        let replies = world.send(version, vec![members("a"), Command::Due]).unwrap();
+        let replies = world.send(version, vec![members("a"), Command::FireTimers]).unwrap();
         assert_eq!(
             replies,
             [Reply::OtherVersion(OLDEST), Reply::OtherVersion(OLDEST)]
@@ -207,7 +207,7 @@ fn unsupported_version_is_a_version_fault_not_corruption() {
     let mut cluster = world.rows.cluster().unwrap().unwrap();
     cluster.version = VERSION + 1;
     world.rows.insert(Key::Cluster, Row::Cluster(cluster));
-    let fault = world.send(VERSION, vec![Command::Due]).unwrap_err();
+    let fault = world.send(VERSION, vec![Command::FireTimers]).unwrap_err();
     let needs = VERSION + 1;
     assert!(
         matches!(&fault, Fault::Version { needs: actual, .. } if *actual == needs),
@@ -336,11 +336,11 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
             panic!("{replies:?}");
         };
         let halt = reply.halt.as_ref().unwrap();
-        let stood = halt.stood_before(reply.place.halt_epoch);
+        let stood = halt.was_engaged_before(reply.position.halt_epoch);
         assert_eq!((stood, halt.history.len()), (before, changes), "{id}");
     }
     let kept = |row: &Row| match row {
-        Row::IdempotencyRecord(recorded) => matches!(&recorded.answer, Answer::Reply(reply)
+        Row::IdempotencyRecord(recorded) => matches!(&recorded.reply, StoredReply::Reply(reply)
             if matches!(&**reply, Reply::Halt(reply) if reply.halt.is_none())),
         _ => false,
     };
@@ -407,7 +407,7 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
         .send(VERSION, vec![put("org/o100", 2), put("org/o226", 3)])
         .unwrap();
     for _ in 0..3 {
-        world.send(VERSION, vec![Command::Due]).unwrap();
+        world.send(VERSION, vec![Command::FireTimers]).unwrap();
     }
     let bodies = Vec::from_iter(
         world

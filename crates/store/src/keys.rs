@@ -105,7 +105,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::Halt(scope) => writer.byte(table::HALT).scope(scope),
         Key::Account(id) => writer.byte(table::ACCOUNT).account(id),
         Key::Session(id) => writer.byte(table::SESSION).text(id.as_str()),
-        Key::SessionOf(organization, agent, id) => writer
+        Key::SessionIndex(organization, agent, id) => writer
             .byte(table::SESSION_OF)
             .text(organization.as_str())
             .text(agent.as_str())
@@ -114,15 +114,15 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::Hold(id, number) => writer.byte(table::HOLD).text(id.as_str()).number(*number),
         Key::Nonces(id, block) => writer.byte(table::NONCES).text(id.as_str()).number(*block),
         Key::Request(requester, id) => writer.byte(table::REQUEST).requester(requester).text(id.as_str()),
-        Key::Due(time, timer) => writer.byte(table::DUE).number(time.nanos()).timer(timer),
+        Key::Timer(time, timer) => writer.byte(table::DUE).number(time.nanos()).timer(timer),
         Key::Keys => writer.byte(table::KEYS),
         Key::Seal(last_sequence) => writer.byte(table::SEAL).number(*last_sequence),
         Key::Approval(id) => writer.byte(table::APPROVAL).text(id.as_str()),
-        Key::ApprovalOf(organization, id) => writer
+        Key::ApprovalIndex(organization, id) => writer
             .byte(table::APPROVAL_OF)
             .text(organization.as_str())
             .text(id.as_str()),
-        Key::Tally(account) => writer.byte(table::TALLY).account(account),
+        Key::ScopeState(account) => writer.byte(table::TALLY).account(account),
         Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
         Key::Run(organization, agent, name) => writer
             .byte(table::RUN)
@@ -130,11 +130,11 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(agent.as_str())
             .text(name.as_str()),
         Key::Credential(id) => writer.byte(table::CREDENTIAL).text(id.as_str()),
-        Key::CredentialOf(organization, id) => writer
+        Key::CredentialIndex(organization, id) => writer
             .byte(table::CREDENTIAL_OF)
             .text(organization.as_str())
             .text(id.as_str()),
-        Key::ConsoleOf(name, id) => writer.byte(table::CONSOLE_OF).text(name).text(id.as_str()),
+        Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_OF).text(name).text(id.as_str()),
         Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
         Key::Authorities => writer.byte(table::AUTHORITIES),
     };
@@ -151,17 +151,17 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::HALT => Key::Halt(reader.scope()?),
         table::ACCOUNT => Key::Account(reader.account()?),
         table::SESSION => Key::Session(reader.session()?),
-        table::SESSION_OF => Key::SessionOf(reader.organization()?, reader.agent()?, reader.session()?),
+        table::SESSION_OF => Key::SessionIndex(reader.organization()?, reader.agent()?, reader.session()?),
         table::CALL => Key::Call(reader.session()?, reader.number()?),
         table::HOLD => Key::Hold(reader.session()?, reader.number()?),
         table::NONCES => Key::Nonces(reader.session()?, reader.number()?),
         table::REQUEST => Key::Request(reader.requester()?, reader.request()?),
-        table::DUE => Key::Due(Timestamp::from_nanos(reader.number()?), reader.timer()?),
+        table::DUE => Key::Timer(Timestamp::from_nanos(reader.number()?), reader.timer()?),
         table::KEYS => Key::Keys,
         table::SEAL => Key::Seal(reader.number()?),
         table::APPROVAL => Key::Approval(reader.approval()?),
-        table::APPROVAL_OF => Key::ApprovalOf(reader.organization()?, reader.approval()?),
-        table::TALLY => Key::Tally(reader.account()?),
+        table::APPROVAL_OF => Key::ApprovalIndex(reader.organization()?, reader.approval()?),
+        table::TALLY => Key::ScopeState(reader.account()?),
         table::REVOKED => Key::Revoked(reader.text()?),
         table::RUN => Key::Run(
             reader.organization()?,
@@ -169,8 +169,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
             SessionKey::parse(&reader.text()?)?,
         ),
         table::CREDENTIAL => Key::Credential(reader.credential()?),
-        table::CREDENTIAL_OF => Key::CredentialOf(reader.organization()?, reader.credential()?),
-        table::CONSOLE_OF => Key::ConsoleOf(reader.text()?, reader.credential()?),
+        table::CREDENTIAL_OF => Key::CredentialIndex(reader.organization()?, reader.credential()?),
+        table::CONSOLE_OF => Key::ConsoleIndex(reader.text()?, reader.credential()?),
         table::CHANNEL => Key::Channel(reader.text()?),
         table::AUTHORITIES => Key::Authorities,
         _ => return Err(KeyError::Malformed),
@@ -259,7 +259,7 @@ impl Writer {
             Timer::DrainEnd(scope) => self.byte(7).scope(scope),
             Timer::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
             Timer::LabelsExpiry(organization, agent) => self.byte(9).text(organization.as_str()).text(agent.as_str()),
-            Timer::OlderGuards => self.byte(13),
+            Timer::RestoredGuards => self.byte(13),
             Timer::PeriodEnd(id) => self.byte(14).account(id),
         }
     }
@@ -374,7 +374,7 @@ impl Reader<'_> {
             7 => Ok(Timer::DrainEnd(self.scope()?)),
             8 => Ok(Timer::CredentialExpiry(self.credential()?)),
             9 => Ok(Timer::LabelsExpiry(self.organization()?, self.agent()?)),
-            13 => Ok(Timer::OlderGuards),
+            13 => Ok(Timer::RestoredGuards),
             14 => Ok(Timer::PeriodEnd(self.account()?)),
             _ => Err(KeyError::Malformed),
         }

@@ -19,10 +19,10 @@ use decision::{
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, EndConsole, Engage, GrantBudget, IssueCredential, Limit,
     MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential,
-    SessionAct, SessionAction, SetBudget, SetMeter, SetRevocation,
+    ControlSession, SessionAction, SetBudget, SetMeter, SetRevocation,
 };
-use machine::query::{AccountsWanted, CredentialPlace, SessionFilter};
-use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
+use machine::query::{AccountFilter, CredentialCursor, SessionFilter};
+use machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
 use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 
 use crate::agent::labels;
@@ -317,13 +317,13 @@ pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, Validati
 }
 
 /// Parses a `Budgets.List` request.
-pub fn account_filter(message: &proto::BudgetsListRequest) -> Result<AccountsWanted, ValidationError> {
+pub fn account_filter(message: &proto::BudgetsListRequest) -> Result<AccountFilter, ValidationError> {
     let below = match message.scope.as_str() {
         "" => None,
         text => Some(account_id("scope", text)?),
     };
     let page = page(message.page_size, &message.page_token)?;
-    Ok(AccountsWanted { below, page })
+    Ok(AccountFilter { below, page })
 }
 
 /// Converts an account to a message, with the usage of its meters at the time `now`.
@@ -354,7 +354,7 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestam
         allocated_from: account
             .allocation
             .as_ref()
-            .map_or(String::new(), |allocation| allocation.of.to_string()),
+            .map_or(String::new(), |allocation| allocation.source.to_string()),
     }
 }
 
@@ -437,7 +437,7 @@ pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFil
         .collect::<Result<_, _>>()?;
     let page = page(message.page_size, &message.page_token)?;
     Ok(SessionFilter {
-        of,
+        scope: of,
         statuses,
         tripped: message.tripped,
         page,
@@ -459,7 +459,7 @@ pub struct SessionCommand<'a> {
 }
 
 /// Parses a command for one session. Only resetting the circuit breaker requires a justification.
-pub fn session_command(command: SessionCommand<'_>, by: Principal) -> Result<SessionAct, ValidationError> {
+pub fn session_command(command: SessionCommand<'_>, by: Principal) -> Result<ControlSession, ValidationError> {
     let session = id("session_id", SessionId::parse(command.session_id))?;
     let (name, min_length) = match command.action {
         SessionAction::ResetCircuit => ("reset_circuit", 1),
@@ -473,10 +473,10 @@ pub fn session_command(command: SessionCommand<'_>, by: Principal) -> Result<Ses
             .text(session.as_str())
             .text(command.justification)
     })?;
-    Ok(SessionAct {
+    Ok(ControlSession {
         by,
         session,
-        act: command.action,
+        action: command.action,
         justification: command.justification.to_owned(),
         request,
     })
@@ -573,19 +573,19 @@ fn set_revocation(
     two_person: bool,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
-    visible_name("identity", mark, 1, MARK_BYTES_MAX)?;
+    visible_name("identity", mark, 1, REVOCATION_KEY_BYTES_MAX)?;
     let request = required_request(id, || {
         Fingerprint::new("identities").text(mark).flag(revoke).text(reason).flag(two_person)
     })?;
     Ok(SetRevocation {
         by,
-        mark: normalize_revocation_key(mark),
+        revocation_key: normalize_revocation_key(mark),
         revoke,
         reason: reason.to_owned(),
         request,
-        own: Vec::new(),
+        caller_keys: Vec::new(),
         two_person,
-        judged_at: None,
+        quorum_checked_at: None,
     })
 }
 
@@ -675,7 +675,7 @@ pub fn end_console(
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     Ok(EndConsole {
         by,
-        person,
+        user: person,
         only: None,
         reason: message.reason.clone(),
     })
@@ -684,7 +684,7 @@ pub fn end_console(
 /// Parses the page size and token of a `Credentials.List` request.
 pub fn credentials_page(
     message: &proto::CredentialsListRequest,
-) -> Result<Page<CredentialPlace>, ValidationError> {
+) -> Result<Page<CredentialCursor>, ValidationError> {
     pagination::parse(message.page_size, &message.page_token, |token| {
         let (organization, id) = token.split_once('/')?;
         Some((

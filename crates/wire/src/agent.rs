@@ -209,7 +209,7 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
-        follows: message.follow_approval,
+        follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
     };
@@ -501,7 +501,7 @@ pub fn register_response(
         daemon_version: daemon_version.to_owned(),
         negotiated_protocol: negotiated.to_string(),
         active_config: Some(guard_config(&registered.guard)),
-        daemon_time_ns: nanoseconds(registered.place.time),
+        daemon_time_ns: nanoseconds(registered.position.time),
     }
 }
 
@@ -531,12 +531,12 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
             Some(meter) if meter.contains('#') => {
                 format!("This call would exceed the limit of the meter {meter}.")
             }
-            _ if let Some(because) = &reply.because => format!("{} {because}", visible.explanation()),
+            _ if let Some(because) = &reply.findings => format!("{} {because}", visible.explanation()),
             Some(_) | None => visible.explanation().to_owned(),
         },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(reply.repeats).unwrap_or(i32::MAX),
-        daemon_time_ns: nanoseconds(reply.place.time),
+        daemon_time_ns: nanoseconds(reply.position.time),
         probabilistic_deny: false,
         all_reasons: vec![reason.clone()],
         reason,
@@ -552,12 +552,12 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
             .map(|warning| warning.as_str().to_owned())
             .collect(),
         replayed: reply.replayed,
-        log_index: reply.place.log_index,
-        halt_epoch: reply.place.halt_epoch,
+        log_index: reply.position.log_index,
+        halt_epoch: reply.position.halt_epoch,
         budget_remaining_nanos: remaining.map(NanoUsd::nanos),
         blocked_by_scope: reply.blocked_by.clone().unwrap_or_default(),
         retry_after_ms: reply.retry_after.map_or(0, DurationNs::millis_up),
-        audit_sequence: reply.place.sequence,
+        audit_sequence: reply.position.sequence,
         request_id: String::new(),
         approval_expires_at_ns: 0,
     }

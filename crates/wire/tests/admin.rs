@@ -271,7 +271,7 @@ fn halt_reports_epoch_of_first_engagement() {
         two_person: false,
         release_requested: None,
         drains: false,
-        provider: None,
+        cluster_operator: None,
     };
     let message = admin::halt(
         &Scope::Organization(OrganizationId::parse("acme").unwrap()),
@@ -289,7 +289,7 @@ fn available_amount_is_set_only_for_numeric_limit() {
     let account_with_limit = |limit| Account {
         spent: NanoUsd::new(7),
         held: NanoUsd::new(5),
-        ..Account::opened(limit)
+        ..Account::new(limit)
     };
     let rows = [
         (Limit::Amount(NanoUsd::new(20)), Some(8), 0),

@@ -411,7 +411,7 @@ fn registration_defaults_to_callers_organization() {
     };
     let (register, _) = agent::register(&other, bot()).unwrap();
     assert_eq!(register.organization.as_str(), "globex");
-    assert!(!register.by.speaks_for(&register.organization, &register.agent));
+    assert!(!register.by.may_act_as(&register.organization, &register.agent));
 }
 
 #[test]
@@ -471,13 +471,13 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
         authorization: None,
         retry_after: None,
         replayed: false,
-        place: CommitPosition {
+        position: CommitPosition {
             log_index: 8,
             sequence: 9,
             halt_epoch: 3,
             time: Timestamp::from_nanos(5),
         },
-        because: None,
+        findings: None,
     }
 }
 

@@ -111,9 +111,9 @@ fn variant_spellings_are_rejected_or_limited() {
             continue;
         };
         let called = &parsed.call.tool;
-        assert_eq!(guard.prices.of_tool(called), Some(NanoUsd::new(7)), "{name:?}");
-        assert_eq!(guard.max_repeats_of(called), Some(1), "{name:?}");
-        assert_eq!(guard.hitl_of(called), HitlRule::Always, "{name:?}");
+        assert_eq!(guard.prices.tool_cost(called), Some(NanoUsd::new(7)), "{name:?}");
+        assert_eq!(guard.max_repeats_for(called), Some(1), "{name:?}");
+        assert_eq!(guard.hitl_for(called), HitlRule::Always, "{name:?}");
         let input = CallInput {
             tool: &parsed.call.tool,
             tags: &BTreeMap::new(),

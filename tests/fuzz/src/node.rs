@@ -33,7 +33,7 @@ fn assert_round_trips<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug
 pub fn pre_exec(bytes: &[u8]) -> Option<()> {
     let message = PreExecRequest::decode(bytes).ok()?;
     assert_round_trips(
-        wire::agent::pre_exec(&message, Principal::of_cluster("x"))
+        wire::agent::pre_exec(&message, Principal::cluster_wide("x"))
             .ok()?
             .call,
     );

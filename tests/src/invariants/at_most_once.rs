@@ -59,7 +59,7 @@ pub fn retries_agree(history: &History) -> SimResult<usize> {
         // A request ID can be reused for another call after the first has left the deduplication
         // window, so the key includes the nonce.
         let key = (call.session.to_string(), request.id.to_string(), call.nonce);
-        let sequence = response.place.sequence;
+        let sequence = response.position.sequence;
         if *first.entry(key.clone()).or_insert(sequence) != sequence {
             retried += 1;
         }

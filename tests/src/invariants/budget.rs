@@ -14,7 +14,7 @@ use crate::sim::SimResult;
 pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organization: &str) -> SimResult {
     use machine::row::Read as _;
     let id = format!("org/{organization}").parse()?;
-    let (account, inconsistent) = reader.at(|view| (view.account(&id), machine::invariants::broken_in(view)))?;
+    let (account, inconsistent) = reader.at(|view| (view.account(&id), machine::invariants::check(view)))?;
     let inconsistent = inconsistent?;
     if !inconsistent.is_empty() {
         return violated("I2", format!("the rows are inconsistent: {inconsistent:?}"));

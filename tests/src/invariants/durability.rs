@@ -19,7 +19,7 @@ pub fn verdicts_are_in_the_chain(history: &History, chain: &[Entry]) -> SimResul
         let Command::PreExec(call) = &attempt.command else {
             continue;
         };
-        let sequence = response.place.sequence;
+        let sequence = response.position.sequence;
         let entry = by_sequence
             .get(&sequence)
             .ok_or_else(|| format!("I1 is violated: verdict {sequence} is not in the chain"))?;

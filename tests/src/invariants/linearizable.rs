@@ -20,8 +20,8 @@ pub fn history_is_linearizable(history: &History) -> SimResult<usize> {
             .answered()
             .filter(|(attempt, _)| attempt.returned < invoked);
         let indexes = before.filter_map(|(_, reply)| match reply {
-            Reply::Verdict(response) => Some(response.place.log_index),
-            Reply::Halt(halt) => Some(halt.place.log_index),
+            Reply::Verdict(response) => Some(response.position.log_index),
+            Reply::Halt(halt) => Some(halt.position.log_index),
             _ => None,
         });
         indexes.max().unwrap_or(0)
@@ -29,7 +29,7 @@ pub fn history_is_linearizable(history: &History) -> SimResult<usize> {
     for (attempt, reply) in history.answered() {
         if let Reply::Verdict(response) = reply
             && !response.replayed
-            && response.place.log_index <= answered_before(attempt.invoked)
+            && response.position.log_index <= answered_before(attempt.invoked)
         {
             return violated("I9", format!("a verdict is ordered before an earlier response: {attempt:?}"));
         }

@@ -136,7 +136,7 @@ async fn rejoin(node: Node, names: Vec<String>) {
 
 async fn bootstrap(node: Node, names: Vec<String>) {
     let config = BootstrapConfig {
-        by: Principal::of_cluster("cluster/admin/sim"),
+        by: Principal::cluster_wide("cluster/admin/sim"),
         members: names.iter().map(|name| member(name)).collect(),
         default_guard: Guard::default(),
         allow_unbudgeted_organizations: false,

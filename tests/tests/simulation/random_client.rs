@@ -80,14 +80,14 @@ fn may_send(command: &Command) -> bool {
         }
         Command::PutGuard(PutGuard { scope, .. }) => *scope != GuardScope::Default,
         Command::Init(_) | Command::RegisterKey(_) | Command::Seal(_) => false,
-        Command::Due | Command::Members(_) | Command::ActivateVersion(_) => false,
+        Command::FireTimers | Command::RecordMembership(_) | Command::ActivateVersion(_) => false,
         _ => true,
     }
 }
 
 /// Returns the rows of the most advanced running node.
 fn rows(client: &Client) -> Option<Rows> {
-    client.reader()?.at(|view| invariants::rows_of(view)).ok()?.ok()
+    client.reader()?.at(|view| invariants::read_rows(view)).ok()?.ok()
 }
 
 fn is_visible(rows: &Rows, reply: &Reply) -> bool {

@@ -220,7 +220,7 @@ impl Run {
 
 /// Returns whether a node can commit through both queues and perform a read.
 async fn is_serving(node: &Node) -> bool {
-    let commits = async |priority| node.propose(Command::Due, priority, REQUEST_TIMEOUT).await.is_ok();
+    let commits = async |priority| node.propose(Command::FireTimers, priority, REQUEST_TIMEOUT).await.is_ok();
     commits(Priority::Call).await
         && commits(Priority::Urgent).await
         && node.read(REQUEST_TIMEOUT, |_| ()).await.is_ok()

@@ -145,7 +145,7 @@ pub async fn latched_agent(mut client: Client) -> SimResult {
     let by = Principal::agent(&organization, &agent);
     fund(&mut client, &organization, Limit::Unlimited).await?;
     let put = Command::PutGuard(PutGuard {
-        by: Principal::of_cluster("cluster/admin/op"),
+        by: Principal::cluster_wide("cluster/admin/op"),
         scope: GuardScope::Organization(organization.clone()),
         guard: Guard {
             latch_scope: LatchScope::Agent,
@@ -210,7 +210,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: false,
+        follow_approval: false,
         model: None,
         tokens: None,
     })
@@ -218,7 +218,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
 
 async fn fund(client: &mut Client, organization: &OrganizationId, limit: Limit) -> SimResult {
     let fund = Command::SetBudget(SetBudget {
-        by: Principal::of_cluster("cluster/admin/op"),
+        by: Principal::cluster_wide("cluster/admin/op"),
         account: AccountId::Organization(organization.clone()),
         limit,
         request: request(client)?,
@@ -257,7 +257,7 @@ async fn settle(client: &mut Client, by: &Principal, session: &SessionId, number
 
 /// An operator that funds the organization and then repeatedly halts and releases it.
 pub async fn operator(mut client: Client) -> SimResult {
-    let by = Principal::of_cluster("cluster/admin/op");
+    let by = Principal::cluster_wide("cluster/admin/op");
     let organization = OrganizationId::parse(ORGANIZATION)?;
     fund(&mut client, &organization, Limit::Amount(LIMIT)).await?;
     let scope = Scope::Organization(organization);

@@ -150,7 +150,7 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     for account in accounts {
         rows.extend(wire::admin::meter::account_meters(account).map(|(meter, state)| {
             let [amount, spent, held, available] =
-                [meter.amount, state.spent, state.held, state.available].map(|value| meter.unit.written(value));
+                [meter.amount, state.spent, state.held, state.available].map(|value| meter.unit.format(value));
             let [tools, models] = [&meter.tools, &meter.models]
                 .map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
             json!({

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::command::{ActivateVersion, Members, Principal};
+use machine::command::{ActivateVersion, RecordMembership, Principal};
 use machine::{Command, Refusal, Reply};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
@@ -90,7 +90,7 @@ impl Membership {
             return Err(Rejection::RaftIdMismatch { member, actual, expected }.into());
         }
         self.check_can_join(raft_id, &member, hello.applied_index, hello.machine_version)?;
-        self.record(by, Members::adding(member.name.clone(), raft_id)).await?;
+        self.record(by, RecordMembership::adding(member.name.clone(), raft_id)).await?;
         retry_while_in_progress(|| self.replica.raft.add_learner(raft_id, member.clone(), false)).await?;
         self.wait_until_caught_up(raft_id).await
     }
@@ -159,7 +159,7 @@ impl Membership {
         voters.insert(raft_id);
         self.check_quorum(&voters).await?;
         let change = ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]));
-        self.change(by, change, Members::promoting(raft_id)).await
+        self.change(by, change, RecordMembership::promoting(raft_id)).await
     }
 
     /// Removes a voter or a learner. The audit log records `reason`.
@@ -184,7 +184,7 @@ impl Membership {
         } else {
             ChangeMembers::RemoveNodes(removed)
         };
-        self.change(by, change, Members::removing(raft_id, force == Force::Yes, reason)).await
+        self.change(by, change, RecordMembership::removing(raft_id, force == Force::Yes, reason)).await
     }
 
     /// Checks that `voters` could commit the next entry, which requires a majority of them to be
@@ -292,7 +292,7 @@ impl Membership {
                 return Err(Rejection::DuplicateName(known.member, known.raft_id).into());
             }
         }
-        let by = Principal::of_cluster(format!("node/{}", member.name));
+        let by = Principal::cluster_wide(format!("node/{}", member.name));
         self.add_learner_locked(&by, raft_id, member).await?;
         let mut voters = self.voter_ids();
         let change = if voters.is_disjoint(old_ids) {
@@ -332,7 +332,7 @@ impl Membership {
                 [] | [_] => return Ok(()),
             }
         };
-        let by = Principal::of_cluster(format!("node/{}", self.replica.member().name));
+        let by = Principal::cluster_wide(format!("node/{}", self.replica.member().name));
         let description = format!("finish change to {voters:?}");
         tracing::warn!(?voters, "completing an interrupted membership change");
         self.change(&by, ChangeMembers::ReplaceAllVoters(voters), description).await
@@ -418,7 +418,7 @@ impl Membership {
 
     /// Records a change in the audit log. The change must not proceed if this fails.
     async fn record(&self, by: &Principal, change: String) -> Result<(), MemberError> {
-        let command = Command::Members(Members { by: by.clone(), change });
+        let command = Command::RecordMembership(RecordMembership { by: by.clone(), change });
         match propose_with_retry(&self.submitter, &command).await? {
             // A cluster that is still being bootstrapped has no audit log.
             Reply::Refused(refusal) if refusal != Refusal::NotInitialized => Err(Rejection::StateMachine(refusal).into()),

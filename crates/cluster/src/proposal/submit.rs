@@ -193,7 +193,7 @@ impl Submitter {
 
     fn check_disk_space(&self, command: &Command, priority: Priority) -> Result<(), Unavailable> {
         let class = match command {
-            Command::Due | Command::Seal(_) | Command::RecordHeartbeats(_) => WriteClass::Maintenance,
+            Command::FireTimers | Command::Seal(_) | Command::RecordHeartbeats(_) => WriteClass::Maintenance,
             _ if priority == Priority::Urgent => WriteClass::Admin,
             _ => WriteClass::Call,
         };

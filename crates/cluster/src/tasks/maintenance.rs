@@ -43,8 +43,8 @@ pub(crate) async fn run_timer_loop(replica: Arc<Replica>, clock: Arc<ClusterCloc
         while replica.leadership.is_leader() && clock.log_time().is_some_and(has_expired) {
             let started = Instant::now();
             // After a failure, the timers are still expired at the next poll.
-            match submitter.propose_as_leader(Command::Due).await {
-                Ok(Reply::Due(true)) => tokio::time::sleep(started.elapsed() * TIMER_PAUSE_FACTOR).await,
+            match submitter.propose_as_leader(Command::FireTimers).await {
+                Ok(Reply::TimersFired(true)) => tokio::time::sleep(started.elapsed() * TIMER_PAUSE_FACTOR).await,
                 Ok(_) | Err(_) => break,
             }
         }

@@ -159,7 +159,7 @@ fn row(ctx: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
 
 fn meters(account: &admin::Account) -> Html {
     let lines = wire::admin::meter::account_meters(account).map(|(meter, state)| {
-        let format_amount = |amount| Html::from(meter.unit.written(amount));
+        let format_amount = |amount| Html::from(meter.unit.format(amount));
         property_list([
             ("Meter", format!("{}: {meter}", meter.name).into()),
             ("Spent", format_amount(state.spent)),

@@ -237,10 +237,10 @@ impl Admission {
         session: &Session,
     ) -> Result<(), RpcError> {
         let principal = ctx.principal();
-        if principal.speaks_for(&session.organization, &session.agent) {
+        if principal.may_act_as(&session.organization, &session.agent) {
             return Ok(());
         }
-        if !principal.reaches(&session.organization) {
+        if !principal.may_access(&session.organization) {
             return Err(self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound));
         }
         let reason = format!("this identity may not act on session/{id}");

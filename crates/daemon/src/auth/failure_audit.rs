@@ -106,9 +106,9 @@ async fn propose(node: &Node, by: &Principal, (rpc, reason): Failure) {
     let failure = RecordAuthFailure {
         by: by.clone(),
         rpc: rpc.to_owned(),
-        why: reason,
+        reason: reason,
     };
-    let recorded = node.propose(Command::Refused(failure), Priority::Call, RECORD_TIMEOUT);
+    let recorded = node.propose(Command::RecordAuthFailure(failure), Priority::Call, RECORD_TIMEOUT);
     if let Err(error) = recorded.await {
         tracing::warn!(%error, "cannot record an authorization failure in the audit log");
     }

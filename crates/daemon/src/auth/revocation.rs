@@ -132,7 +132,7 @@ impl RevocationChecker {
         let epoch = self.node.progress().halt_epoch;
         let mut cache = self.revoked.lock();
         if cache.halt_epoch != Some(epoch) {
-            let keys = Arc::new(self.node.reader().at(|view| query::revoked_marks(view))??);
+            let keys = Arc::new(self.node.reader().at(|view| query::revocation_keys(view))??);
             self.tls.set_revoked(&keys);
             *cache = Revoked {
                 halt_epoch: Some(epoch),

@@ -18,8 +18,8 @@ use cluster::Priority;
 use console::{AuthenticatedUser, Login};
 use decision::Timestamp;
 use gateway::RpcClient;
-use machine::command::{Command, ConsoleUsed};
-use machine::row::{CONSOLE_IDLE, CONSOLE_NOTED, Credential};
+use machine::command::{Command, TouchConsoleSession};
+use machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, Credential};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
@@ -136,7 +136,7 @@ impl HttpState {
             address: connection.address,
             quota_key: quota_key::for_identity(&identity),
             credential: PresentedCredential::Console(token.id().clone(), Box::new(browser_key(token.secret()))),
-            revocation_keys: console.marks.into_iter().chain([holder.name]).collect(),
+            revocation_keys: console.revocation_keys.into_iter().chain([holder.name]).collect(),
             identity: Ok(identity),
         })))
     }
@@ -167,13 +167,13 @@ impl HttpState {
         // an extension.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = Timestamp::from_nanos(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
-        if expires_at >= console.until || now.plus(CONSOLE_IDLE).since(expires_at) < CONSOLE_NOTED {
+        if expires_at >= console.until || now.plus(CONSOLE_IDLE_TIMEOUT).since(expires_at) < CONSOLE_TOUCH_INTERVAL {
             return;
         }
-        let (node, used) = (self.state.node.clone(), ConsoleUsed { id: id.clone() });
+        let (node, used) = (self.state.node.clone(), TouchConsoleSession { id: id.clone() });
         tokio::spawn(async move {
             let result = node
-                .propose(Command::ConsoleUsed(used), Priority::Call, EXTEND_TIMEOUT)
+                .propose(Command::TouchConsoleSession(used), Priority::Call, EXTEND_TIMEOUT)
                 .await;
             if let Err(reason) = result {
                 tracing::debug!(%reason, "cannot extend a console session");

@@ -317,7 +317,7 @@ impl Provider {
 
     /// Records a failed login in the audit log.
     fn audit(&self, error: &LoginError) {
-        let by = Principal::of_cluster(format!("oidc/{}", self.section.host()));
+        let by = Principal::cluster_wide(format!("oidc/{}", self.section.host()));
         let admission = &self.http.state.admission;
         let rpc = Rpc::CredentialsOpenConsole;
         admission.failures.record(&admission.node, by, rpc, error.to_string());

@@ -56,7 +56,7 @@ pub async fn dry_run(
     reply.approval_id = None;
     reply.authorization = None;
     // No audit entry was written.
-    reply.place.sequence = 0;
+    reply.position.sequence = 0;
     Ok(reply)
 }
 
@@ -93,7 +93,7 @@ pub fn evaluate_call<R: Rows>(
         return Ok(None);
     };
     let tags = BTreeMap::from_iter(input.tags.clone());
-    let path = GuardPath::of(rows, &session)?;
+    let path = GuardPath::for_session(rows, &session)?;
     Ok(evaluate::evaluate_arguments(
         &path,
         &session,
@@ -126,7 +126,7 @@ pub fn apply_speculatively<R: Rows, P: Proposal>(
         commands: vec![proposal.command()],
     };
     // Use the current leader's term, because a new term would start a grace period.
-    let term = cluster.led.map_or(0, |led| led.term);
+    let term = cluster.leader_term.map_or(0, |led| led.term);
     let applied = machine::apply(overlay, Position { term, index }, &batch)?;
     Ok(parse_reply::<P>(applied.replies.into_iter().next()))
 }

@@ -147,7 +147,7 @@ async fn recheck_halts(
             return Ok(reply);
         }
         state.emergency.check()?;
-        if !halted_since(state, ctx, &reply.session, reply.place.halt_epoch).await? {
+        if !halted_since(state, ctx, &reply.session, reply.position.halt_epoch).await? {
             return Ok(reply);
         }
         state.metrics.withheld_allows_total.inc();
@@ -245,7 +245,7 @@ async fn approval_expiry(cluster: &ClusterAccess, ctx: &RequestContext, reply: &
     else {
         return Ok(0);
     };
-    cluster.wait_applied(ctx, reply.place.log_index).await;
+    cluster.wait_applied(ctx, reply.position.log_index).await;
     let approval = cluster.read_local(|view| view.approval(id))?;
     Ok(approval.map_or(0, |approval| wire::agent::nanoseconds(approval.expires_at)))
 }

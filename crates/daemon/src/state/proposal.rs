@@ -6,7 +6,7 @@
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, Decide, EndConsole, EndSession, Engage, GrantBudget,
     IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release,
-    ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, SessionAct, SetAuthorities, SetBudget, SetMeter,
+    ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, ControlSession, SetAuthorities, SetBudget, SetMeter,
     SetRevocation,
 };
 use machine::reply::{
@@ -81,7 +81,7 @@ proposals! {
     EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus, target |_| Target::InState;
     Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed,      target |_| Target::InState;
     Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply, target |_| Target::InState;
-    SessionAct  => Session     { Reply::Session(value, at) => (value, at) } -> (SessionStatus, CommitPosition),
+    ControlSession  => Session     { Reply::Session(value, at) => (value, at) } -> (SessionStatus, CommitPosition),
                                                                                target |_| Target::InState;
     Engage      => Engage      { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);
     Release     => Release     { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);

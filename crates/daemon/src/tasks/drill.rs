@@ -95,7 +95,7 @@ async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::Ha
         passed,
         engaged_after_us: micros(engaged_after),
         nodes,
-        log_index: halt.place.log_index,
+        log_index: halt.position.log_index,
     })
 }
 
@@ -155,7 +155,7 @@ async fn probe_nodes(
             let denies = reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_));
             // The node itself must have applied the halt, not only the leader that decided the
             // call.
-            if denies && response.halt_epoch >= reply.place.halt_epoch {
+            if denies && response.halt_epoch >= reply.position.halt_epoch {
                 result.denied_after_us = micros(started.elapsed());
                 break;
             }
@@ -177,7 +177,7 @@ pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
         Err(failure) if failure.code == Code::FailedPrecondition => return Ok(()),
         registered => registered?.session,
     };
-    let root = Principal::of_cluster(format!("cluster/admin/{AGENT}"));
+    let root = Principal::cluster_wide(format!("cluster/admin/{AGENT}"));
     apply_speculatively(&mut overlay, 0, engage(root, &session)?)??;
     let call = with_rules(&overlay, call(&probe, &session, 1)?)?;
     let reply = expect_verdict(apply_speculatively(&mut overlay, 0, call)??)?;
@@ -255,7 +255,7 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: false,
+        follow_approval: false,
         model: None,
         tokens: None,
     })
@@ -326,7 +326,7 @@ mod tests {
             clock: None,
             commands: vec![Command::Init(Init {
                 chain_id: "c".to_owned(),
-                by: Principal::of_cluster("cluster/admin/root"),
+                by: Principal::cluster_wide("cluster/admin/root"),
                 default_guard,
                 allow_unbudgeted_organizations: false,
                 authorities: None,

@@ -141,10 +141,10 @@ fn collect_console(cluster: &ClusterAccess, metrics: &Metrics) {
 /// Counts console sessions, excluding unused login links.
 fn console_sessions(view: &StateView<'_>) -> Result<usize, Fault> {
     let [first, last] = [String::new(), char::MAX.to_string()]
-        .map(|user| Key::ConsoleOf(user, CredentialId::below_all()));
+        .map(|user| Key::ConsoleIndex(user, CredentialId::below_all()));
     let mut found = Vec::new();
     for (key, _) in view.scan(&first, &last, COUNTED_MAX)? {
-        if let Key::ConsoleOf(_, id) = key {
+        if let Key::ConsoleIndex(_, id) = key {
             found.extend(query::credential(view, &id)?.and_then(|row| row.console));
         }
     }
@@ -157,7 +157,7 @@ fn collect_halts(cluster: &ClusterAccess, metrics: &Metrics) {
         limit: COUNTED_MAX,
         after: None,
     };
-    let by = Principal::of_cluster("metrics");
+    let by = Principal::cluster_wide("metrics");
     let Ok(halts) = cluster.read_local(|view| query::halts(view, &by, first)) else {
         return;
     };
@@ -187,7 +187,7 @@ fn open_approvals(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
         limit: COUNTED_MAX,
         after: None,
     };
-    let listed = query::approvals(view, &Principal::of_cluster("metrics"), false, first)?;
+    let listed = query::approvals(view, &Principal::cluster_wide("metrics"), false, first)?;
     let opened = listed
         .items
         .iter()
@@ -197,7 +197,7 @@ fn open_approvals(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
 
 /// Counts the API keys that expire soon and must be replaced.
 fn collect_api_keys(cluster: &ClusterAccess, metrics: &Metrics) {
-    let by = Principal::of_cluster("metrics");
+    let by = Principal::cluster_wide("metrics");
     let soon = cluster.node.progress().log_time.plus(EXPIRY_WARNING);
     let (mut after, mut expiring) = (None, 0_usize);
     loop {

@@ -314,7 +314,7 @@ async fn forms_reject_csrf_and_stale_approvals() {
     let other = "00".repeat(32);
     let stale = post(&node, browser, &path, "", &approve(token, &other)).await;
     assert!(
-        stale.status == 409 && stale.text.contains("look at the approval again"),
+        stale.status == 409 && stale.text.contains("review it again"),
         "{}",
         stale.text
     );

@@ -142,7 +142,7 @@ async fn console_release_requires_a_signed_login_link() {
     })
     .await;
     assert!(
-        by_certificate.contains("the order is not signed"),
+        by_certificate.contains("the command is not signed"),
         "{by_certificate}"
     );
 

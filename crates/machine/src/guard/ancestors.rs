@@ -12,15 +12,15 @@ use crate::scope::GuardScope;
 /// Returns the guards that share a guard path with this one, as far as that is known without a
 /// session. These are the ceiling, the guard's parents and, for a named guard, the organization's
 /// guard (or the default). A parent that does not exist yet is skipped.
-pub(crate) fn on_its_path(
+pub(crate) fn on_path(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut above = found(rows, [GuardScope::Ceiling])?;
+    let mut above = guards(rows, [GuardScope::Ceiling])?;
     if let GuardScope::Named(organization, _) = scope {
         above.extend(
-            found(
+            guards(
                 rows,
                 [
                     GuardScope::Default,
@@ -48,27 +48,27 @@ pub(crate) fn governing(
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut above = on_its_path(rows, scope, guard)?;
+    let mut above = on_path(rows, scope, guard)?;
     let wider = scope
         .organization()
         .into_iter()
-        .flat_map(|of| [GuardScope::Default, GuardScope::Organization(of.clone())]);
-    for (scope, replaced) in found(rows, wider.chain([scope.clone()]))? {
-        above.extend(on_its_path(rows, &scope, &replaced)?);
+        .flat_map(|organization| [GuardScope::Default, GuardScope::Organization(organization.clone())]);
+    for (scope, replaced) in guards(rows, wider.chain([scope.clone()]))? {
+        above.extend(on_path(rows, &scope, &replaced)?);
         above.push((scope, replaced));
     }
     Ok(above)
 }
 
-fn found(
+fn guards(
     rows: &(impl Rows + ?Sized),
     scopes: impl IntoIterator<Item = GuardScope>,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut found = Vec::new();
+    let mut guards = Vec::new();
     for scope in scopes {
-        found.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
+        guards.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
     }
-    Ok(found)
+    Ok(guards)
 }
 
 /// Returns a warning for each label, tool type or signal that a guard's rules test but that neither
@@ -79,16 +79,16 @@ pub fn lint_warnings(
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<String>, Fault> {
-    let above = on_its_path(rows, scope, guard)?;
+    let above = on_path(rows, scope, guard)?;
     let all = || above.iter().map(|(_, above)| &**above).chain([guard]);
-    let given: BTreeSet<&Keyword> = all().flat_map(Guard::gives_labels).collect();
+    let given: BTreeSet<&Keyword> = all().flat_map(Guard::added_labels).collect();
     let rows = || all().flat_map(Guard::catalogue);
     let types: BTreeSet<&Keyword> = rows().filter_map(|row| row.tool_type.as_ref()).collect();
-    let mut said = Vec::new();
+    let mut warnings = Vec::new();
     for rule in &guard.rules {
         let id = &rule.id;
         let labels = rule.required_labels().filter(|label| !given.contains(label));
-        said.extend(
+        warnings.extend(
             labels.map(|label| format!("rule {id}: no tool or rule in this guard or its ancestors adds the label {label}")),
         );
         let absent = rule
@@ -96,7 +96,7 @@ pub fn lint_warnings(
             .iter()
             .flat_map(|given| &given.types)
             .filter(|name| !types.contains(name));
-        said.extend(absent.map(|name| format!("rule {id}: no tool in this guard or its ancestors has the type {name}")));
+        warnings.extend(absent.map(|name| format!("rule {id}: no tool in this guard or its ancestors has the type {name}")));
     }
     let every: Signals = Signal::ALL.iter().copied().collect();
     let wanted: Signals = guard.rules.iter().map(|rule| rule.matching_signals(every)).collect();
@@ -110,10 +110,10 @@ pub fn lint_warnings(
                 .iter()
                 .any(|signal| signal.as_str().starts_with(kind.as_str()))
         {
-            said.push(format!(
+            warnings.push(format!(
                 "rules on {kind}.*: no tool in this guard or its ancestors has a parameter that is inspected as {kind}"
             ));
         }
     }
-    Ok(said)
+    Ok(warnings)
 }

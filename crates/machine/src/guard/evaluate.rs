@@ -34,7 +34,7 @@ pub fn evaluate_arguments(
     (tags, params): (&BTreeMap<String, String>, Option<&Value<'_>>),
     inspectors: &mut Inspectors,
 ) -> Option<RuleFacts> {
-    let asked = CallInput {
+    let input = CallInput {
         tool: &call.tool,
         tags,
         params,
@@ -45,7 +45,7 @@ pub fn evaluate_arguments(
         inspected: None,
     };
     if path.reads_content() {
-        let around = CallContext {
+        let context = CallContext {
             model: call.model.as_deref().unwrap_or_default(),
             estimate: path.price(&call.tool, call.estimate),
             agent: session.agent.as_str(),
@@ -53,12 +53,12 @@ pub fn evaluate_arguments(
             guard: session.guard.as_ref().map_or("", GuardId::as_str),
             ..CallContext::default()
         };
-        facts.inspected = Some(inspect(path, &asked, around, inspectors));
+        facts.inspected = Some(inspect(path, &input, context, inspectors));
     } else if path.has_rules() {
         facts.matched.extend(
             path.guards()
                 .iter()
-                .map(|(_, guard)| evaluate(&guard.rules, &asked)),
+                .map(|(_, guard)| evaluate(&guard.rules, &input)),
         );
     } else {
         return None;
@@ -71,41 +71,41 @@ pub fn evaluate_arguments(
 /// reason.
 fn inspect<'p>(
     path: &'p GuardPath,
-    asked: &CallInput<'_>,
-    mut around: CallContext<'p>,
+    input: &CallInput<'_>,
+    mut context: CallContext<'p>,
     inspectors: &mut Inspectors,
 ) -> Inspected {
     let (mut tool, mut rows_seen) = (Tool::default(), None);
-    let mut reading = asked.params.map(|params| inspectors.begin(params));
-    around.is_partial = reading.as_ref().is_some_and(|reading| reading.is_partial);
+    let mut inspection = input.params.map(|params| inspectors.begin(params));
+    context.is_partial = inspection.as_ref().is_some_and(|inspection| inspection.is_partial);
     let (mut enforcing, mut observing) = (Fuel::default(), Fuel::default());
-    let (mut judged, mut wanted, mut is_asked) = (BTreeMap::new(), Signals::NONE, false);
-    for (place, guard) in path.downwards() {
-        tool.merge(guard.tools.as_ref(), asked.tool);
+    let (mut results, mut wanted, mut needs_inspection) = (BTreeMap::new(), Signals::NONE, false);
+    for (index, guard) in path.top_down() {
+        tool.merge(guard.tools.as_ref(), input.tool);
         let is_plain = guard.rules.iter().all(Rule::is_plain);
-        judged.insert(place, (guard, is_plain, Hits::default()));
-        is_asked |= !is_plain || judged.len() == path.guards().len();
-        let before = around;
-        if is_asked && rows_seen.replace(tool.rows) != Some(tool.rows) {
+        results.insert(index, (guard, is_plain, Hits::default()));
+        needs_inspection |= !is_plain || results.len() == path.guards().len();
+        let before = context;
+        if needs_inspection && rows_seen.replace(tool.rows) != Some(tool.rows) {
             let further = tool.inspect.drain(..);
-            around.signals = reading
+            context.signals = inspection
                 .as_mut()
-                .map_or(Signals::NONE, |reading| reading.run(further));
+                .map_or(Signals::NONE, |inspection| inspection.run(further));
             if !tool.is_listed {
-                around.signals |= Signal::ToolUnlisted;
+                context.signals |= Signal::ToolUnlisted;
             }
-            around.target = tool.target;
+            context.target = tool.target;
         }
-        for (at, (guard, is_plain, hits)) in &mut judged {
-            if *at == place || !*is_plain && around != before {
-                let steps = match guard.mode {
+        for (at, (guard, is_plain, hits)) in &mut results {
+            if *at == index || !*is_plain && context != before {
+                let fuel = match guard.mode {
                     Mode::Enforce => &mut enforcing,
                     Mode::Observe => &mut observing,
                 };
-                let now = Hits::evaluate_call(&guard.rules, asked, &around, steps);
+                let now = Hits::evaluate_call(&guard.rules, input, &context, fuel);
                 wanted |= now
                     .matching_rules(&guard.rules)
-                    .map(|rule| rule.matching_signals(around.signals))
+                    .map(|rule| rule.matching_signals(context.signals))
                     .collect::<Signals>();
                 hits.matching |= now.matching;
                 hits.unevaluable |= now.unevaluable;
@@ -114,33 +114,33 @@ fn inspect<'p>(
     }
     Inspected {
         version: INSPECTORS_VERSION,
-        signals: around.signals | wanted,
-        hits: judged.into_values().map(|(.., hits)| hits).collect(),
+        signals: context.signals | wanted,
+        hits: results.into_values().map(|(.., hits)| hits).collect(),
     }
 }
 
 /// Returns whether the call's rule results were computed for exactly this guard path. It is always
 /// true if the path has nothing to evaluate.
-pub(crate) fn is_judged(path: &GuardPath, call: &PreExec) -> bool {
+pub(crate) fn is_evaluated(path: &GuardPath, call: &PreExec) -> bool {
     let facts = call
         .rules
         .as_ref()
         .filter(|facts| facts.policy_digest == path.digest());
-    let judged = if path.reads_content() {
+    let results = if path.reads_content() {
         facts.and_then(|facts| Some(facts.inspected.as_ref()?.hits.len()))
     } else if path.has_rules() {
         facts.map(|facts| facts.matched.len())
     } else {
         return true;
     };
-    judged == Some(path.guards().len())
+    results == Some(path.guards().len())
 }
 
 /// Returns a session's labels together with the labels that are retained on its agent.
 pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) -> Result<Labels, Fault> {
     let mut labels = session.labels.clone().unwrap_or_default();
     let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
-    if let Some(mut held) = rows.tally(&agent)?.and_then(|tally| tally.labels) {
+    if let Some(mut held) = rows.scope_state(&agent)?.and_then(|tally| tally.labels) {
         held.expire(now);
         labels.merge(&held.labels);
     }
@@ -151,7 +151,7 @@ pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) ->
 #[derive(Debug, Clone, Default)]
 pub struct RuleEvaluation {
     /// The call's signals and the session's labels, including the labels that the tool adds.
-    pub noticed: Findings,
+    pub findings: Findings,
     /// The sum of the risk points of the matching rules.
     pub points: u32,
     /// The highest risk level of the tool and the matching rules.
@@ -162,9 +162,9 @@ pub struct RuleEvaluation {
     pub(crate) hits: Vec<Hits>,
     pub(crate) matched: Vec<Matched>,
     /// The labels that the matching rules add.
-    pub(crate) marks: BTreeSet<Keyword>,
+    pub(crate) rule_labels: BTreeSet<Keyword>,
     /// The labels that are added only if the call is allowed.
-    pub(crate) reads: BTreeSet<Keyword>,
+    pub(crate) labels_if_allowed: BTreeSet<Keyword>,
     /// For rule P2, the modes of the guards that do not allow the tool's type.
     pub(crate) type_refused: BTreeSet<Mode>,
     /// For rule P2, the modes of the guards that do not allow the tool's operation.
@@ -173,56 +173,56 @@ pub struct RuleEvaluation {
 
 impl RuleEvaluation {
     /// Runs the second phase. The call's rule results must have been computed for this guard path.
-    pub fn of(
+    pub fn new(
         rows: &(impl Rows + ?Sized),
         path: &GuardPath,
         session: &Session,
         call: &PreExec,
         now: Timestamp,
     ) -> Result<Self, Fault> {
-        let mut weighed = Self::default();
+        let mut evaluation = Self::default();
         match call
             .rules
             .as_ref()
             .map(|facts| (&facts.matched, &facts.inspected))
         {
             Some((_, Some(inspected))) if path.reads_content() => {
-                weighed.noticed.labels = labels(rows, session, now)?;
-                weighed.weigh(path, call, inspected);
+                evaluation.findings.labels = labels(rows, session, now)?;
+                evaluation.evaluate_content(path, call, inspected);
             }
-            Some((matched, _)) if path.has_rules() => weighed.matched.clone_from(matched),
+            Some((matched, _)) if path.has_rules() => evaluation.matched.clone_from(matched),
             Some(_) | None => {}
         }
-        Ok(weighed)
+        Ok(evaluation)
     }
 
-    fn weigh(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
-        (self.inspectors, self.noticed.signals) = (inspected.version, inspected.signals);
+    fn evaluate_content(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
+        (self.inspectors, self.findings.signals) = (inspected.version, inspected.signals);
         let mut tool = Tool::default();
-        for (above, (_, guard)) in path.downwards().enumerate() {
+        for (above, (_, guard)) in path.top_down().enumerate() {
             let before = (tool.types.len(), tool.operations.len());
             tool.merge(guard.tools.as_ref(), &call.tool);
-            self.admit(guard, &tool);
+            self.check_tool_type(guard, &tool);
             if before != (tool.types.len(), tool.operations.len()) {
-                path.downwards()
+                path.top_down()
                     .take(above)
-                    .for_each(|(_, guard)| self.admit(guard, &tool));
+                    .for_each(|(_, guard)| self.check_tool_type(guard, &tool));
             }
         }
         for label in &tool.adds_labels {
-            self.noticed.labels.add(label);
+            self.findings.labels.add(label);
         }
         self.level = tool.level;
         for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
-            let hits = hits.filter_by_state(&guard.rules, &tool, &self.noticed.labels);
+            let hits = hits.filter_by_state(&guard.rules, &tool, &self.findings.labels);
             for rule in hits.matching_rules(&guard.rules) {
-                self.marks.extend(rule.labels.iter().flatten().cloned());
+                self.rule_labels.extend(rule.labels.iter().flatten().cloned());
                 self.points = self.points.saturating_add(rule.points.unwrap_or(0));
                 self.level = self.level.max(rule.level.unwrap_or(0));
             }
             // In observe mode, a call runs even if a rule could not be evaluated. Add that rule's
             // labels as a precaution.
-            self.reads.extend(
+            self.labels_if_allowed.extend(
                 hits.unevaluable_rules(&guard.rules)
                     .flat_map(|rule| rule.labels.iter().flatten().cloned()),
             );
@@ -232,10 +232,10 @@ impl RuleEvaluation {
             ));
             self.hits.push(hits);
         }
-        self.reads.append(&mut tool.adds_labels);
+        self.labels_if_allowed.append(&mut tool.adds_labels);
     }
 
-    fn admit(&mut self, guard: &Guard, tool: &Tool<'_>) {
+    fn check_tool_type(&mut self, guard: &Guard, tool: &Tool<'_>) {
         if guard
             .allowed_types
             .as_ref()
@@ -249,15 +249,15 @@ impl RuleEvaluation {
     }
 
     /// Returns the signals and labels that the deciding policy rule tested, if there are any.
-    pub(crate) fn because(&self, path: &GuardPath, reason: &Reason) -> Option<Findings> {
+    pub(crate) fn tested_findings(&self, path: &GuardPath, reason: &Reason) -> Option<Findings> {
         let Reason::Policy(id) = reason else { return None };
         let guards = path.guards().iter().zip(&self.hits);
         let rule = guards
             .flat_map(|((_, guard), hits)| hits.matching_rules(&guard.rules))
             .find(|rule| rule.id.as_str() == id)?;
-        let counted = |label: &Keyword| (label.clone(), self.noticed.labels.count(label));
+        let counted = |label: &Keyword| (label.clone(), self.findings.labels.count(label));
         Findings {
-            signals: rule.matching_signals(self.noticed.signals),
+            signals: rule.matching_signals(self.findings.signals),
             labels: Labels(rule.required_labels().map(counted).collect()),
         }
         .if_any()

@@ -27,8 +27,8 @@ pub struct GuardPath {
 
 impl GuardPath {
     /// Loads the current guard path of a session.
-    pub fn of(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
-        let path = Self::under(
+    pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
+        let path = Self::for_agent(
             rows,
             &session.organization,
             &session.agent,
@@ -46,7 +46,7 @@ impl GuardPath {
 
     /// Loads the guard path for an agent. It consists of the agent's assigned guard with its
     /// ancestors, the guard `named` with its ancestors, and the ceiling.
-    pub fn under(
+    pub fn for_agent(
         rows: &(impl Rows + ?Sized),
         organization: &OrganizationId,
         agent: &AgentId,
@@ -73,7 +73,7 @@ impl GuardPath {
                 .filter(|guard| !enforcing || guard.mode == Mode::Enforce);
             let mut sum = counted.next().cloned().unwrap_or_else(Guard::unlimited);
             counted.for_each(|guard| sum.tighten(guard));
-            ceiling.iter().for_each(|ceiling| sum.stay_below(ceiling));
+            ceiling.iter().for_each(|ceiling| sum.apply_ceiling(ceiling));
             (sum.budget, sum.budget_scope) = (budget, scope);
             sum.into()
         };
@@ -84,7 +84,7 @@ impl GuardPath {
         Ok(Self {
             effective,
             enforced,
-            digest: digest_of(&guards),
+            digest: combined_digest(&guards),
             guards,
         })
     }
@@ -124,7 +124,7 @@ impl GuardPath {
     }
 
     /// Iterates over the guards from the ceiling down, with their indexes in `guards`.
-    pub(crate) fn downwards(&self) -> impl Iterator<Item = (usize, &Guard)> {
+    pub(crate) fn top_down(&self) -> impl Iterator<Item = (usize, &Guard)> {
         let below = self.guards.len() - usize::from(self.ceiling().is_some());
         let all = self.guards.iter().map(|(_, guard)| &**guard).enumerate();
         all.clone().skip(below).chain(all.take(below))
@@ -146,7 +146,7 @@ impl GuardPath {
         let listed = || {
             self.guards
                 .iter()
-                .filter_map(|(_, guard)| guard.prices.of_tool(tool))
+                .filter_map(|(_, guard)| guard.prices.tool_cost(tool))
                 .max()
         };
         named.or_else(listed).unwrap_or(self.effective.default_cost)
@@ -167,14 +167,14 @@ impl GuardPath {
         id: &AccountId,
     ) -> Result<Option<Account>, Fault> {
         let account = rows.account(id)?;
-        let has_slices = account.as_ref().is_some_and(|account| account.allocated.is_some());
-        if let Some(of) = id.organization().filter(|_| has_slices) {
+        let has_allocations = account.as_ref().is_some_and(|account| account.allocated.is_some());
+        if let Some(organization) = id.organization().filter(|_| has_allocations) {
             for (guard, _) in self.named().rev() {
-                let below = rows.account(&AccountId::Guard(of.clone(), guard.clone()))?;
+                let below = rows.account(&AccountId::Guard(organization.clone(), guard.clone()))?;
                 if below
                     .iter()
                     .flat_map(|below| &below.allocation)
-                    .any(|allocation| allocation.of == *id)
+                    .any(|allocation| allocation.source == *id)
                 {
                     return Ok(below);
                 }
@@ -184,7 +184,7 @@ impl GuardPath {
     }
 
     /// Returns whether the named guard is on the path.
-    pub fn has(&self, id: &str) -> bool {
+    pub fn contains(&self, id: &str) -> bool {
         self.named().any(|(named, _)| named.as_str() == id)
     }
 
@@ -204,7 +204,7 @@ impl GuardPath {
     }
 }
 
-fn digest_of(guards: &[(GuardScope, SharedGuard)]) -> Digest {
+fn combined_digest(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     match guards {
         [(_, only)] => only.digest(),
         many => Digest::sha256_all(many.iter().map(|(_, guard)| guard.digest())),

@@ -23,19 +23,19 @@ impl Check<'_> {
         for (_, account) in accounts(self.rows) {
             let Some(allocation) = &account.allocation else { continue };
             for sums in [&mut allocated, &mut self.held] {
-                let sum = sums.entry(allocation.of.clone()).or_default();
-                *sum = sum.saturating_add(account.held_above());
+                let sum = sums.entry(allocation.source.clone()).or_default();
+                *sum = sum.saturating_add(account.held_on_source());
             }
         }
         for (id, account) in accounts(self.rows) {
             let sum = allocated.remove(id);
-            self.fail(sum == account.allocated, || {
+            self.require(sum == account.allocated, || {
                 format!(
                     "account {id}: allocated is {:?}, but its allocations sum to {sum:?}",
                     account.allocated
                 )
             });
-            self.fail(sum.is_none() || account.allocation.is_none(), || {
+            self.require(sum.is_none() || account.allocation.is_none(), || {
                 format!("allocation {id} has nested allocations")
             });
         }
@@ -47,31 +47,31 @@ impl Check<'_> {
         let mut held = BTreeMap::<_, i128>::new();
         for row in self.rows.values() {
             let Row::Hold(hold) = row else { continue };
-            for draw in hold
+            for charge in hold
                 .metered
                 .iter()
-                .flat_map(|it| &it.draws)
-                .flat_map(|(_, draws)| draws)
+                .flat_map(|metered| &metered.charges)
+                .flat_map(|(_, charges)| charges)
             {
-                *held.entry((draw.meter, draw.start)).or_default() += i128::from(draw.open);
+                *held.entry((charge.meter, charge.start)).or_default() += i128::from(charge.open);
             }
         }
         for (id, account) in accounts(self.rows) {
             for state in account.meters() {
-                let (name, figures) = (&state.meter.name, &state.figures);
-                let sum = held.remove(&(state.id, figures.start)).unwrap_or(0);
-                self.fail(sum == figures.held.into(), || {
+                let (name, usage) = (&state.meter.name, &state.usage);
+                let sum = held.remove(&(state.id, usage.start)).unwrap_or(0);
+                self.require(sum == usage.held.into(), || {
                     format!(
                         "meter {id}#{name}: held {} but its holds sum to {sum}",
-                        figures.held
+                        usage.held
                     )
                 });
-                let end = figures.end(&state.meter).filter(|_| figures.is_used);
-                let is_armed = end.is_none_or(|end| {
+                let end = usage.end(&state.meter).filter(|_| usage.is_used);
+                let has_timer = end.is_none_or(|end| {
                     self.rows
-                        .contains_key(&Key::Due(end, Timer::PeriodEnd(id.clone())))
+                        .contains_key(&Key::Timer(end, Timer::PeriodEnd(id.clone())))
                 });
-                self.fail(is_armed, || {
+                self.require(has_timer, || {
                     format!("meter {id}#{name} has no timer for the end of its period")
                 });
             }

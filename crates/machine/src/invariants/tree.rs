@@ -13,10 +13,10 @@ use crate::scope::{AccountId, GuardScope, Scope};
 impl Check<'_> {
     /// Checks that a guard has a version, and that its parents exist and lead to a root.
     pub(super) fn guard(&mut self, scope: &GuardScope, guard: &Guard) {
-        self.fail(guard.version > 0, || format!("guard {scope} has no version"));
+        self.require(guard.version > 0, || format!("guard {scope} has no version"));
         let organization = match scope {
             GuardScope::Ceiling | GuardScope::Default => {
-                return self.fail(guard.parent.is_none(), || format!("guard {scope} has a parent"));
+                return self.require(guard.parent.is_none(), || format!("guard {scope} has a parent"));
             }
             GuardScope::Organization(organization)
             | GuardScope::Agent(organization, _)
@@ -27,17 +27,17 @@ impl Check<'_> {
         while let Some(parent) = above {
             let key = Key::Guard(GuardScope::Named(organization.clone(), parent.clone()));
             let Some(Row::SharedGuard(found)) = self.rows.get(&key) else {
-                return self.fail(false, || {
+                return self.require(false, || {
                     format!("guard {scope}: its parent {parent} does not exist")
                 });
             };
             if !seen.insert(parent) {
-                return self.fail(false, || format!("guard {scope} is its own ancestor"));
+                return self.require(false, || format!("guard {scope} is its own ancestor"));
             }
             above = found.parent.as_ref();
         }
         let depth = seen.len();
-        self.fail(depth <= GUARD_DEPTH_MAX, || {
+        self.require(depth <= GUARD_DEPTH_MAX, || {
             format!("guard {scope} is too deep: {depth} levels")
         });
     }
@@ -46,78 +46,78 @@ impl Check<'_> {
     /// session outwards.
     pub(super) fn path(&mut self, id: &SessionId, number: u64, hold: &Hold) {
         let Some(session) = self.find_session(id) else {
-            return self.fail(false, || format!("hold {id}/{number} has no session"));
+            return self.require(false, || format!("hold {id}/{number} has no session"));
         };
         let (organization, agent) = (session.organization.clone(), session.agent.clone());
-        let mut places = Vec::new();
+        let mut levels = Vec::new();
         for account in &hold.accounts {
-            let place = match account {
-                AccountId::Session(of) => (of == id).then_some(0),
-                AccountId::Guard(of, _) => (*of == organization).then_some(1),
-                AccountId::Agent(of, who) => (*of == organization && *who == agent).then_some(2),
-                AccountId::Organization(of) => (*of == organization).then_some(3),
+            let level = match account {
+                AccountId::Session(owner) => (owner == id).then_some(0),
+                AccountId::Guard(owner, _) => (*owner == organization).then_some(1),
+                AccountId::Agent(owner, agent_id) => (*owner == organization && *agent_id == agent).then_some(2),
+                AccountId::Organization(owner) => (*owner == organization).then_some(3),
             };
-            self.fail(place.is_some(), || {
+            self.require(level.is_some(), || {
                 format!("hold {id}/{number} was taken from the unrelated account {account}")
             });
-            places.extend(place);
+            levels.extend(level);
         }
         let distinct: BTreeSet<_> = hold.accounts.iter().collect();
         let once = distinct.len() == hold.accounts.len();
-        self.fail(once && places.is_sorted(), || {
+        self.require(once && levels.is_sorted(), || {
             format!("hold {id}/{number} has duplicate or unordered accounts: {:?}", hold.accounts)
         });
     }
 
     /// Adds a session to the recomputed scope states, and checks that its guard exists.
     pub(super) fn count(&mut self, session: &Session) {
-        for place in session.tallies() {
-            let tally = self.tallies.entry(place).or_default();
+        for level in session.scopes() {
+            let state = self.scope_states.entry(level).or_default();
             if session.ended_at.is_none() {
-                tally.open = tally.open.saturating_add(1);
+                state.open = state.open.saturating_add(1);
             }
             if session.trip.is_some() {
-                tally.tripped = tally.tripped.saturating_add(1);
+                state.tripped = state.tripped.saturating_add(1);
             }
         }
         let above = branch(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
         for guard in above.iter().filter_map(|(scope, _)| scope.named()) {
             let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
-            let tally = self.tallies.entry(agent).or_default();
-            tally.enter(guard);
+            let state = self.scope_states.entry(agent).or_default();
+            state.enter(guard);
             if session.ended_at.is_some() {
-                tally.leave(guard, Timestamp::ZERO);
+                state.leave(guard, Timestamp::ZERO);
             }
         }
         if let Some(guard) = &session.guard {
             let named = GuardScope::Named(session.organization.clone(), guard.clone());
-            let there = self.rows.contains_key(&Key::Guard(named));
-            self.fail(there, || format!("guard {guard} has a session, but does not exist"));
+            let exists = self.rows.contains_key(&Key::Guard(named));
+            self.require(exists, || format!("guard {guard} has a session, but does not exist"));
         }
     }
 
     /// Checks that the stored scope states equal the recomputed ones.
-    pub(super) fn tallies(&mut self) {
+    pub(super) fn scope_states(&mut self) {
         for (key, row) in self.rows {
-            let (Key::Tally(of), Row::ScopeState(kept)) = (key, row) else {
+            let (Key::ScopeState(owner), Row::ScopeState(stored)) = (key, row) else {
                 continue;
             };
-            let counted = self.tallies.remove(of).unwrap_or_default();
-            let counts = |tally: &ScopeState| (tally.open, tally.tripped);
-            let stays = |tally: &ScopeState| -> BTreeMap<GuardId, (u32, u32)> {
-                let stays = tally.guards.iter().flatten();
-                stays
-                    .map(|(guard, stay)| (guard.clone(), (stay.kept, stay.open)))
+            let counted = self.scope_states.remove(owner).unwrap_or_default();
+            let counts = |state: &ScopeState| (state.open, state.tripped);
+            let memberships = |state: &ScopeState| -> BTreeMap<GuardId, (u32, u32)> {
+                let memberships = state.guards.iter().flatten();
+                memberships
+                    .map(|(guard, membership)| (guard.clone(), (membership.stored, membership.open)))
                     .collect()
             };
-            let agree = counts(&counted) == counts(kept) && stays(&counted) == stays(kept);
-            self.fail(agree, || {
-                format!("the state of {of} is {kept:?}, but its sessions add up to {counted:?}")
+            let agree = counts(&counted) == counts(stored) && memberships(&counted) == memberships(stored);
+            self.require(agree, || {
+                format!("the state of {owner} is {stored:?}, but its sessions add up to {counted:?}")
             });
         }
-        for (of, counted) in std::mem::take(&mut self.tallies) {
-            self.fail(counted.open == 0 && counted.tripped == 0, || {
-                format!("the state of {of} is missing, but its sessions add up to {counted:?}")
+        for (owner, counted) in std::mem::take(&mut self.scope_states) {
+            self.require(counted.open == 0 && counted.tripped == 0, || {
+                format!("the state of {owner} is missing, but its sessions add up to {counted:?}")
             });
         }
     }
@@ -125,34 +125,34 @@ impl Check<'_> {
     /// Checks that label sets are bounded and have positive counts, and that an agent's retained
     /// labels have expiry times and exactly one timer.
     pub(super) fn labels(&mut self) {
-        let is_sound =
+        let is_valid =
             |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
-        let (mut armed, mut holding) = (Vec::new(), Vec::new());
+        let (mut scheduled, mut holding) = (Vec::new(), Vec::new());
         for (key, row) in self.rows {
-            let holds = match (key, row) {
-                (Key::Due(_, Timer::LabelsExpiry(of, agent)), _) => {
-                    armed.push(AccountId::Agent(of.clone(), agent.clone()));
+            let valid = match (key, row) {
+                (Key::Timer(_, Timer::LabelsExpiry(owner, agent)), _) => {
+                    scheduled.push(AccountId::Agent(owner.clone(), agent.clone()));
                     true
                 }
                 (
-                    Key::Tally(of),
+                    Key::ScopeState(owner),
                     Row::ScopeState(ScopeState {
                         labels: Some(held), ..
                     }),
                 ) => {
-                    holding.push(of.clone());
-                    is_sound(&held.labels) && held.labels.0.keys().eq(held.until.keys())
+                    holding.push(owner.clone());
+                    is_valid(&held.labels) && held.labels.0.keys().eq(held.until.keys())
                 }
                 (_, Row::Session(session)) => {
-                    session.labels.iter().all(|own| is_sound(own) && !own.is_empty())
+                    session.labels.iter().all(|own| is_valid(own) && !own.is_empty())
                 }
                 _ => true,
             };
-            self.fail(holds, || format!("the labels of {key:?} are inconsistent"));
+            self.require(valid, || format!("the labels of {key:?} are inconsistent"));
         }
-        armed.sort();
-        self.fail(armed == holding, || {
-            format!("labels are retained on {holding:?}, but timers exist for {armed:?}")
+        scheduled.sort();
+        self.require(scheduled == holding, || {
+            format!("labels are retained on {holding:?}, but timers exist for {scheduled:?}")
         });
     }
 
@@ -160,22 +160,22 @@ impl Check<'_> {
     /// pending release.
     pub(super) fn halt(&mut self, scope: &Scope, halt: &Halt) {
         if let Scope::Session(id) = scope {
-            self.of_a_session(&Key::Halt(scope.clone()), id);
+            self.session_exists(&Key::Halt(scope.clone()), id);
         }
-        let by_itself = halt.engaged && halt.mode == HaltMode::Drain;
-        self.fail(by_itself || halt.until.is_none(), || {
+        let is_drain = halt.engaged && halt.mode == HaltMode::Drain;
+        self.require(is_drain || halt.until.is_none(), || {
             format!("the {:?} of {scope} has an expiry time, but is not an engaged drain", halt.mode)
         });
         if let Some(until) = halt.until {
-            let armed = self
+            let scheduled = self
                 .rows
-                .contains_key(&Key::Due(until, Timer::DrainEnd(scope.clone())));
-            self.fail(armed, || format!("the drain of {scope} has no timer"));
+                .contains_key(&Key::Timer(until, Timer::DrainEnd(scope.clone())));
+            self.require(scheduled, || format!("the drain of {scope} has no timer"));
         }
-        self.fail(halt.engaged || halt.release_requested.is_none(), || {
+        self.require(halt.engaged || halt.release_requested.is_none(), || {
             format!("{scope} is released, but has a pending release")
         });
-        self.fail(halt.epoch <= self.halt_epoch(), || {
+        self.require(halt.epoch <= self.halt_epoch(), || {
             format!("{scope} has the future halt epoch {}", halt.epoch)
         });
     }
@@ -193,7 +193,7 @@ impl Check<'_> {
             Some(Row::Halt(halt)) => halt.until,
             _ => None,
         };
-        self.fail(until == Some(at), || {
+        self.require(until == Some(at), || {
             format!("the drain of {scope} has a timer at {at}, but expires at {until:?}")
         });
     }
@@ -202,9 +202,9 @@ impl Check<'_> {
     pub(super) fn approval_timer(&mut self, at: Timestamp, id: &ApprovalId) {
         let expires_at = self
             .find_approval(id)
-            .filter(|approval| !approval.status.is_over())
+            .filter(|approval| !approval.status.is_final())
             .map(|approval| approval.expires_at);
-        self.fail(expires_at == Some(at), || {
+        self.require(expires_at == Some(at), || {
             format!("approval {id} has a timer at {at}, but expires at {expires_at:?}")
         });
     }
@@ -214,7 +214,7 @@ impl Check<'_> {
         let own = self
             .find_approval(id)
             .is_some_and(|approval| approval.organization == *organization);
-        self.fail(own, || {
+        self.require(own, || {
             format!("the index of {organization} lists approval {id}, which does not exist there")
         });
     }

@@ -9,29 +9,29 @@ use crate::refusal::{AccessError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::version;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, activate: &ActivateVersion) -> ApplyResult {
-    turn.reaches(&activate.by, None, || AccessError::Cluster)?;
-    let (active, version) = (turn.cluster.version, activate.version);
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, activate: &ActivateVersion) -> ApplyResult {
+    ctx.check_access(&activate.by, None, || AccessError::Cluster)?;
+    let (active, version) = (ctx.cluster.version, activate.version);
     if version != active.saturating_add(1) {
         return Err(PreconditionError::VersionNotNext { active, requested: version }.into());
     }
     // A member that joined after the versions were collected may not support this one.
-    if activate.members != turn.members() {
-        let (members, confirmed) = (turn.members().to_vec(), activate.members.clone());
+    if activate.members != ctx.members() {
+        let (members, confirmed) = (ctx.members().to_vec(), activate.members.clone());
         return Err(PreconditionError::MembersChanged { members, confirmed }.into());
     }
     // If this binary lacks the version, it must stop. A refusal would make it diverge from the
     // replicas that support the version.
     version::check(version)?;
-    turn.cluster.version = version;
-    let sequence = turn.record(Entry {
+    ctx.cluster.version = version;
+    let sequence = ctx.record(Entry {
         operator_id: activate.by.name.clone(),
         detail: Detail::Activated {
             version,
             members: activate.members.clone(),
         }
         .to_string(),
-        ..turn.entry(Kind::VersionActivated)
+        ..ctx.entry(Kind::VersionActivated)
     });
-    Ok(Reply::Done(turn.place(sequence)))
+    Ok(Reply::Done(ctx.position(sequence)))
 }

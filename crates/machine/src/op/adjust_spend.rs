@@ -8,11 +8,11 @@ use crate::command::AdjustSpend;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{InvalidError, NotFoundError};
 use crate::row::Account;
-use crate::step::accounts::{Order, order};
+use crate::step::accounts::{AccountCommand, account_command};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, adjust: &AdjustSpend) -> ApplyResult {
-    let order = order!(adjust, Kind::Adjustment);
-    order.carry_out(turn, |account| {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, adjust: &AdjustSpend) -> ApplyResult {
+    let command = account_command!(adjust, Kind::Adjustment);
+    command.update(ctx, |account| {
         let Some(account) = account else {
             return Err(NotFoundError::Account(adjust.account.clone()).into());
         };

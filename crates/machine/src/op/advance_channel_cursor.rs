@@ -4,13 +4,13 @@
 use crate::command::AdvanceChannelCursor;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
-use crate::row::{Channel, Record};
+use crate::row::{ChannelCursor, Record};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, told: &AdvanceChannelCursor) -> ApplyResult {
-    let before = turn.find::<Channel>(&told.channel)?;
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, advance: &AdvanceChannelCursor) -> ApplyResult {
+    let before = ctx.find::<ChannelCursor>(&advance.channel)?;
     // A command from a former leader may arrive late, and must not move the cursor back.
-    if before.is_none_or(|before| before.told_to < told.to) {
-        turn.save(Record::new(told.channel.clone(), Channel { told_to: told.to }));
+    if before.is_none_or(|before| before.delivered_to < advance.to) {
+        ctx.save(Record::new(advance.channel.clone(), ChannelCursor { delivered_to: advance.to }));
     }
-    Ok(Reply::Done(turn.place(0)))
+    Ok(Reply::Done(ctx.position(0)))
 }

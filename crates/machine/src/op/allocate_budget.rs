@@ -12,17 +12,17 @@ use crate::row::account::Allocation;
 use crate::row::reply::Reply;
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
-use crate::step::accounts::{Order, bears, fits, left, order};
+use crate::step::accounts::{AccountCommand, covers, fits, left, account_command};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &AllocateBudget) -> ApplyResult {
-    let order = order!(it, Kind::Allocation);
-    order.once(turn, |turn, entry| {
-        let (id, amount) = (below(turn, it)?, it.amount);
-        let mut source = order.find(turn)?;
-        let mut allocation = turn
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult {
+    let command = account_command!(allocate, Kind::Allocation);
+    command.run_once(ctx, |ctx, entry| {
+        let (id, amount) = (target_account(ctx, allocate)?, allocate.amount);
+        let mut source = command.find(ctx)?;
+        let mut allocation = ctx
             .rows
             .account(&id)?
-            .unwrap_or(Account::opened(Limit::Suspended));
+            .unwrap_or(Account::new(Limit::Suspended));
         if amount <= NanoUsd::ZERO {
             return Err(InvalidError::NotPositive("the allocation".to_owned()).into());
         }
@@ -32,12 +32,12 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &AllocateBudget) -> ApplyRe
         if allocation.allocation.is_some() || allocation.spent != NanoUsd::ZERO || allocation.held != NanoUsd::ZERO {
             return Err(PreconditionError::AllocationTargetInUse(id).into());
         }
-        if !bears(&source, amount) || !fits(&source, amount) {
+        if !covers(&source, amount) || !fits(&source, amount) {
             return Err(PreconditionError::InsufficientBudget(source.id, amount).into());
         }
         let budget_before = left(&source);
         source.add_allocated(amount);
-        let sequence = turn.record(Entry {
+        let sequence = ctx.record(Entry {
             budget_before,
             budget_after: left(&source),
             detail: format!("{id} allocated {amount} from {}", source.id),
@@ -45,31 +45,31 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &AllocateBudget) -> ApplyRe
         });
         allocation.limit = Limit::Amount(amount);
         allocation.allocation = Some(Box::new(Allocation {
-            of: source.id.clone(),
-            id: turn.cluster.lasting(sequence),
-            by_provider: it.by.organization.is_none(),
+            source: source.id.clone(),
+            id: ctx.cluster.unique_id(sequence),
+            by_cluster_operator: allocate.by.organization.is_none(),
         }));
-        turn.save(source.clone());
-        turn.save(Record::new(id, allocation.clone()));
-        Ok(Reply::Allocated(source.row, allocation, turn.place(sequence)))
+        ctx.save(source.clone());
+        ctx.save(Record::new(id, allocation.clone()));
+        Ok(Reply::Allocated(source.row, allocation, ctx.position(sequence)))
     })
 }
 
 /// Returns the ID of the guard's account, after checking that the source is on the path of every
 /// call that charges it.
-fn below(turn: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult<AccountId> {
+fn target_account(ctx: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult<AccountId> {
     let not_above = || InvalidError::SourceNotAncestor(allocate.account.clone(), allocate.guard.clone());
-    let (AccountId::Organization(of) | AccountId::Guard(of, _)) = &allocate.account else {
+    let (AccountId::Organization(organization) | AccountId::Guard(organization, _)) = &allocate.account else {
         return Err(not_above().into());
     };
-    let scope = GuardScope::Named(of.clone(), allocate.guard.clone());
-    let guard = turn.rows.guard(&scope)?;
+    let scope = GuardScope::Named(organization.clone(), allocate.guard.clone());
+    let guard = ctx.rows.guard(&scope)?;
     let guard = guard.ok_or(NotFoundError::Guard(scope))?;
-    let above = branch(&*turn.rows, of, guard.parent.as_ref())?;
+    let above = branch(&*ctx.rows, organization, guard.parent.as_ref())?;
     match &allocate.account {
         AccountId::Guard(_, source) if above.iter().all(|(scope, _)| scope.named() != Some(source)) => {
             Err(not_above().into())
         }
-        _ => Ok(AccountId::Guard(of.clone(), allocate.guard.clone())),
+        _ => Ok(AccountId::Guard(organization.clone(), allocate.guard.clone())),
     }
 }

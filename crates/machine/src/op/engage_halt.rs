@@ -9,19 +9,19 @@ use crate::event::Event;
 use crate::refusal::{InvalidError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};
 use crate::row::{Halt, Read as _, Record, Requester, Timer};
-use crate::step::halts::{self, ChangeReason, change, disarm};
+use crate::step::halts::{self, ChangeReason, change, cancel_timer};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult {
-    let organization = halts::reach(turn, &engage.by, &engage.scope)?;
-    let reply = turn.idempotent(Requester::identity(&engage.by), &engage.request, |turn| {
-        let organization = organization.map_or(String::new(), |of| of.as_str().to_owned());
-        carry_out(turn, engage, organization)
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult {
+    let organization = halts::check_access(ctx, &engage.by, &engage.scope)?;
+    let reply = ctx.idempotent(Requester::identity(&engage.by), &engage.request, |ctx| {
+        let organization = organization.map_or(String::new(), |id| id.as_str().to_owned());
+        execute(ctx, engage, organization)
     })?;
     let Reply::Halt(reply) = reply else {
         return Ok(reply);
     };
     // A retry must not report success if the halt has been released in the meantime.
-    match turn.rows.halt(&engage.scope)?.filter(|halt| halt.engaged) {
+    match ctx.rows.halt(&engage.scope)?.filter(|halt| halt.engaged) {
         Some(halt) => Ok(Reply::Halt(HaltReply {
             halt: Some(Box::new(halt)),
             ..reply
@@ -30,30 +30,30 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult
     }
 }
 
-fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String) -> ApplyResult {
+fn execute(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String) -> ApplyResult {
     if engage.ttl.is_some() && engage.mode != HaltMode::Drain {
         return Err(InvalidError::TtlWithoutDrain.into());
     }
-    let mut halt = match turn.find::<Halt>(&engage.scope)? {
-        Some(halt) if halt.engaged => stronger(turn, engage, halt),
-        released => first(turn, engage, released),
+    let mut halt = match ctx.find::<Halt>(&engage.scope)? {
+        Some(halt) if halt.engaged => merge_into(ctx, engage, halt),
+        released => new_halt(ctx, engage, released),
     };
     halt.drains |= engage.mode == HaltMode::Drain;
     if engage.by.organization.is_none() {
-        halt.provider.get_or_insert_with(|| engage.by.name.clone());
+        halt.cluster_operator.get_or_insert_with(|| engage.by.name.clone());
     }
     // Engaging the halt again cancels a pending two-person release.
     halt.release_requested = None;
     if let Some(until) = halt.until {
-        turn.schedule(until, Timer::DrainEnd(engage.scope.clone()));
+        ctx.schedule(until, Timer::DrainEnd(engage.scope.clone()));
     }
-    let word = ChangeReason {
+    let change_reason = ChangeReason {
         reason: &engage.reason,
         incident_id: &engage.incident_id,
         by: &engage.by.name,
     };
-    change(turn, &mut halt, word);
-    let sequence = turn.record(Entry {
+    change(ctx, &mut halt, change_reason);
+    let sequence = ctx.record(Entry {
         organization_id: organization,
         detail: Detail::Engaged {
             scope: engage.scope.to_string(),
@@ -63,9 +63,9 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
             incident_id: engage.incident_id.clone(),
         }
         .to_string(),
-        ..turn.order(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
+        ..ctx.admin_entry(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
     });
-    turn.emit(Event::Engaged {
+    ctx.emit(Event::Engaged {
         scope: engage.scope.clone(),
         mode: halt.mode,
         epoch: halt.epoch,
@@ -73,41 +73,41 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
     let reply = HaltReply {
         reason: halt.reason.clone(),
         engaged: true,
-        place: turn.place(sequence),
+        position: ctx.position(sequence),
         mode: halt.mode,
         needs_second_approver: false,
         halt: None,
     };
-    turn.save(halt);
+    ctx.save(halt);
     Ok(Reply::Halt(reply))
 }
 
 /// Creates the row for a scope that is not halted, retaining the history of earlier halts. This
 /// engagement's reason remains the halt's reason; later ones only enter the history.
-fn first(turn: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
+fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
     let earlier = released.map(|halt| halt.row);
     let halt = Halt {
         engaged: true,
         reason: engage.reason.clone(),
         incident_id: engage.incident_id.clone(),
         by: engage.by.name.clone(),
-        at: turn.now(),
-        epoch: turn.cluster.halt_epoch,
+        at: ctx.now(),
+        epoch: ctx.cluster.halt_epoch,
         drains: earlier.as_ref().is_some_and(|halt| halt.drains),
         history: earlier.map(|halt| halt.history).unwrap_or_default(),
         mode: engage.mode,
-        until: engage.ttl.map(|ttl| turn.now().plus(ttl)),
+        until: engage.ttl.map(|ttl| ctx.now().plus(ttl)),
         two_person: engage.two_person,
         release_requested: None,
-        provider: None,
+        cluster_operator: None,
     };
     Record::new(engage.scope.clone(), halt)
 }
 
 /// Merges an engagement into an existing halt. The stricter mode and the later expiry win.
-fn stronger(turn: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
-    disarm(turn, &halt);
-    let until = engage.ttl.map(|ttl| turn.now().plus(ttl));
+fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
+    cancel_timer(ctx, &halt);
+    let until = engage.ttl.map(|ttl| ctx.now().plus(ttl));
     let was = (halt.mode, halt.until);
     halt.mode = halt.mode.max(engage.mode);
     halt.until = match (was, until) {

@@ -7,11 +7,11 @@ use crate::command::GrantBudget;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::Account;
-use crate::step::accounts::{Order, order};
+use crate::step::accounts::{AccountCommand, account_command};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, grant: &GrantBudget) -> ApplyResult {
-    let order = order!(grant, Kind::BudgetGranted);
-    order.carry_out(turn, |account| {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, grant: &GrantBudget) -> ApplyResult {
+    let command = account_command!(grant, Kind::BudgetGranted);
+    command.update(ctx, |account| {
         if grant.amount <= NanoUsd::ZERO {
             return Err(InvalidError::NotPositive("the grant".to_owned()).into());
         }

@@ -9,8 +9,8 @@ use crate::row::reply::Reply;
 use crate::row::{Chain, Cluster, Record, SharedGuard};
 use crate::scope::GuardScope;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
-    if turn.begun {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
+    if ctx.initialized {
         return Err(Refusal::AlreadyInitialized.into());
     }
     init.default_guard.check()?;
@@ -20,31 +20,31 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     let authorities = init.authorities.as_ref();
     if let Some(first) = authorities {
         first.check_form().map_err(|error| InvalidError::TrustStore(error.to_string()))?;
-        turn.save(Record::new((), first.clone()));
+        ctx.save(Record::new((), first.clone()));
     }
-    turn.begun = true;
-    turn.cluster = Cluster {
+    ctx.initialized = true;
+    ctx.cluster = Cluster {
         chain_id: init.chain_id.clone(),
-        now: turn.now(),
+        now: ctx.now(),
         halt_epoch: 0,
         allow_unbudgeted_organizations: init.allow_unbudgeted_organizations,
-        version: turn.version(),
-        led: turn.cluster.led,
+        version: ctx.version(),
+        leader_term: ctx.cluster.leader_term,
         revoked: None,
-        cut_off_at: None,
+        node_revoked_at: None,
         unrecorded_from: None,
         entries_before: None,
     };
-    turn.chain = Chain::empty(&init.chain_id);
+    ctx.chain = Chain::empty(&init.chain_id);
     let mut guard = init.default_guard.clone();
     guard.version = 1;
-    let sequence = turn.record(Entry {
+    let sequence = ctx.record(Entry {
         operator_id: init.by.name.clone(),
         policy_digest: guard.digest().as_bytes().to_vec(),
         facts: Some(guard.body().into()),
         signed_command: authorities.map(|first| first.to_command().to_string()),
-        ..turn.entry(Kind::Genesis)
+        ..ctx.entry(Kind::Genesis)
     });
-    turn.save(Record::new(GuardScope::Default, SharedGuard::from(guard)));
-    Ok(Reply::Done(turn.place(sequence)))
+    ctx.save(Record::new(GuardScope::Default, SharedGuard::from(guard)));
+    Ok(Reply::Done(ctx.position(sequence)))
 }

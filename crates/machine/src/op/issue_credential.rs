@@ -8,12 +8,12 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
+    API_KEY_TTL_MIN, API_KEY_TTL_MAX, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
 };
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &IssueCredential) -> ApplyResult {
-    let holder = &order.holder;
-    turn.reaches(&order.by, holder.organization.as_ref(), || {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> ApplyResult {
+    let holder = &command.holder;
+    ctx.check_access(&command.by, holder.organization.as_ref(), || {
         AccessError::ApiKeys(holder.name.clone())
     })?;
     // The user signs only the holder's name, so the organization under which the key is listed and
@@ -26,46 +26,46 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &IssueCredential) -> App
     else {
         return Err(InvalidError::ApiKeyHolder.into());
     };
-    if !(CREDENTIAL_LEAST..=CREDENTIAL_MOST).contains(&order.valid_for) {
+    if !(API_KEY_TTL_MIN..=API_KEY_TTL_MAX).contains(&command.valid_for) {
         return Err(InvalidError::ApiKeyTtl.into());
     }
-    turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
-        issue(turn, order, organization)
+    ctx.idempotent(Requester::identity(&command.by), &command.request, |ctx| {
+        issue(ctx, command, organization)
     })
 }
 
-fn issue(turn: &mut ApplyContext<'_>, order: &IssueCredential, organization: OrganizationId) -> ApplyResult {
+fn issue(ctx: &mut ApplyContext<'_>, command: &IssueCredential, organization: OrganizationId) -> ApplyResult {
     let all = [CredentialId::below_all(), CredentialId::above_all()];
-    let [first, last] = all.map(|id| Key::CredentialOf(organization.clone(), id));
-    if turn.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
+    let [first, last] = all.map(|id| Key::CredentialIndex(organization.clone(), id));
+    if ctx.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
         return Err(PreconditionError::TooManyApiKeys(organization, CREDENTIALS_MAX).into());
     }
-    if turn.find::<Credential>(&order.id)?.is_some() {
-        return Err(ConflictError::ApiKeyExists(order.id.clone()).into());
+    if ctx.find::<Credential>(&command.id)?.is_some() {
+        return Err(ConflictError::ApiKeyExists(command.id.clone()).into());
     }
-    let expires_at = turn.now().plus(order.valid_for);
+    let expires_at = ctx.now().plus(command.valid_for);
     let credential = Credential {
         holder: Principal {
             signature: None,
-            ..order.holder.clone()
+            ..command.holder.clone()
         },
-        secret: order.secret,
-        issued_by: order.by.name.clone(),
-        issued_at: turn.now(),
+        secret: command.secret,
+        issued_by: command.by.name.clone(),
+        issued_at: ctx.now(),
         expires_at,
         console: None,
     };
-    turn.schedule(expires_at, Timer::CredentialExpiry(order.id.clone()));
-    turn.mark(Key::CredentialOf(organization.clone(), order.id.clone()));
-    turn.save(Record::new(order.id.clone(), credential));
-    let sequence = turn.record(Entry {
+    ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
+    ctx.put_key(Key::CredentialIndex(organization.clone(), command.id.clone()));
+    ctx.save(Record::new(command.id.clone(), credential));
+    let sequence = ctx.record(Entry {
         organization_id: organization.as_str().to_owned(),
-        detail: format!("{} for {} until {expires_at}", order.id, order.holder.name),
-        ..turn.order(Kind::CredentialIssued, &order.by, &order.request, "")
+        detail: format!("{} for {} until {expires_at}", command.id, command.holder.name),
+        ..ctx.admin_entry(Kind::CredentialIssued, &command.by, &command.request, "")
     });
     Ok(Reply::Issued(Issued {
-        id: order.id.clone(),
+        id: command.id.clone(),
         expires_at,
-        place: turn.place(sequence),
+        position: ctx.position(sequence),
     }))
 }

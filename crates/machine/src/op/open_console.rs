@@ -9,91 +9,91 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, Key, Record,
+    CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, Key, Record,
     Timer,
 };
-use crate::step::credential::{console_of, named, remove};
+use crate::step::credential::{console_sessions, organization_name, remove};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &OpenConsole) -> ApplyResult {
-    if let Some(there) = turn.find::<Credential>(&order.id)? {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyResult {
+    if let Some(existing) = ctx.find::<Credential>(&command.id)? {
         // A request for a link is retried with the same ID if its reply was lost.
         let is_same =
-            there.holder.name == order.by.name && there.console.as_ref().is_some_and(|it| it.is_link);
-        if !(is_same && order.by.credential.is_none()) {
+            existing.holder.name == command.by.name && existing.console.as_ref().is_some_and(|console| console.is_link);
+        if !(is_same && command.by.credential.is_none()) {
             return Err(ConflictError::ConsoleTokenExists.into());
         }
-        return Ok(issued(turn, order, there.expires_at, 0));
+        return Ok(issued(ctx, command, existing.expires_at, 0));
     }
-    let (console, lasts) = match &order.by.credential {
-        Some(link) => (open(turn, link)?, CONSOLE_IDLE),
-        None => (link(turn, order)?, CONSOLE_LINK),
+    let (console, ttl) = match &command.by.credential {
+        Some(link) => (open(ctx, link)?, CONSOLE_IDLE_TIMEOUT),
+        None => (link(ctx, command)?, CONSOLE_LINK_TTL),
     };
-    let expires_at = turn.now().plus(lasts).min(console.until);
+    let expires_at = ctx.now().plus(ttl).min(console.until);
     let sequence = match console.is_link {
         true => 0,
-        false => record(turn, order, console.until),
+        false => record(ctx, command, console.until),
     };
     let credential = Credential {
         holder: Principal {
             credential: None,
             signature: None,
-            ..order.by.clone()
+            ..command.by.clone()
         },
-        secret: order.secret,
-        issued_by: order.by.name.clone(),
-        issued_at: turn.now(),
+        secret: command.secret,
+        issued_by: command.by.name.clone(),
+        issued_at: ctx.now(),
         expires_at,
         console: Some(console),
     };
-    turn.schedule(expires_at, Timer::CredentialExpiry(order.id.clone()));
-    turn.mark(Key::ConsoleOf(order.by.name.clone(), order.id.clone()));
-    turn.save(Record::new(order.id.clone(), credential));
-    Ok(issued(turn, order, expires_at, sequence))
+    ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
+    ctx.put_key(Key::ConsoleIndex(command.by.name.clone(), command.id.clone()));
+    ctx.save(Record::new(command.id.clone(), credential));
+    Ok(issued(ctx, command, expires_at, sequence))
 }
 
-fn issued(turn: &ApplyContext<'_>, order: &OpenConsole, expires_at: Timestamp, sequence: u64) -> Reply {
+fn issued(ctx: &ApplyContext<'_>, command: &OpenConsole, expires_at: Timestamp, sequence: u64) -> Reply {
     Reply::Issued(Issued {
-        id: order.id.clone(),
+        id: command.id.clone(),
         expires_at,
-        place: turn.place(sequence),
+        position: ctx.position(sequence),
     })
 }
 
-fn link(turn: &ApplyContext<'_>, order: &OpenConsole) -> ApplyResult<ConsoleSession> {
-    let name = &order.by.name;
-    if console_of(turn, name)?.len() >= CONSOLE_SESSIONS_MAX {
+fn link(ctx: &ApplyContext<'_>, command: &OpenConsole) -> ApplyResult<ConsoleSession> {
+    let name = &command.by.name;
+    if console_sessions(ctx, name)?.len() >= CONSOLE_SESSIONS_MAX {
         return Err(PreconditionError::TooManyConsoleSessions(name.clone(), CONSOLE_SESSIONS_MAX).into());
     }
-    let longest = turn.now().plus(CONSOLE_MOST);
+    let longest = ctx.now().plus(CONSOLE_SESSION_TTL);
     Ok(ConsoleSession {
-        marks: order.marks.clone(),
-        until: order.until.map_or(longest, |until| until.min(longest)),
+        revocation_keys: command.revocation_keys.clone(),
+        until: command.until.map_or(longest, |until| until.min(longest)),
         is_link: true,
-        proof: turn.proof.clone(),
+        proof: ctx.proof.clone(),
     })
 }
 
 /// Exchanges a link for a session.
 ///
 /// INVARIANT: the same command deletes the link and creates the session, so a link works only once.
-fn open(turn: &mut ApplyContext<'_>, link: &CredentialId) -> ApplyResult<ConsoleSession> {
-    let found = turn.find::<Credential>(link)?;
+fn open(ctx: &mut ApplyContext<'_>, link: &CredentialId) -> ApplyResult<ConsoleSession> {
+    let found = ctx.find::<Credential>(link)?;
     let found = found.and_then(|link| Some((link.console.clone()?, link)));
     let (console, link) = found.ok_or(InvalidError::NotConsoleLink)?;
-    remove(turn, link);
+    remove(ctx, link);
     Ok(ConsoleSession {
         is_link: false,
-        proof: turn.proof.clone(),
+        proof: ctx.proof.clone(),
         ..console
     })
 }
 
-fn record(turn: &mut ApplyContext<'_>, order: &OpenConsole, until: Timestamp) -> u64 {
+fn record(ctx: &mut ApplyContext<'_>, command: &OpenConsole, until: Timestamp) -> u64 {
     let entry = Entry {
-        operator_id: order.by.name.clone(),
-        organization_id: named(order.by.organization.as_ref()),
-        detail: format!("{} until {until}", order.id),
-        ..turn.entry(Kind::ConsoleSignedIn)
+        operator_id: command.by.name.clone(),
+        organization_id: organization_name(command.by.organization.as_ref()),
+        detail: format!("{} until {until}", command.id),
+        ..ctx.entry(Kind::ConsoleSignedIn)
     };
-    turn.record(entry)
+    ctx.record(entry)
 }

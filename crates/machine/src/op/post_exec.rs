@@ -13,72 +13,72 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
 use crate::refusal::{ConflictError, InvalidError, PreconditionError};
-use crate::row::guard::OVERDRAFT;
+use crate::row::guard::DEFAULT_MAX_OVERDRAFT;
 use crate::row::reply::{Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::accounts::{self, Settle, own_available, settle};
-use crate::step::counters::{heard_from, note_outcome, trip_if_outgrown};
+use crate::step::counters::{record_activity, record_outcome, trip_if_over_limit};
 use crate::step::dedup::{call_of, close_call};
-use crate::step::hold_expiry::disarm;
+use crate::step::hold_expiry::cancel_timer;
 use crate::step::labels;
 use crate::step::meters;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
-    let session = turn.session_of_agent(&report.by, &report.session)?;
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
+    let session = ctx.session_for_agent(&report.by, &report.session)?;
     accounts::not_negative("actual_cost", report.actual)?;
     if report.partial && report.request.is_none() {
         return Err(InvalidError::PartialWithoutRequestId.into());
     }
     let by = Requester::Session(report.session.clone());
-    turn.idempotent(by, report.request.as_ref(), |turn| {
+    ctx.idempotent(by, report.request.as_ref(), |ctx| {
         let Some(named) = &report.call else {
-            return settle_call(turn, report, session);
+            return settle_call(ctx, report, session);
         };
-        let call = call_of(turn, &report.session, named)?;
+        let call = call_of(ctx, &report.session, named)?;
         let call = call.ok_or_else(|| PreconditionError::UnknownCallRequest(named.clone()))?;
         let numbered = PostExec {
             call_number: call.id.1,
             ..report.clone()
         };
-        settle_call(turn, &numbered, session)
+        settle_call(ctx, &numbered, session)
     })
 }
 
-fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Record<Session>) -> ApplyResult {
+fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Record<Session>) -> ApplyResult {
     let number = report.call_number;
     let id = (report.session.clone(), number);
-    let Some(call) = turn.find::<Call>(&id)? else {
+    let Some(call) = ctx.find::<Call>(&id)? else {
         return Err(PreconditionError::CallNotAllowed(number).into());
     };
-    let path = GuardPath::of(&*turn.rows, &session)?;
+    let path = GuardPath::for_session(&*ctx.rows, &session)?;
     let guard = path.effective();
-    let before = own_available(turn, &path, &session)?;
+    let before = own_available(ctx, &path, &session)?;
     let late = match call.phase {
         Phase::Allowed => None,
         Phase::Expired(charged) => Some(charged),
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             return Err(PreconditionError::CallNotAllowed(number).into());
         }
-        Phase::Settled { charged, .. } if is_said_again(report, call.phase) => {
-            return Ok(settled(turn, charged, before, 0).again());
+        Phase::Settled { charged, .. } if is_repeated_report(report, call.phase) => {
+            return Ok(settled(ctx, charged, before, 0).into_replayed());
         }
         Phase::Settled { charged, .. } => {
             return Err(ConflictError::AlreadySettled(number, charged).into());
         }
     };
-    may_be_partial(report, &call, late.is_some())?;
-    labels_are_known(report, &path)?;
+    check_partial(report, &call, late.is_some())?;
+    check_labels(report, &path)?;
 
-    let mut hold = turn.require::<Hold>(&id)?;
-    let by_time = late.unwrap_or(NanoUsd::ZERO);
-    let (charge, basis) = charge(report, &path, &hold, by_time);
-    let booked = charge.min(most(guard, &hold));
-    let used = book(turn, report, &mut hold, booked, by_time, basis)?;
-    let remaining = own_available(turn, &path, &session)?;
-    note(turn, report, &mut session, booked);
-    labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
-    trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
-    let uncharged = charge.saturating_sub(booked);
+    let mut hold = ctx.require::<Hold>(&id)?;
+    let charged_at_expiry = late.unwrap_or(NanoUsd::ZERO);
+    let (charge, basis) = charge(report, &path, &hold, charged_at_expiry);
+    let amount = charge.min(max_charge(guard, &hold));
+    let used = charge_accounts_and_meters(ctx, report, &mut hold, amount, charged_at_expiry, basis)?;
+    let remaining = own_available(ctx, &path, &session)?;
+    update_session(ctx, report, &mut session, amount);
+    labels::gain(ctx, &mut session, &path, report.labels.iter().flatten())?;
+    trip_if_over_limit(ctx, &mut session, path.tripping(), number)?;
+    let uncharged = charge.saturating_sub(amount);
     let detail = Detail::Settled {
         held: hold.amount,
         charged: hold.charged,
@@ -86,52 +86,52 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
         uncharged,
         overdraft: NanoUsd::ZERO.saturating_sub(remaining.unwrap_or(NanoUsd::ZERO)),
     };
-    let word = match (report.partial, late) {
+    let kind = match (report.partial, late) {
         (true, _) => "partial",
         (false, Some(_)) => "late",
         (false, None) => "settled",
     };
     let request = report.request.as_ref();
-    let sequence = turn.record(Entry {
+    let sequence = ctx.record(Entry {
         call_number: number,
         tool_name: call.tool.as_str().to_owned(),
         budget_before: before.unwrap_or(NanoUsd::ZERO),
         budget_after: remaining.unwrap_or(NanoUsd::ZERO),
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
-        reason: word.to_owned(),
+        reason: kind.to_owned(),
         detail: detail.to_string(),
         facts: Some(used.bytes()),
-        ..turn.entry_of(Kind::Settlement, &session)
+        ..ctx.session_entry(Kind::Settlement, &session)
     });
-    turn.emit(Event::Settled { uncharged });
-    let reply = settled(turn, hold.charged, remaining, sequence);
-    close(turn, report, &session, call, hold);
-    turn.save(session);
+    ctx.emit(Event::Settled { uncharged });
+    let reply = settled(ctx, hold.charged, remaining, sequence);
+    close(ctx, report, &session, call, hold);
+    ctx.save(session);
     Ok(reply)
 }
 
 /// Charges the accounts and meters, and returns the usage facts for the audit entry. `amount` is
 /// added to what was charged when the hold expired.
-fn book<'r>(
-    turn: &mut ApplyContext<'_>,
+fn charge_accounts_and_meters<'r>(
+    ctx: &mut ApplyContext<'_>,
     report: &'r PostExec,
     hold: &mut Hold,
-    booked: NanoUsd,
-    by_time: NanoUsd,
+    amount: NanoUsd,
+    charged_at_expiry: NanoUsd,
     basis: CostSource,
 ) -> ApplyResult<Usage<'r>> {
-    let (of_money, of_meters) = match report.partial {
-        true => (Settle::Part(booked), meters::Settled::Part),
+    let (account_settlement, meter_settlement) = match report.partial {
+        true => (Settle::Part(amount), meters::Settled::Part),
         false if !report.success && report.actual == Some(NanoUsd::ZERO) => {
-            (Settle::Close(booked), meters::Settled::Free)
+            (Settle::Close(amount), meters::Settled::Free)
         }
-        false => (Settle::Close(booked), meters::Settled::Whole),
+        false => (Settle::Close(amount), meters::Settled::Final),
     };
     let estimated = match basis {
-        CostSource::Reported => NanoUsd::ZERO.saturating_sub(by_time),
-        CostSource::Priced | CostSource::Held | CostSource::Expired => booked,
+        CostSource::Reported => NanoUsd::ZERO.saturating_sub(charged_at_expiry),
+        CostSource::Priced | CostSource::Held | CostSource::Expired => amount,
     };
-    if !settle(turn, hold, of_money, estimated)? {
+    if !settle(ctx, hold, account_settlement, estimated)? {
         return Err(InvalidError::SettlementOutOfRange.into());
     }
     let usage = report.usage.as_ref();
@@ -145,27 +145,27 @@ fn book<'r>(
         tokens_out: report.tokens_out,
         duration_ms: usage.map_or(0, |usage| usage.duration_ms),
         tokens_cached: cached(report),
-        closed_periods: meters::settle(turn, hold, of_meters, model, tokens(report))?,
+        closed_periods: meters::settle(ctx, hold, meter_settlement, model, tokens(report))?,
     })
 }
 
 /// Returns whether the call was already settled by an identical report.
-fn is_said_again(report: &PostExec, phase: Phase) -> bool {
+fn is_repeated_report(report: &PostExec, phase: Phase) -> bool {
     let Phase::Settled {
         reported,
-        tokens: said,
+        tokens: text,
         named,
         ..
     } = phase
     else {
         return false;
     };
-    !report.partial && reported == report.actual && said == tokens(report) && named == use_of(report)
+    !report.partial && reported == report.actual && text == tokens(report) && named == usage_fingerprint(report)
 }
 
 /// Saves the call and its hold after a partial report, or closes them after a final one.
 fn close(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     report: &PostExec,
     session: &Session,
     mut call: Record<Call>,
@@ -174,35 +174,35 @@ fn close(
     call.reports
         .extend(report.request.iter().map(|request| request.id.clone()));
     if report.partial {
-        turn.save(hold);
-        turn.save(call);
+        ctx.save(hold);
+        ctx.save(call);
         return;
     }
-    disarm(turn, &hold);
-    turn.remove::<Hold>(&hold.id);
+    cancel_timer(ctx, &hold);
+    ctx.remove::<Hold>(&hold.id);
     call.phase = Phase::Settled {
         charged: hold.charged,
         reported: report.actual,
         tokens: tokens(report),
-        named: use_of(report),
+        named: usage_fingerprint(report),
     };
-    close_call(turn, session, call);
+    close_call(ctx, session, call);
 }
 
 /// Updates the session's counters.
-fn note(turn: &ApplyContext<'_>, report: &PostExec, session: &mut Session, booked: NanoUsd) {
-    heard_from(session, turn.now());
-    session.cost = session.cost.saturating_add(booked);
+fn update_session(ctx: &ApplyContext<'_>, report: &PostExec, session: &mut Session, amount: NanoUsd) {
+    record_activity(session, ctx.now());
+    session.cost = session.cost.saturating_add(amount);
     session.tokens = session.tokens.saturating_add(tokens(report));
     // A partial report does not tell whether the call succeeded.
     if !report.partial {
-        note_outcome(session, report);
+        record_outcome(session, report);
     }
 }
 
 /// Checks that each reported label is defined by a guard. Agents cannot invent labels.
-fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), InvalidError> {
-    let named = || path.guards().iter().flat_map(|(_, guard)| guard.names_labels());
+fn check_labels(report: &PostExec, path: &GuardPath) -> Result<(), InvalidError> {
+    let named = || path.guards().iter().flat_map(|(_, guard)| guard.used_labels());
     match report
         .labels
         .iter()
@@ -214,7 +214,7 @@ fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), InvalidEr
     }
 }
 
-fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), PreconditionError> {
+fn check_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), PreconditionError> {
     let number = report.call_number;
     if report.partial && late {
         return Err(PreconditionError::HoldExpired(number));
@@ -225,12 +225,12 @@ fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Prec
     Ok(())
 }
 
-fn settled(turn: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
+fn settled(ctx: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
     Reply::Settled(Settled {
         charged,
         remaining,
         replayed: false,
-        place: turn.place(sequence),
+        position: ctx.position(sequence),
     })
 }
 
@@ -242,19 +242,19 @@ fn charge(
     report: &PostExec,
     path: &GuardPath,
     hold: &Hold,
-    by_time: NanoUsd,
+    charged_at_expiry: NanoUsd,
 ) -> (NanoUsd, CostSource) {
     let reported = report.actual.map(|actual| (actual, CostSource::Reported));
-    let known = reported.or_else(|| Some((priced(path, report)?, CostSource::Priced)));
+    let known = reported.or_else(|| Some((token_cost(path, report)?, CostSource::Priced)));
     if report.partial {
         return known.unwrap_or((NanoUsd::ZERO, CostSource::Held));
     }
-    let in_parts = hold.charged.saturating_sub(by_time);
+    let in_parts = hold.charged.saturating_sub(charged_at_expiry);
     let rest_of_hold = hold.amount.saturating_sub(in_parts).max(NanoUsd::ZERO);
     let (due, basis) = known
         .filter(|(actual, _)| !hold.at_least || *actual >= rest_of_hold)
         .unwrap_or((rest_of_hold, CostSource::Held));
-    (due.saturating_sub(by_time), basis)
+    (due.saturating_sub(charged_at_expiry), basis)
 }
 
 fn tokens(report: &PostExec) -> u64 {
@@ -266,23 +266,23 @@ fn cached(report: &PostExec) -> u64 {
 }
 
 /// Returns a 64-bit fingerprint of the report's tokens, model and labels, to recognize a retry.
-fn use_of(report: &PostExec) -> u64 {
-    let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
+fn usage_fingerprint(report: &PostExec) -> u64 {
+    let mut text = format!("{} {}", report.tokens_in, report.tokens_out);
     if cached(report) > 0 {
-        said = format!("{said}/{}", cached(report));
+        text = format!("{text}/{}", cached(report));
     }
     if let Some(model) = &report.model {
-        said.push(' ');
-        said.push_str(model);
+        text.push(' ');
+        text.push_str(model);
     }
-    said.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
-    let digest = Digest::sha256(said.as_bytes());
+    text.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
+    let digest = Digest::sha256(text.as_bytes());
     let [a, b, c, d, e, f, g, h, ..] = *digest.as_bytes();
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
 /// Prices the reported tokens, for a report without a cost.
-fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
+fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
     let tokens = price::Tokens {
@@ -293,13 +293,13 @@ fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     // A tenant's model price must not undercut the ceiling's price for unlisted models.
     let ceiling = path.ceiling().map(|ceiling| &ceiling.prices);
     let floor = ceiling.filter(|prices| prices.other_models != price::Prices::default().other_models);
-    price::of_tokens(prices, model, tokens).max(price::of_tokens(floor.into_iter(), model, tokens))
+    price::token_cost(prices, model, tokens).max(price::token_cost(floor.into_iter(), model, tokens))
 }
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's
 /// `max_overdraft`, minus earlier charges.
-fn most(guard: &Guard, hold: &Hold) -> NanoUsd {
-    let overdraft = guard.max_overdraft.unwrap_or(OVERDRAFT);
+fn max_charge(guard: &Guard, hold: &Hold) -> NanoUsd {
+    let overdraft = guard.max_overdraft.unwrap_or(DEFAULT_MAX_OVERDRAFT);
     let left = hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);
     left.max(NanoUsd::ZERO)
 }

@@ -11,138 +11,138 @@ use decision::{ApprovalId, Decision, Reason, RequestId, Rule, Verdict};
 use crate::active_halts::ActiveHalts;
 use crate::command::PreExec;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::guard::evaluate::{RuleEvaluation, is_judged};
+use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
 use crate::step::accounts::{self, Accounts};
-use crate::step::counters::{count, heard_from, identical, is_warned, retry_after, trip, warn, warnings};
+use crate::step::counters::{count, record_activity, identical, warnings_exhausted, retry_after, trip, warn, warnings};
 use crate::step::dedup::{
     Arrival, arrival, forget_request, move_window, nonces, number_in_window, numbered, remember,
 };
-use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price};
+use crate::step::facts::{CallApproval, CallFacts, select_denial, rule_results, has_max_pending, price};
 use crate::step::retry::answer_retry;
-use crate::step::verdict::{self, Recorded, blocked_by};
+use crate::step::verdict::{self, VerdictEntry, blocked_by};
 use crate::step::{approval, labels};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
-    let mut session = turn.session_of_agent(&call.by, &call.session)?;
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
+    let mut session = ctx.session_for_agent(&call.by, &call.session)?;
     accounts::not_negative("estimated_cost", call.estimate)?;
-    let call = &*numbered(turn, &session, call)?;
-    let (held, earlier) = match arrive(turn, &mut session, call)? {
+    let call = &*numbered(ctx, &session, call)?;
+    let (pending, earlier) = match look_up(ctx, &mut session, call)? {
         // The first retry after an approver's decision is evaluated like a new call.
-        Arrival::Again(earlier) if is_decided(turn, &earlier)? => (Some(earlier), None),
-        Arrival::Again(earlier) => return answer_retry(turn, &session, call, earlier),
+        Arrival::Retry(earlier) if is_decided(ctx, &earlier)? => (Some(earlier), None),
+        Arrival::Retry(earlier) => return answer_retry(ctx, &session, call, earlier),
         Arrival::New(earlier) => (None, earlier),
     };
-    let path = GuardPath::of(&*turn.rows, &session)?;
-    if !is_judged(&path, call) {
-        return Ok(Reply::Reevaluate(turn.place(0)));
+    let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    if !is_evaluated(&path, call) {
+        return Ok(Reply::Reevaluate(ctx.position(0)));
     }
-    let weighed = &RuleEvaluation::of(&*turn.rows, &path, &session, call, turn.now())?;
-    let hold = price(&path, call, &weighed.matched);
-    let accounts = Accounts::of(turn, call, &session, &path, hold)?;
-    let approval = CallApproval::of(turn, &session, call, held, earlier.as_ref(), path.effective())?;
-    let nonces = nonces(turn, &call.session, call.nonce)?;
-    let [a, b, c, d, ..] = turn.random();
+    let evaluation = &RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?;
+    let hold = price(&path, call, &evaluation.matched);
+    let accounts = Accounts::load(ctx, call, &session, &path, hold)?;
+    let approval = CallApproval::find(ctx, &session, call, pending, earlier.as_ref(), path.effective())?;
+    let nonces = nonces(ctx, &call.session, call.nonce)?;
+    let [a, b, c, d, ..] = ctx.random();
     let mut facts = CallFacts {
         call,
         session: &session,
         path: &path,
         accounts: &accounts,
         approval: &approval,
-        weighed,
-        stops: ActiveHalts::on(&*turn.rows, &session, Some(&call.session), &path)?,
+        evaluation,
+        halts: ActiveHalts::load_with_path(&*ctx.rows, &session, Some(&call.session), &path)?,
         nonces: &nonces,
-        now: turn.now(),
+        now: ctx.now(),
         drawn: u32::from_be_bytes([a, b, c, d]),
-        asks_no_more: false,
+        pending_limit_reached: false,
     };
-    let (mut decision, mut grounds) = facts.decide();
-    let asks_one_more = decision.verdict == Verdict::Hitl && approval.approval.is_none();
-    if asks_one_more && session.shared_session && is_full(&session) {
-        facts.asks_no_more = true;
-        (decision, grounds) = facts.decide();
+    let (mut decision, mut inputs) = facts.decide();
+    let needs_new_approval = decision.verdict == Verdict::Hitl && approval.approval.is_none();
+    if needs_new_approval && session.shared_session && has_max_pending(&session) {
+        facts.pending_limit_reached = true;
+        (decision, inputs) = facts.decide();
     }
-    let decided = Decided {
+    let decided = PendingDecision {
         call,
         path: &path,
         before: accounts.own_available(),
         decision,
-        grounds,
-        weighed,
-        was_labelled: approval.held.is_some()
-            || approval.stands_for.is_some()
+        inputs,
+        evaluation,
+        had_labels: approval.pending.is_some()
+            || approval.replaces.is_some()
             || earlier.as_ref().is_some_and(|earlier| earlier.labels_added),
         number_taken: earlier
             .as_ref()
             .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedRetryable)),
-        taken_back: earlier
+        withdrawn_approval: earlier
             .as_ref()
             .filter(|earlier| earlier.phase == Phase::DeniedRetryable)
             .and_then(|earlier| earlier.approval.clone()),
-        older: earlier
+        earlier_request: earlier
             .filter(|earlier| earlier.phase == Phase::DeniedRetryable)
             .and_then(|earlier| earlier.row.request),
     };
-    decided.carry_out(turn, session, accounts, approval, nonces)
+    decided.execute(ctx, session, accounts, approval, nonces)
 }
 
 /// Determines whether the call is new or a retry. If it would be blocked by approval requests from
 /// a pause that has since been released, those requests are withdrawn first.
-fn arrive(
-    turn: &mut ApplyContext<'_>,
+fn look_up(
+    ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     call: &PreExec,
 ) -> ApplyResult<Arrival> {
-    let found = arrival(turn, call)?;
+    let found = arrival(ctx, call)?;
     if let Arrival::New(_) = &found {
         number_in_window(session, call.call_number)?;
     }
     if session.waiting.is_empty() {
         return Ok(found);
     }
-    let passed = approval::passed(turn, session)?;
-    let is_met = match &found {
-        Arrival::New(_) => !passed.is_empty(),
-        Arrival::Again(earlier) => passed.iter().any(|approval| approval.call_number == earlier.id.1),
+    let obsolete = approval::obsolete(ctx, session)?;
+    let is_affected = match &found {
+        Arrival::New(_) => !obsolete.is_empty(),
+        Arrival::Retry(earlier) => obsolete.iter().any(|approval| approval.call_number == earlier.id.1),
     };
     // A call that must be reevaluated because its guards changed must not change any state.
-    if !is_met || !is_judged(&GuardPath::of(&*turn.rows, session)?, call) {
+    if !is_affected || !is_evaluated(&GuardPath::for_session(&*ctx.rows, session)?, call) {
         return Ok(found);
     }
-    approval::withdraw(turn, session, passed)?;
-    arrival(turn, call)
+    approval::withdraw(ctx, session, obsolete)?;
+    arrival(ctx, call)
 }
 
 /// Returns whether the call is pending and an approver has decided on it.
-fn is_decided(turn: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
+fn is_decided(ctx: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
     let (Phase::AwaitingApproval, Some(id)) = (earlier.phase, &earlier.approval) else {
         return Ok(false);
     };
-    let approval = turn.find::<Approval>(id)?;
+    let approval = ctx.find::<Approval>(id)?;
     Ok(approval.is_some_and(|approval| !approval.status.is_open()))
 }
 
 /// A decision that has not been applied to the state yet.
-struct Decided<'d> {
+struct PendingDecision<'d> {
     call: &'d PreExec,
     path: &'d GuardPath,
     before: Option<decision::NanoUsd>,
     decision: Decision,
     /// The encoded inputs of the decision, for the audit entry.
-    grounds: Bytes,
-    weighed: &'d RuleEvaluation,
+    inputs: Bytes,
+    evaluation: &'d RuleEvaluation,
     /// Whether an earlier attempt of this request already added the labels of its matching rules.
-    was_labelled: bool,
+    had_labels: bool,
     /// Whether the call number belongs to an earlier call that was not denied. A client without
     /// request IDs may reuse a number, which must not overwrite that call's row.
     number_taken: bool,
     /// The request ID of an earlier attempt that got a transient denial.
-    older: Option<RequestId>,
+    earlier_request: Option<RequestId>,
     /// The withdrawn approval request of an earlier attempt. It stays attached to the call while
     /// its denial is transient.
-    taken_back: Option<ApprovalId>,
+    withdrawn_approval: Option<ApprovalId>,
 }
 
 /// The effect of a verdict on the call's row.
@@ -151,161 +151,161 @@ struct Outcome {
     approval: Option<ApprovalId>,
     ticket: Option<Ticket>,
     /// The existing row of the call, if it was pending.
-    held: Option<Record<Call>>,
+    pending: Option<Record<Call>>,
     /// Whether the call remains pending, in which case its row is left unchanged.
-    waits_on: bool,
+    stays_pending: bool,
 }
 
-impl Decided<'_> {
-    fn carry_out(
+impl PendingDecision<'_> {
+    fn execute(
         mut self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         mut session: Record<Session>,
         mut accounts: Accounts,
         approval: CallApproval,
         nonces: Record<Nonces>,
     ) -> ApplyResult {
         let (call, verdict) = (self.call, self.decision.verdict);
-        let refused_by = self.refused_by(&approval);
-        heard_from(&mut session, turn.now());
-        let labels_added = self.label(turn, &mut session)?;
+        let denying_approval = self.denying_approval(&approval);
+        record_activity(&mut session, ctx.now());
+        let labels_added = self.label(ctx, &mut session)?;
         let outcome = match verdict {
-            Verdict::Allow => self.allow(turn, &mut session, &mut accounts, approval, nonces)?,
-            Verdict::Deny => self.deny(turn, &mut session, &accounts, approval)?,
-            Verdict::Hitl => self.ask(turn, &mut session, &accounts, approval),
+            Verdict::Allow => self.allow(ctx, &mut session, &mut accounts, approval, nonces)?,
+            Verdict::Deny => self.deny(ctx, &mut session, &accounts, approval)?,
+            Verdict::Hitl => self.require_approval(ctx, &mut session, &accounts, approval),
         };
-        let with = Recorded {
+        let details = VerdictEntry {
             path: self.path,
             before: self.before,
             after: accounts.own_available(),
             approval: outcome.approval.as_ref(),
-            facts: std::mem::replace(&mut self.grounds, Vec::new().into()),
+            facts: std::mem::replace(&mut self.inputs, Vec::new().into()),
         };
-        let sequence = verdict::record(turn, &session, call, &self.decision, with);
-        let mut answer = self.answer(turn, &session, &accounts, &outcome, sequence);
-        answer.approval_id = answer.approval_id.or(refused_by);
-        if !outcome.waits_on {
+        let sequence = verdict::record(ctx, &session, call, &self.decision, details);
+        let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
+        reply.approval_id = reply.approval_id.or(denying_approval);
+        if !outcome.stays_pending {
             // Only the newest request ID of a call is remembered.
-            let older = outcome.held.and_then(|held| held.row.request).or(self.older);
-            if let Some(older) = older {
-                forget_request(turn, &call.session, older);
+            let earlier_request = outcome.pending.and_then(|pending| pending.row.request).or(self.earlier_request);
+            if let Some(earlier_request) = earlier_request {
+                forget_request(ctx, &call.session, earlier_request);
             }
             let row = Call {
                 request: call.request.as_ref().map(|request| request.id.clone()),
                 nonce: call.nonce,
                 phase: outcome.phase,
-                answer: answer.clone(),
+                reply: reply.clone(),
                 tool: call.tool.clone(),
                 digest: call.digest,
                 reports: Vec::new(),
                 approval: match outcome.phase {
-                    Phase::DeniedRetryable => outcome.approval.or(self.taken_back),
+                    Phase::DeniedRetryable => outcome.approval.or(self.withdrawn_approval),
                     _ => outcome.approval,
                 },
                 ticket: outcome.ticket,
                 labels_added,
             };
             if !self.number_taken {
-                remember(turn, call, row);
+                remember(ctx, call, row);
             }
-            move_window(turn, &mut session, call.call_number)?;
+            move_window(ctx, &mut session, call.call_number)?;
         }
-        turn.save(session);
-        Ok(Reply::Verdict(answer))
+        ctx.save(session);
+        Ok(Reply::Verdict(reply))
     }
 
     /// Adds labels to the session: those of the matching rules, once per request, and those of the
     /// tool if the call is allowed. Returns whether the rules' labels have now been added for this
     /// request.
-    fn label(&self, turn: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
-        let RuleEvaluation { marks, reads, .. } = self.weighed;
+    fn label(&self, ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
+        let RuleEvaluation { rule_labels: marks, labels_if_allowed: reads, .. } = self.evaluation;
         if marks.is_empty() && reads.is_empty() {
             return Ok(false);
         }
-        let came_to_the_rules = !matches!(
+        let reached_policy_rules = !matches!(
             (self.decision.verdict, self.decision.rule),
             (
                 Verdict::Deny,
                 Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 | Rule::P1 | Rule::P2
             ) | (Verdict::Hitl, Rule::R4)
         );
-        if !came_to_the_rules {
-            return Ok(self.was_labelled);
+        if !reached_policy_rules {
+            return Ok(self.had_labels);
         }
         let mut gained = marks.clone();
-        if let Some(own) = session.labels.as_ref().filter(|_| self.was_labelled) {
+        if let Some(own) = session.labels.as_ref().filter(|_| self.had_labels) {
             // Add only the labels of rules that did not match on the earlier attempt.
             gained.retain(|label| own.count(label) == 0);
         }
         if self.decision.verdict == Verdict::Allow {
             gained.extend(reads.iter().cloned());
         }
-        labels::gain(turn, session, self.path, gained.iter())?;
+        labels::gain(ctx, session, self.path, gained.iter())?;
         Ok(true)
     }
 
     /// Returns the approval that caused a denial, so that the caller can look up its successor.
-    fn refused_by(&self, approval: &CallApproval) -> Option<ApprovalId> {
-        let is_theirs = self.decision.verdict == Verdict::Deny && self.decision.rule == Rule::R4;
+    fn denying_approval(&self, approval: &CallApproval) -> Option<ApprovalId> {
+        let is_by_approval = self.decision.verdict == Verdict::Deny && self.decision.rule == Rule::R4;
         let known = approval.approval.as_ref().map(|approval| approval.id.clone());
-        known.filter(|_| is_theirs)
+        known.filter(|_| is_by_approval)
     }
 
     fn allow(
         &self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &mut Accounts,
         approval: CallApproval,
         mut nonces: Record<Nonces>,
     ) -> Result<Outcome, Fault> {
         let guard = self.path.effective();
-        accounts.hold(turn, self.call, self.path)?;
+        accounts.hold(ctx, self.call, self.path)?;
         nonces.add(self.call.nonce);
-        turn.save(nonces);
-        count(session, self.call, guard, turn.now());
+        ctx.save(nonces);
+        count(session, self.call, guard, ctx.now());
         let released_by = approval.approval.filter(|_| self.decision.approved);
         let id = released_by.as_ref().map(|approval| approval.id.clone());
         if let Some(approval) = released_by {
-            approval::consume(turn, session, self.call, approval)?;
+            approval::consume(ctx, session, self.call, approval)?;
         }
         Ok(Outcome {
             phase: Phase::Allowed,
             approval: id,
-            ticket: issue(turn, self.path),
-            held: approval.held,
-            waits_on: false,
+            ticket: issue_ticket(ctx, self.path),
+            pending: approval.pending,
+            stays_pending: false,
         })
     }
 
     fn deny(
         &self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &Accounts,
         approval: CallApproval,
     ) -> Result<Outcome, Fault> {
         let number = self.call.call_number;
-        let may_pass = self.may_pass(accounts);
+        let is_transient = self.is_transient(accounts);
         if self.decision.rule == Rule::Q6 {
             warn(session, self.call, self.path.effective(), &self.decision.reason);
         }
-        let holds_have_it = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
-        let trips = !holds_have_it && self.trips(session, may_pass);
+        let is_only_held = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
+        let trips = !is_only_held && self.trips(session, is_transient);
         if trips {
-            trip(turn, session, self.decision.reason.clone(), number)?;
+            trip(ctx, session, self.decision.reason.clone(), number)?;
         }
-        let passes = may_pass && !trips;
+        let is_retryable = is_transient && !trips;
         // A retransmitted request is not misbehavior (section 10 of the specification).
         let is_repeat = self.decision.rule == Rule::R3;
-        if !passes && !is_repeat {
+        if !is_retryable && !is_repeat {
             session.denials = session.denials.saturating_add(1);
             if self.path.tripping().breakers.denials_exceeded(session.denials) {
-                trip(turn, session, Reason::ConsecutiveDenials, number)?;
+                trip(ctx, session, Reason::ConsecutiveDenials, number)?;
             }
         }
         Ok(Outcome {
-            phase: if passes {
+            phase: if is_retryable {
                 Phase::DeniedRetryable
             } else {
                 Phase::Denied
@@ -313,58 +313,58 @@ impl Decided<'_> {
             approval: None,
             ticket: None,
             // A pending call that is denied, for example by a halt, stays pending.
-            waits_on: approval.held.is_some() || approval.stands_for.is_some(),
-            held: approval.held,
+            stays_pending: approval.pending.is_some() || approval.replaces.is_some(),
+            pending: approval.pending,
         })
     }
 
-    fn ask(
+    fn require_approval(
         &self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &Accounts,
         approval: CallApproval,
     ) -> Outcome {
         // A call that is already pending keeps its approval. A call that was approved also keeps
         // it, and waits until the pause that blocks it is lifted.
-        let given = approval.given();
-        let waits_on = approval.held.is_some() || approval.stands_for.is_some() || given.is_some();
+        let given = approval.granted();
+        let stays_pending = approval.pending.is_some() || approval.replaces.is_some() || given.is_some();
         let id = match approval.waits_for(session, self.call).or(given) {
             Some(id) => Some(id.clone()),
             None => approval::open(
-                turn,
+                ctx,
                 session,
                 self.call,
                 self.path,
                 accounts,
                 &self.decision.reason,
-                &self.weighed.noticed,
+                &self.evaluation.findings,
             ),
         };
         Outcome {
             phase: Phase::AwaitingApproval,
             approval: id,
             ticket: None,
-            held: approval.held,
-            waits_on,
+            pending: approval.pending,
+            stays_pending,
         }
     }
 
-    fn answer(
+    fn reply(
         &self,
-        turn: &ApplyContext<'_>,
+        ctx: &ApplyContext<'_>,
         session: &Record<Session>,
         accounts: &Accounts,
         outcome: &Outcome,
         sequence: u64,
     ) -> VerdictReply {
-        let (call, decision, now) = (self.call, &self.decision, turn.now());
+        let (call, decision, now) = (self.call, &self.decision, ctx.now());
         let guard = self.path.effective();
         let repeats = identical(session, call).map_or(0, |last| last.repeats);
         let is_final = outcome.phase == Phase::Denied;
-        let meter = accounts.meter_behind(&decision.reason);
-        let again = || match meter {
-            Some(_) => accounts.meters_bear_at().map(|then| then.since(now)),
+        let meter = accounts.denying_meter(&decision.reason);
+        let retry_delay = || match meter {
+            Some(_) => accounts.meters_cover_at().map(|then| then.since(now)),
             None => retry_after(guard, session, call, &decision.reason, now),
         };
         VerdictReply {
@@ -377,14 +377,14 @@ impl Decided<'_> {
             },
             reason: decision.reason.clone(),
             also: decision.also.clone(),
-            because: self.weighed.because(self.path, &decision.reason).map(Box::new),
+            findings: self.evaluation.tested_findings(self.path, &decision.reason).map(Box::new),
             remaining: accounts.own_available(),
             repeats,
             warnings: match decision.verdict {
                 Verdict::Allow => warnings(guard, session, accounts.own(), repeats, now),
                 Verdict::Deny | Verdict::Hitl => Vec::new(),
             },
-            retry_after: (!is_final).then(again).flatten(),
+            retry_after: (!is_final).then(retry_delay).flatten(),
             authorization: outcome.ticket.clone().map(|ticket| {
                 Box::new(Authorization {
                     ticket,
@@ -396,17 +396,17 @@ impl Decided<'_> {
             }),
             approval_id: outcome.approval.clone(),
             replayed: false,
-            place: turn.place(sequence),
+            position: ctx.position(sequence),
         }
     }
 
     /// Returns whether the denial is transient, so that the same request may succeed after a halt
     /// or pause is lifted, a window or period ends, or another hold is settled.
-    fn may_pass(&self, accounts: &Accounts) -> bool {
+    fn is_transient(&self, accounts: &Accounts) -> bool {
         match &self.decision.reason {
             Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
             Reason::RateExceeded | Reason::WindowExceeded => true,
-            reason if accounts.meter_behind(reason).is_some() => true,
+            reason if accounts.denying_meter(reason).is_some() => true,
             Reason::BudgetExhausted | Reason::BudgetOverrun => accounts.own_waits_for_holds(),
             Reason::ParentGuardDenied(_) | Reason::OrganizationQuotaExceeded => {
                 accounts.shared_wait_for_holds()
@@ -417,22 +417,22 @@ impl Decided<'_> {
 
     /// Returns whether the denial trips the session's circuit breaker. A transient lack of budget
     /// never does.
-    fn trips(&self, session: &Session, may_pass: bool) -> bool {
+    fn trips(&self, session: &Session, is_transient: bool) -> bool {
         let decision = &self.decision;
-        let of_money = matches!(decision.rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2);
-        if may_pass && of_money {
+        let is_budget_rule = matches!(decision.rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2);
+        if is_transient && is_budget_rule {
             return false;
         }
         match self.path.tripping().trip_policy {
             // A policy rule of an enforcing guard specifies whether it trips.
             TripPolicy::Behaviour if decision.rule == Rule::P3 => {
-                let found = found_by(self.path, &self.weighed.matched, true);
-                let said =
+                let found = rule_results(self.path, &self.evaluation.matched, true);
+                let is_deciding =
                     |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
-                first_denied(found).is_some_and(|denied| denied.trips && said(denied))
+                select_denial(found).is_some_and(|denied| denied.trips && is_deciding(denied))
             }
             // The loop heuristics first deny with a warning that a model can act on.
-            TripPolicy::Behaviour if decision.rule == Rule::Q6 => is_warned(session, self.path.tripping()),
+            TripPolicy::Behaviour if decision.rule == Rule::Q6 => warnings_exhausted(session, self.path.tripping()),
             TripPolicy::Behaviour => decision.rule.trips_by_default(),
             // A retransmitted request is not misbehavior (section 10 of the specification), and
             // neither is a call that arrives while another one is pending.
@@ -446,15 +446,15 @@ impl Decided<'_> {
 }
 
 /// Creates the ticket for an allowed call, if the guard issues tickets.
-fn issue(turn: &mut ApplyContext<'_>, path: &GuardPath) -> Option<Ticket> {
+fn issue_ticket(ctx: &mut ApplyContext<'_>, path: &GuardPath) -> Option<Ticket> {
     let ttl = path.effective().ticket_ttl?;
     Some(Ticket {
-        id: turn.mint("tkt_"),
-        issued_at: turn.now(),
-        expires_at: turn.now().plus(ttl),
+        id: ctx.generate_id("tkt_"),
+        issued_at: ctx.now(),
+        expires_at: ctx.now().plus(ttl),
         policy_digest: path.digest(),
         redeemed_by: None,
-        halt_epoch: turn.cluster.halt_epoch,
-        sequence: turn.next_sequence(),
+        halt_epoch: ctx.cluster.halt_epoch,
+        sequence: ctx.next_sequence(),
     })
 }

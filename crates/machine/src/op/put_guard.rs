@@ -23,20 +23,20 @@ use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, Sha
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
     let error = || AccessError::Guard(put.scope.clone());
-    turn.reaches(&put.by, put.scope.organization(), error)?;
-    turn.idempotent(Requester::identity(&put.by), &put.request, |turn| {
-        admit(turn, std::slice::from_ref(put), None)?;
-        let (guard, sequence) = write(turn, put)?;
-        Ok(Reply::Guard(Box::new(guard), turn.place(sequence)))
+    ctx.check_access(&put.by, put.scope.organization(), error)?;
+    ctx.idempotent(Requester::identity(&put.by), &put.request, |ctx| {
+        check_all(ctx, std::slice::from_ref(put), None)?;
+        let (guard, sequence) = write(ctx, put)?;
+        Ok(Reply::Guard(Box::new(guard), ctx.position(sequence)))
     })
 }
 
-pub(crate) fn apply_bundle(turn: &mut ApplyContext<'_>, bundle: &PutBundle) -> ApplyResult {
+pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> ApplyResult {
     let mut puts = Vec::new();
     for (scope, guard) in bundle.guards.iter().cloned() {
-        turn.reaches(&bundle.by, scope.organization(), || AccessError::Guard(scope.clone()))?;
+        ctx.check_access(&bundle.by, scope.organization(), || AccessError::Guard(scope.clone()))?;
         puts.push(PutGuard {
             by: bundle.by.clone(),
             scope,
@@ -45,24 +45,24 @@ pub(crate) fn apply_bundle(turn: &mut ApplyContext<'_>, bundle: &PutBundle) -> A
             justification: bundle.justification.clone(),
         });
     }
-    turn.idempotent(Requester::identity(&bundle.by), &bundle.request, |turn| {
-        admit(
-            turn,
+    ctx.idempotent(Requester::identity(&bundle.by), &bundle.request, |ctx| {
+        check_all(
+            ctx,
             &puts,
             Some(bundle).filter(|bundle| !bundle.signature.is_empty()),
         )?;
         let mut versions = Vec::new();
         for put in &puts {
-            versions.push(write(turn, put)?.0.version);
+            versions.push(write(ctx, put)?.0.version);
         }
-        Ok(Reply::Bundle(versions, turn.place(turn.chain.head.sequence)))
+        Ok(Reply::Bundle(versions, ctx.position(ctx.chain.head.sequence)))
     })
 }
 
 /// Validates all guards before any is written. Each guard is checked as if the preceding ones had
 /// been written, but signatures are checked against the policy keys from before the bundle.
-fn admit(turn: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
-    let signed = signed.map(|bundle| (PutBundle::signed(&bundle.guards), &bundle.signature));
+fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
+    let signed = signed.map(|bundle| (PutBundle::signed_data(&bundle.guards), &bundle.signature));
     let mut tried = BTreeMap::new();
     let mut has_signed = |key: &[u8; 32]| {
         let check = || {
@@ -72,13 +72,13 @@ fn admit(turn: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBund
         };
         *tried.entry(*key).or_insert_with(check)
     };
-    let before = &*turn.rows;
+    let before = &*ctx.rows;
     let mut after = Overlay::over(&before);
     for put in puts {
         let checked = is_signed(&before, put, &mut has_signed)
             .and_then(|()| check(&after, put, signed.is_some()));
-        if let Err(ApplyError::Refused(Refusal::PermissionDenied(what))) = checked {
-            return Err(turn.permission_denied(&put.by, what));
+        if let Err(ApplyError::Refused(Refusal::PermissionDenied(error))) = checked {
+            return Err(ctx.permission_denied(&put.by, error));
         }
         checked?;
         after.put(
@@ -102,10 +102,10 @@ fn is_signed(
 ) -> ApplyResult<()> {
     for (scope, guard) in ancestors::governing(rows, &put.scope, &put.guard)? {
         let Some(keys) = &guard.policy_keys else { continue };
-        let above_it = ancestors::on_its_path(rows, &scope, &guard)?;
-        let runs_in_it = put.scope.named().is_some() && above_it.iter().any(|(above, _)| *above == put.scope);
-        let binds = !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || runs_in_it));
-        if binds && !keys.iter().any(&mut *has_signed) {
+        let its_ancestors = ancestors::on_path(rows, &scope, &guard)?;
+        let is_its_ancestor = put.scope.named().is_some() && its_ancestors.iter().any(|(above, _)| *above == put.scope);
+        let is_required = !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || is_its_ancestor));
+        if is_required && !keys.iter().any(&mut *has_signed) {
             let error = AccessError::GuardSignatureMissing(put.scope.clone(), scope);
             return Err(Refusal::PermissionDenied(error).into());
         }
@@ -122,22 +122,22 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
         return Err(ConflictError::GuardVersion { scope, current: version, expected }.into());
     }
     put.guard.check()?;
-    put.guard.is_small()?;
+    put.guard.check_size()?;
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
         return Err(InvalidError::CeilingSettings.into());
     }
     if funds_the_organization(put, earlier.as_deref()) {
         return Err(Refusal::PermissionDenied(AccessError::GuardRaisesBudget(put.scope.clone())).into());
     }
-    parent_is_above(rows, put)?;
-    place_is_kept(put, earlier.as_deref())?;
-    labels_have_room(rows, put)?;
-    leaves_no_halt(rows, put, earlier.as_deref())
+    check_parent(rows, put)?;
+    check_parent_unchanged(put, earlier.as_deref())?;
+    check_label_count(rows, put)?;
+    check_leaves_no_halt(rows, put, earlier.as_deref())
 }
 
 /// Writes a guard, and returns it with its new version and the sequence number of its audit entry.
-fn write(turn: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
-    let earlier = turn.rows.guard(&put.scope)?;
+fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
+    let earlier = ctx.rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
     let mut guard = put.guard.clone();
     guard.version = version.saturating_add(1);
@@ -145,26 +145,26 @@ fn write(turn: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fa
     // made with the budget commands.
     if let GuardScope::Named(organization, id) = &put.scope {
         let account = AccountId::Guard(organization.clone(), id.clone());
-        accounts::open(turn, account, guard.budget)?;
+        accounts::open(ctx, account, guard.budget)?;
     }
     if let Some(earlier) = &earlier {
-        guard_audit::keep_replaced(turn, &put.scope, earlier);
+        guard_audit::record_replaced(ctx, &put.scope, earlier);
     }
-    let order = turn.order(Kind::GuardPut, &put.by, &put.request, &put.justification);
-    let sequence = guard_audit::record(turn, &put.scope, &guard, order);
+    let entry = ctx.admin_entry(Kind::GuardPut, &put.by, &put.request, &put.justification);
+    let sequence = guard_audit::record(ctx, &put.scope, &guard, entry);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
-        turn.emit(Event::GuardsMoved);
+        ctx.emit(Event::GuardsMoved);
     }
-    turn.save(Record::new(put.scope.clone(), SharedGuard::from(guard.clone())));
+    ctx.save(Record::new(put.scope.clone(), SharedGuard::from(guard.clone())));
     Ok((guard, sequence))
 }
 
-fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
-    let above = ancestors::on_its_path(rows, &put.scope, &put.guard)?;
-    let mut named: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.names_labels()).collect();
-    let most = named.len().max(LABELS_MAX);
-    named.extend(put.guard.names_labels());
-    if named.len() > most {
+fn check_label_count(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
+    let above = ancestors::on_path(rows, &put.scope, &put.guard)?;
+    let mut named: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.used_labels()).collect();
+    let max = named.len().max(LABELS_MAX);
+    named.extend(put.guard.used_labels());
+    if named.len() > max {
         return Err(InvalidError::TooManyLabels(put.scope.clone(), LABELS_MAX).into());
     }
     Ok(())
@@ -173,16 +173,16 @@ fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
 /// Returns whether a tenant is raising the budget with which a registration would create its own
 /// organization's account.
 fn funds_the_organization(put: &PutGuard, earlier: Option<&Guard>) -> bool {
-    let of_organization = |guard: &Guard| match guard.budget_scope {
+    let organization_budget = |guard: &Guard| match guard.budget_scope {
         BudgetScope::Organization => guard.budget,
         BudgetScope::Session | BudgetScope::Agent => None,
     };
-    put.by.organization.is_some() && of_organization(&put.guard) > earlier.and_then(of_organization)
+    put.by.organization.is_some() && organization_budget(&put.guard) > earlier.and_then(organization_budget)
 }
 
 /// Checks that the parent exists, and that the guard creates no cycle and does not exceed the
 /// maximum depth.
-fn parent_is_above(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
+fn check_parent(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let Some(parent) = &put.guard.parent else {
         return Ok(());
     };
@@ -205,7 +205,7 @@ fn parent_is_above(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
 
 /// Checks that a named guard keeps its parent. Moving it would change the limits and accounts of
 /// its whole subtree.
-fn place_is_kept(put: &PutGuard, earlier: Option<&Guard>) -> Result<(), Refusal> {
+fn check_parent_unchanged(put: &PutGuard, earlier: Option<&Guard>) -> Result<(), Refusal> {
     match earlier.filter(|_| put.scope.named().is_some()) {
         Some(earlier) if earlier.parent != put.guard.parent => {
             Err(PreconditionError::ParentChanged(put.scope.clone()).into())
@@ -215,7 +215,7 @@ fn place_is_kept(put: &PutGuard, earlier: Option<&Guard>) -> Result<(), Refusal>
 }
 
 /// Checks that the change does not move an agent out of a halted guard tree.
-fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> ApplyResult<()> {
+fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> ApplyResult<()> {
     let (organization, parent) = match &put.scope {
         GuardScope::Agent(organization, agent) => (
             organization,
@@ -226,20 +226,20 @@ fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> 
         }
         GuardScope::Ceiling | GuardScope::Default | GuardScope::Named(..) => return Ok(()),
     };
-    let stays = branch(rows, organization, put.guard.parent.as_ref())?;
+    let new_branch = branch(rows, organization, put.guard.parent.as_ref())?;
     for (scope, _) in branch(rows, organization, parent.as_ref())? {
-        let left = stays.iter().all(|(kept, _)| *kept != scope);
+        let left = new_branch.iter().all(|(retained, _)| *retained != scope);
         if left && let Some(id) = scope.named() {
-            not_halted(rows, organization, id)?;
+            check_not_halted(rows, organization, id)?;
         }
     }
     Ok(())
 }
 
-fn not_halted(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<()> {
-    let of = Scope::Guard(organization.clone(), id.clone());
-    if rows.halt(&of)?.is_some_and(|halt| halt.engaged) {
-        return Err(PreconditionError::LeavesHaltedGuard(of).into());
+fn check_not_halted(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<()> {
+    let scope = Scope::Guard(organization.clone(), id.clone());
+    if rows.halt(&scope)?.is_some_and(|halt| halt.engaged) {
+        return Err(PreconditionError::LeavesHaltedGuard(scope).into());
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use crate::command::RecordAuthFailure;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::AccessError;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, refused: &RecordAuthFailure) -> ApplyResult {
-    let (rpc, reason) = (refused.rpc.clone(), refused.why.clone());
-    Err(turn.permission_denied(&refused.by, AccessError::Rpc { rpc, reason }))
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, failure: &RecordAuthFailure) -> ApplyResult {
+    let (rpc, reason) = (failure.rpc.clone(), failure.reason.clone());
+    Err(ctx.permission_denied(&failure.by, AccessError::Rpc { rpc, reason }))
 }

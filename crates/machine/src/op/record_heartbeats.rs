@@ -4,18 +4,18 @@ use crate::command::RecordHeartbeats;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::row::Session;
 use crate::row::reply::Reply;
-use crate::step::counters::heard_from;
+use crate::step::counters::record_activity;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, seen: &RecordHeartbeats) -> ApplyResult {
-    for id in &seen.sessions {
-        let Some(mut session) = turn.find::<Session>(id)? else {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, heartbeats: &RecordHeartbeats) -> ApplyResult {
+    for id in &heartbeats.sessions {
+        let Some(mut session) = ctx.find::<Session>(id)? else {
             continue;
         };
         let before = session.last_activity;
-        heard_from(&mut session, turn.now());
+        record_activity(&mut session, ctx.now());
         if session.last_activity != before {
-            turn.save(session);
+            ctx.save(session);
         }
     }
-    Ok(Reply::Done(turn.place(0)))
+    Ok(Reply::Done(ctx.position(0)))
 }

@@ -2,15 +2,15 @@
 
 use audit::{Entry, Kind};
 
-use crate::command::Members;
+use crate::command::RecordMembership;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, members: &Members) -> ApplyResult {
-    let sequence = turn.record(Entry {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, members: &RecordMembership) -> ApplyResult {
+    let sequence = ctx.record(Entry {
         operator_id: members.by.name.clone(),
         detail: members.change.clone(),
-        ..turn.entry(Kind::MembershipChanged)
+        ..ctx.entry(Kind::MembershipChanged)
     });
-    Ok(Reply::Done(turn.place(sequence)))
+    Ok(Reply::Done(ctx.position(sequence)))
 }

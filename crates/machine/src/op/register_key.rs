@@ -8,19 +8,19 @@ use crate::refusal::InvalidError;
 use crate::row::reply::Reply;
 use crate::row::{Read as _, Record};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, key: &RegisterKey) -> ApplyResult {
-    let mut keys: KeyRing = turn.rows.keys()?.unwrap_or_default();
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, key: &RegisterKey) -> ApplyResult {
+    let mut keys: KeyRing = ctx.rows.keys()?.unwrap_or_default();
     if keys.iter().any(|known| known.public == key.public) {
-        return Ok(Reply::Done(turn.place(0)));
+        return Ok(Reply::Done(ctx.position(0)));
     }
     let change = KeyChange::register(key.public, key.node.as_str());
-    keys.change(&change, &turn.cluster.chain_id, turn.next_sequence())
+    keys.change(&change, &ctx.cluster.chain_id, ctx.next_sequence())
         .map_err(|error| InvalidError::SigningKey(error.to_string()))?;
-    let sequence = turn.record(Entry {
+    let sequence = ctx.record(Entry {
         operator_id: format!("node/{}", key.node),
         detail: change.to_string(),
-        ..turn.entry(Kind::KeyRegistered)
+        ..ctx.entry(Kind::KeyRegistered)
     });
-    turn.save(Record::new((), keys));
-    Ok(Reply::Done(turn.place(sequence)))
+    ctx.save(Record::new((), keys));
+    Ok(Reply::Done(ctx.position(sequence)))
 }

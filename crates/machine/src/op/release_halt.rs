@@ -6,33 +6,33 @@ use audit::{Detail, Entry, Kind};
 use crate::command::Release;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, NotFoundError};
-use crate::row::halt::person;
+use crate::row::halt::user_name;
 use crate::row::reply::{HaltReply, Reply};
-use crate::row::{Halt, PendingRelease, RELEASE_ASKED_KEPT, Record, Requester};
+use crate::row::{Halt, PendingRelease, SECOND_APPROVAL_TIMEOUT, Record, Requester};
 use crate::step::halts::{self, ChangeReason, lift};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
-    let organization = halts::reach(turn, &release.by, &release.scope)?;
-    let provided = turn
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
+    let organization = halts::check_access(ctx, &release.by, &release.scope)?;
+    let cluster_operator = ctx
         .find::<Halt>(&release.scope)?
-        .and_then(|halt| halt.row.provider);
-    if provided.is_some() && release.by.organization.is_some() {
+        .and_then(|halt| halt.row.cluster_operator);
+    if cluster_operator.is_some() && release.by.organization.is_some() {
         let error = AccessError::HaltedByClusterOperator(release.scope.clone());
-        return Err(turn.permission_denied(&release.by, error));
+        return Err(ctx.permission_denied(&release.by, error));
     }
-    turn.idempotent(Requester::identity(&release.by), &release.request, |turn| {
-        let organization = organization.map_or(String::new(), |of| of.as_str().to_owned());
-        carry_out(turn, release, organization)
+    ctx.idempotent(Requester::identity(&release.by), &release.request, |ctx| {
+        let organization = organization.map_or(String::new(), |id| id.as_str().to_owned());
+        execute(ctx, release, organization)
     })
 }
 
-fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: String) -> ApplyResult {
-    let halt = turn.find::<Halt>(&release.scope)?.filter(|halt| halt.engaged);
+fn execute(ctx: &mut ApplyContext<'_>, release: &Release, organization: String) -> ApplyResult {
+    let halt = ctx.find::<Halt>(&release.scope)?.filter(|halt| halt.engaged);
     let Some(mut halt) = halt else {
         return Err(NotFoundError::Halt(release.scope.clone()).into());
     };
-    let over = |asked: &PendingRelease| turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
-    if halt.release_requested.as_ref().is_some_and(over) {
+    let is_expired = |request: &PendingRelease| ctx.now() >= request.at.plus(SECOND_APPROVAL_TIMEOUT);
+    if halt.release_requested.as_ref().is_some_and(is_expired) {
         halt.release_requested = None;
     }
     let is_first = is_first_of_two(&halt, release);
@@ -41,33 +41,33 @@ fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: Strin
     let (kind, detail) = if is_first {
         halt.release_requested = Some(PendingRelease {
             by: release.by.name.clone(),
-            at: turn.now(),
+            at: ctx.now(),
         });
         (Kind::ReleaseRequested, Detail::ReleaseRequested { scope, incident_id })
     } else {
-        let word = ChangeReason {
+        let change_reason = ChangeReason {
             reason: &release.justification,
             incident_id: &release.incident_id,
             by: &release.by.name,
         };
-        lift(turn, &mut halt, word);
+        lift(ctx, &mut halt, change_reason);
         let epoch = halt.epoch;
         (Kind::HaltReleased, Detail::Lifted { scope, epoch, incident_id })
     };
-    let sequence = turn.record(Entry {
+    let sequence = ctx.record(Entry {
         organization_id: organization,
         detail: detail.to_string(),
-        ..turn.order(kind, &release.by, &release.request, &release.justification)
+        ..ctx.admin_entry(kind, &release.by, &release.request, &release.justification)
     });
     let reply = HaltReply {
         reason: halt.reason.clone(),
         engaged: halt.engaged,
-        place: turn.place(sequence),
+        position: ctx.position(sequence),
         mode: halt.mode,
         needs_second_approver: is_first,
         halt: None,
     };
-    turn.save(halt);
+    ctx.save(halt);
     Ok(Reply::Halt(reply))
 }
 
@@ -76,6 +76,6 @@ fn is_first_of_two(halt: &Record<Halt>, release: &Release) -> bool {
     match &halt.release_requested {
         _ if !halt.two_person => false,
         None => true,
-        Some(first) => person(&first.by).eq_ignore_ascii_case(person(&release.by.name)),
+        Some(first) => user_name(&first.by).eq_ignore_ascii_case(user_name(&release.by.name)),
     }
 }

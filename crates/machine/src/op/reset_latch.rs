@@ -9,26 +9,26 @@ use crate::row::reply::Reply;
 use crate::row::{Requester, ScopeState};
 use crate::scope::AccountId;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, reset: &ResetLatch) -> ApplyResult {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, reset: &ResetLatch) -> ApplyResult {
     let organization = match &reset.scope {
         AccountId::Agent(organization, _) | AccountId::Guard(organization, _) => organization.clone(),
         AccountId::Organization(_) | AccountId::Session(_) => {
             return Err(InvalidError::LatchScope.into());
         }
     };
-    turn.reaches(&reset.by, Some(&organization), || AccessError::Scope(reset.scope.clone().into()))?;
-    turn.idempotent(Requester::identity(&reset.by), &reset.request, |turn| {
-        let mut tally = turn.find_or_default::<ScopeState>(&reset.scope)?;
-        if !tally.is_latched() {
+    ctx.check_access(&reset.by, Some(&organization), || AccessError::Scope(reset.scope.clone().into()))?;
+    ctx.idempotent(Requester::identity(&reset.by), &reset.request, |ctx| {
+        let mut state = ctx.find_or_default::<ScopeState>(&reset.scope)?;
+        if !state.is_latched() {
             return Err(PreconditionError::NotLatched(reset.scope.clone()).into());
         }
-        tally.reset();
-        turn.save_unless_empty(tally);
-        let sequence = turn.record(Entry {
+        state.reset();
+        ctx.save_unless_empty(state);
+        let sequence = ctx.record(Entry {
             organization_id: organization.as_str().to_owned(),
             detail: reset.scope.to_string(),
-            ..turn.order(Kind::LatchReset, &reset.by, &reset.request, &reset.justification)
+            ..ctx.admin_entry(Kind::LatchReset, &reset.by, &reset.request, &reset.justification)
         });
-        Ok(Reply::Done(turn.place(sequence)))
+        Ok(Reply::Done(ctx.position(sequence)))
     })
 }

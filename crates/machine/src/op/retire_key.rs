@@ -9,23 +9,23 @@ use crate::refusal::{AccessError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{Read as _, Record, Requester};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, retire: &RetireKey) -> ApplyResult {
-    turn.reaches(&retire.by, None, || AccessError::SigningKey(retire.key_id.clone()))?;
-    turn.idempotent(Requester::identity(&retire.by), &retire.request, |turn| {
-        let mut keys = turn.rows.keys()?.unwrap_or_default();
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, retire: &RetireKey) -> ApplyResult {
+    ctx.check_access(&retire.by, None, || AccessError::SigningKey(retire.key_id.clone()))?;
+    ctx.idempotent(Requester::identity(&retire.by), &retire.request, |ctx| {
+        let mut keys = ctx.rows.keys()?.unwrap_or_default();
         // As with a rotated key, it may still sign entries up to this one.
-        keys.retire(&retire.key_id, turn.next_sequence())
+        keys.retire(&retire.key_id, ctx.next_sequence())
             .map_err(|error| PreconditionError::RetireKey(error.to_string()))?;
-        let sequence = turn.record(Entry {
+        let sequence = ctx.record(Entry {
             detail: retire.key_id.clone(),
-            ..turn.order(
+            ..ctx.admin_entry(
                 Kind::KeyRetired,
                 &retire.by,
                 &retire.request,
                 &retire.justification,
             )
         });
-        turn.save(Record::new((), keys));
-        Ok(Reply::Done(turn.place(sequence)))
+        ctx.save(Record::new((), keys));
+        Ok(Reply::Done(ctx.position(sequence)))
     })
 }

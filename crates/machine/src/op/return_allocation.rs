@@ -9,27 +9,27 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{Account, Record};
-use crate::step::accounts::{Order, left, order};
+use crate::step::accounts::{AccountCommand, left, account_command};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &ReturnAllocation) -> ApplyResult {
-    let order = order!(it, Kind::Allocation);
-    order.once(turn, |turn, entry| {
-        let Record { id, row: account } = order.find(turn)?;
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, request: &ReturnAllocation) -> ApplyResult {
+    let command = account_command!(request, Kind::Allocation);
+    command.run_once(ctx, |ctx, entry| {
+        let Record { id, row: account } = command.find(ctx)?;
         let (Some(allocation), Limit::Amount(amount)) = (&account.allocation, account.limit) else {
             return Err(PreconditionError::NotAllocation(id).into());
         };
-        if allocation.by_provider && it.by.organization.is_some() {
-            return Err(turn.permission_denied(&it.by, AccessError::AllocatedByClusterOperator(id)));
+        if allocation.by_cluster_operator && request.by.organization.is_some() {
+            return Err(ctx.permission_denied(&request.by, AccessError::AllocatedByClusterOperator(id)));
         }
-        let mut source = turn.require::<Account>(&allocation.of)?;
+        let mut source = ctx.require::<Account>(&allocation.source)?;
         let budget_before = left(&source);
         let Account { spent, held, .. } = account;
-        let overflow = || PreconditionError::ReturnOverflow(allocation.of.clone(), spent);
+        let overflow = || PreconditionError::ReturnOverflow(allocation.source.clone(), spent);
         source.spent = source.spent.checked_add(spent).ok_or_else(overflow)?;
         source.add_estimated(account.estimated.unwrap_or_default());
-        source.add_allocated(NanoUsd::ZERO.saturating_sub(account.held_above()));
+        source.add_allocated(NanoUsd::ZERO.saturating_sub(account.held_on_source()));
         source.held = source.held.saturating_add(held);
-        let sequence = turn.record(Entry {
+        let sequence = ctx.record(Entry {
             budget_before,
             budget_after: left(&source),
             detail: format!(
@@ -42,10 +42,10 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &ReturnAllocation) -> Apply
         // would continue to spend from the source without their own limit.
         let ended = Account {
             meters: account.meters,
-            ..Account::opened(Limit::Suspended)
+            ..Account::new(Limit::Suspended)
         };
-        turn.save(Record::new(id, ended));
-        turn.save(source.clone());
-        Ok(Reply::Returned(source.id, source.row, turn.place(sequence)))
+        ctx.save(Record::new(id, ended));
+        ctx.save(source.clone());
+        Ok(Reply::Returned(source.id, source.row, ctx.position(sequence)))
     })
 }

@@ -9,29 +9,29 @@ use crate::row::reply::Reply;
 use crate::row::{Credential, Requester};
 use crate::step::credential::remove;
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &RevokeCredential) -> ApplyResult {
-    turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
-        let absent = || Refusal::from(NotFoundError::ApiKey(order.id.clone()));
-        let found = turn.find::<Credential>(&order.id)?;
-        let found = found.filter(|found| found.console.is_none()).ok_or_else(absent)?;
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> ApplyResult {
+    ctx.idempotent(Requester::identity(&command.by), &command.request, |ctx| {
+        let not_found = || Refusal::from(NotFoundError::ApiKey(command.id.clone()));
+        let found = ctx.find::<Credential>(&command.id)?;
+        let found = found.filter(|found| found.console.is_none()).ok_or_else(not_found)?;
         let Some(organization) = found.holder.organization.clone() else {
-            return Err(absent().into());
+            return Err(not_found().into());
         };
-        if !order.by.reaches(&organization) {
-            return Err(turn.deny_as_not_found(
-                &order.by,
+        if !command.by.may_access(&organization) {
+            return Err(ctx.deny_as_not_found(
+                &command.by,
                 &organization,
-                AccessError::ApiKey(order.id.clone()),
-                absent(),
+                AccessError::ApiKey(command.id.clone()),
+                not_found(),
             ));
         }
-        let detail = format!("{} for {}", order.id, found.holder.name);
-        remove(turn, found);
-        let sequence = turn.record(Entry {
+        let detail = format!("{} for {}", command.id, found.holder.name);
+        remove(ctx, found);
+        let sequence = ctx.record(Entry {
             organization_id: organization.as_str().to_owned(),
             detail,
-            ..turn.order(Kind::CredentialRevoked, &order.by, &order.request, &order.reason)
+            ..ctx.admin_entry(Kind::CredentialRevoked, &command.by, &command.request, &command.reason)
         });
-        Ok(Reply::Done(turn.place(sequence)))
+        Ok(Reply::Done(ctx.position(sequence)))
     })
 }

@@ -5,32 +5,32 @@ use audit::{Entry, Kind};
 use decision::breaker::limits::RateWindow;
 use decision::{NanoUsd, Outcomes, Reason};
 
-use crate::command::{SessionAct, SessionAction};
+use crate::command::{ControlSession, SessionAction};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::refusal::{AccessError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Record, Requester, Session, SessionStatus};
 use crate::step::approval::cancel_all;
-use crate::step::counters::tally;
-use crate::step::session::{DUE_MAX, terminate};
+use crate::step::counters::update_scopes;
+use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, act: &SessionAct) -> ApplyResult {
-    let session = turn.session_in_reach(&act.by, &act.session)?;
-    if act.act == SessionAction::Resume
-        && act.by.organization.is_some()
-        && session.paused_by_provider.is_some()
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, action: &ControlSession) -> ApplyResult {
+    let session = ctx.accessible_session(&action.by, &action.session)?;
+    if action.action == SessionAction::Resume
+        && action.by.organization.is_some()
+        && session.paused_by_cluster_operator.is_some()
     {
-        return Err(turn.permission_denied(&act.by, AccessError::PausedByClusterOperator(session.id)));
+        return Err(ctx.permission_denied(&action.by, AccessError::PausedByClusterOperator(session.id)));
     }
-    turn.idempotent(Requester::identity(&act.by), &act.request, |turn| {
-        check_applicable(act.act, &session)?;
-        carry_out(turn, act, session)
+    ctx.idempotent(Requester::identity(&action.by), &action.request, |ctx| {
+        check_applicable(action.action, &session)?;
+        execute(ctx, action, session)
     })
 }
 
-fn check_applicable(act: SessionAction, session: &Session) -> Result<(), PreconditionError> {
-    Err(match (act, session.status) {
+fn check_applicable(action: SessionAction, session: &Session) -> Result<(), PreconditionError> {
+    Err(match (action, session.status) {
         (
             SessionAction::Pause | SessionAction::Resume | SessionAction::Terminate,
             SessionStatus::Terminated,
@@ -42,56 +42,56 @@ fn check_applicable(act: SessionAction, session: &Session) -> Result<(), Precond
     })
 }
 
-fn carry_out(turn: &mut ApplyContext<'_>, act: &SessionAct, mut session: Record<Session>) -> ApplyResult {
-    let kind = match act.act {
+fn execute(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut session: Record<Session>) -> ApplyResult {
+    let kind = match action.action {
         SessionAction::Terminate => {
-            let ended = terminate(turn, session, &act.by.name, &act.justification, DUE_MAX)?;
+            let ended = terminate(ctx, session, &action.by.name, &action.justification, WORK_PER_COMMAND_MAX)?;
             return Ok(Reply::Session(
                 SessionStatus::Terminated,
-                turn.place(ended.sequence),
+                ctx.position(ended.sequence),
             ));
         }
         SessionAction::ResetCircuit => {
-            reset_circuit(turn, &mut session)?;
+            reset_circuit(ctx, &mut session)?;
             Kind::CircuitReset
         }
         SessionAction::Pause => {
             session.status = SessionStatus::Paused;
             session.paused_by_operator = true;
-            if act.by.organization.is_none() {
-                session.paused_by_provider = Some(act.by.name.clone());
+            if action.by.organization.is_none() {
+                session.paused_by_cluster_operator = Some(action.by.name.clone());
             }
-            session.tickets_void_to = turn.next_sequence();
+            session.tickets_void_to = ctx.next_sequence();
             Kind::SessionPaused
         }
         SessionAction::Resume => {
             session.paused_by_operator = false;
-            session.paused_by_provider = None;
-            cancel_all(turn, &mut session)?;
+            session.paused_by_cluster_operator = None;
+            cancel_all(ctx, &mut session)?;
             session.status = SessionStatus::Active;
             // Resuming counts as activity. Otherwise the session could become stale immediately.
-            session.last_activity = turn.now();
+            session.last_activity = ctx.now();
             Kind::SessionUnpaused
         }
     };
-    let sequence = turn.record(Entry {
-        operator_id: act.by.name.clone(),
-        reason: act.justification.clone(),
-        request_id: act.request.id.as_str().to_owned(),
-        ..turn.entry_of(kind, &session)
+    let sequence = ctx.record(Entry {
+        operator_id: action.by.name.clone(),
+        reason: action.justification.clone(),
+        request_id: action.request.id.as_str().to_owned(),
+        ..ctx.session_entry(kind, &session)
     });
-    let reply = Reply::Session(session.status, turn.place(sequence));
-    turn.save(session);
+    let reply = Reply::Session(session.status, ctx.position(sequence));
+    ctx.save(session);
     Ok(reply)
 }
 
 /// Closes the circuit breaker and clears the counter that tripped it, so that it does not trip
 /// again immediately. All other counters are unchanged.
-fn reset_circuit(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
+fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
     let Some(trip) = session.trip.take() else {
         return Ok(());
     };
-    turn.emit(Event::CircuitReset {
+    ctx.emit(Event::CircuitReset {
         session: session.id.clone(),
     });
     match trip.reason {
@@ -104,7 +104,7 @@ fn reset_circuit(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> 
         Reason::TokenCeiling => session.tokens = 0,
         Reason::CostCeiling => session.cost = NanoUsd::ZERO,
         Reason::NameRepeatExceeded | Reason::RetryStorm | Reason::LoopDetected => {
-            session.trail = None;
+            session.loop_state = None;
             session.recent.clear();
             session.recent_numbers.clear();
         }
@@ -117,5 +117,5 @@ fn reset_circuit(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> 
         // The other reasons have no counter. The operator must remove their cause.
         _ => {}
     }
-    tally(turn, session, |_, tally| tally.reset_one())
+    update_scopes(ctx, session, |_, state| state.reset_one())
 }

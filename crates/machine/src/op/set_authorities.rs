@@ -10,23 +10,23 @@ use crate::refusal::{AccessError, InvalidError, ProofError};
 use crate::row::reply::Reply;
 use crate::row::{Record, Requester};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyResult {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyResult {
     let new = &set.authorities;
     new.check_form().map_err(|error| InvalidError::TrustStore(error.to_string()))?;
-    if turn.proof.is_none() {
+    if ctx.proof.is_none() {
         let error = AccessError::Signature(CommandKind::SetAuthorities, ProofError::Unsigned);
-        return Err(turn.permission_denied(&set.by, error));
+        return Err(ctx.permission_denied(&set.by, error));
     }
-    turn.idempotent(Requester::identity(&set.by), &set.request, |turn| {
+    ctx.idempotent(Requester::identity(&set.by), &set.request, |ctx| {
         let (count, required) = (new.certificates.len(), new.required);
-        let sequence = turn.record(Entry {
+        let sequence = ctx.record(Entry {
             detail: format!(
                 "authorities {count} require_signed_commands {required} signing_exempt {}",
                 new.signing_exempt.len()
             ),
-            ..turn.order(Kind::AuthoritiesSet, &set.by, &set.request, &set.justification)
+            ..ctx.admin_entry(Kind::AuthoritiesSet, &set.by, &set.request, &set.justification)
         });
-        turn.save(Record::new((), new.clone()));
-        Ok(Reply::Done(turn.place(sequence)))
+        ctx.save(Record::new((), new.clone()));
+        Ok(Reply::Done(ctx.position(sequence)))
     })
 }

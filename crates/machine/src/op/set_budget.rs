@@ -7,17 +7,17 @@ use crate::command::SetBudget;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::InvalidError;
 use crate::row::Account;
-use crate::step::accounts::{Order, order};
+use crate::step::accounts::{AccountCommand, account_command};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, set: &SetBudget) -> ApplyResult {
-    let order = order!(set, Kind::BudgetSet);
-    order.carry_out(turn, |account| {
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetBudget) -> ApplyResult {
+    let command = account_command!(set, Kind::BudgetSet);
+    command.update(ctx, |account| {
         if matches!(set.limit, Limit::Amount(amount) if amount <= NanoUsd::ZERO) {
             return Err(InvalidError::LimitNotPositive.into());
         }
         Ok(Account {
             limit: set.limit,
-            ..account.unwrap_or(Account::opened(set.limit))
+            ..account.unwrap_or(Account::new(set.limit))
         })
     })
 }

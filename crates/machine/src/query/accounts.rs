@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use decision::{NanoUsd, SessionId};
 
-use super::{Listed, Page, Part, ScopeCursor, of_organization, of_scopes, parts, scan};
+use super::{Listed, Page, Part, ScopeCursor, organization_parts, list_by_scope, parts, scan};
 use crate::principal::Principal;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};
@@ -14,7 +14,7 @@ const HOLDS_COUNTED_MAX: usize = 100_000;
 
 /// Selects the accounts to list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AccountsWanted {
+pub struct AccountFilter {
     /// The account to list together with its descendants, or `None` for all accounts.
     pub below: Option<AccountId>,
     /// The page to return.
@@ -25,35 +25,35 @@ pub struct AccountsWanted {
 pub fn accounts<R: Rows>(
     rows: &R,
     by: &Principal,
-    wanted: AccountsWanted,
+    filter: AccountFilter,
 ) -> Result<Listed<(AccountId, Account), ScopeCursor>, Fault> {
-    let parts = match wanted.below {
+    let parts = match filter.below {
         None => parts(by),
-        Some(id) if !reaches_account(rows, by, &id)? => Vec::new(),
-        Some(AccountId::Organization(of)) => of_organization(&of).into(),
-        Some(AccountId::Agent(of, agent)) => vec![
-            Part::One(Scope::Agent(of.clone(), agent.clone())),
-            Part::Sessions(of, Some(agent)),
+        Some(id) if !may_access_account(rows, by, &id)? => Vec::new(),
+        Some(AccountId::Organization(organization)) => organization_parts(&organization).into(),
+        Some(AccountId::Agent(organization, agent)) => vec![
+            Part::One(Scope::Agent(organization.clone(), agent.clone())),
+            Part::Sessions(organization, Some(agent)),
         ],
         Some(id) => vec![Part::One(id.into())],
     };
-    let item = |scope: &Scope, row| match (AccountId::of(scope.clone()), row) {
+    let item = |scope: &Scope, row| match (AccountId::from_scope(scope.clone()), row) {
         (Some(id), Row::Account(account)) => Some((id, account)),
         _ => None,
     };
-    let key = |scope| AccountId::of(scope).map(Key::Account);
-    of_scopes(rows, parts, wanted.page, key, item)
+    let key = |scope| AccountId::from_scope(scope).map(Key::Account);
+    list_by_scope(rows, parts, filter.page, key, item)
 }
 
 /// Returns whether the caller may access an account.
-pub fn reaches_account<R: Rows>(rows: &R, by: &Principal, id: &AccountId) -> Result<bool, Fault> {
+pub fn may_access_account<R: Rows>(rows: &R, by: &Principal, id: &AccountId) -> Result<bool, Fault> {
     Ok(match id {
         // The owner of a removed session is unknown, so only cluster-wide roles may access it.
         AccountId::Session(_) if by.organization.is_none() => true,
         AccountId::Session(id) => rows
             .session(id)?
-            .is_some_and(|session| by.reaches(&session.organization)),
-        named => named.organization().is_some_and(|of| by.reaches(of)),
+            .is_some_and(|session| by.may_access(&session.organization)),
+        named => named.organization().is_some_and(|organization| by.may_access(organization)),
     })
 }
 
@@ -70,16 +70,16 @@ pub fn open_holds<R: Rows>(rows: &R, id: &AccountId, account: &Account) -> Resul
         ),
     };
     let mut open = 0_u64;
-    let mut looked_at = 0_usize;
+    let mut scanned = 0_usize;
     scan(rows, first, &last, |_, row| {
-        looked_at = looked_at.saturating_add(1);
+        scanned = scanned.saturating_add(1);
         if let Row::Hold(hold) = row
             && hold.open > NanoUsd::ZERO
             && hold.accounts.contains(id)
         {
             open = open.saturating_add(1);
         }
-        Ok(if looked_at < HOLDS_COUNTED_MAX {
+        Ok(if scanned < HOLDS_COUNTED_MAX {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())

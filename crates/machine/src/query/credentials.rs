@@ -9,7 +9,7 @@ use crate::principal::Principal;
 use crate::row::{Credential, Fault, Key, Read as _, Rows};
 
 /// A position in the list of API keys, which is ordered by organization.
-pub type CredentialPlace = (OrganizationId, CredentialId);
+pub type CredentialCursor = (OrganizationId, CredentialId);
 
 /// Returns a credential unless it has expired.
 ///
@@ -28,13 +28,13 @@ pub fn credential<R: Rows>(rows: &R, id: &CredentialId) -> Result<Option<Credent
 pub fn credentials<R: Rows>(
     rows: &R,
     by: &Principal,
-    page: Page<CredentialPlace>,
-) -> Result<Listed<(CredentialId, Credential), CredentialPlace>, Fault> {
+    page: Page<CredentialCursor>,
+) -> Result<Listed<(CredentialId, Credential), CredentialCursor>, Fault> {
     let all = [
         (OrganizationId::below_all(), CredentialId::below_all()),
         (OrganizationId::above_all(), CredentialId::above_all()),
     ];
-    let [first, last] = all.map(|(of, id)| (by.organization.clone().unwrap_or(of), id));
+    let [first, last] = all.map(|(organization, id)| (by.organization.clone().unwrap_or(organization), id));
     // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
     let from = match &page.after {
         Some(after) => after.clone().clamp(first, last.clone()),
@@ -42,19 +42,19 @@ pub fn credentials<R: Rows>(
     };
     let mut list = List::new(page.limit);
     scan(rows, place(from), &place(last), |key, _| {
-        let Key::CredentialOf(of, id) = key else {
+        let Key::CredentialIndex(organization, id) = key else {
             return Ok(ControlFlow::Continue(()));
         };
-        let place = (of, id.clone());
+        let place = (organization, id.clone());
         let credential = match page.after.as_ref() == Some(&place) {
             true => None,
             false => rows.get::<Credential>(&id)?,
         };
-        Ok(list.look(credential.map(|credential| (id, credential)), place))
+        Ok(list.push(credential.map(|credential| (id, credential)), place))
     })?;
     Ok(list.listed())
 }
 
-fn place((of, id): CredentialPlace) -> Key {
-    Key::CredentialOf(of, id)
+fn place((organization, id): CredentialCursor) -> Key {
+    Key::CredentialIndex(organization, id)
 }

@@ -29,18 +29,18 @@ decision::stored! {
     /// charged to the allocation instead of the source.
     pub struct Allocation {
         /// The source account.
-        0 of: AccountId,
+        0 source: AccountId,
         /// A unique ID, derived from the sequence number of the audit entry that created the
         /// allocation. It distinguishes successive allocations of one guard.
         1 id: u64,
         /// Whether a cluster-wide role created the allocation.
-        2 by_provider: bool,
+        2 by_cluster_operator: bool,
     }
 }
 
 impl Account {
     /// Creates an account with the given limit and no spend.
-    pub fn opened(limit: Limit) -> Self {
+    pub fn new(limit: Limit) -> Self {
         Self {
             limit,
             spent: NanoUsd::ZERO,
@@ -64,7 +64,7 @@ impl Account {
     }
 
     /// Returns the amount that the source account holds for this allocation.
-    pub(crate) fn held_above(&self) -> NanoUsd {
+    pub(crate) fn held_on_source(&self) -> NanoUsd {
         self.granted()
             .unwrap_or_default()
             .saturating_add(self.overdraft())

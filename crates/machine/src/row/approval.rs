@@ -28,7 +28,7 @@ decision::stored! {
         /// The amount that the call would hold.
         8 estimate: NanoUsd,
         /// The reason why approval is required.
-        9 why: Reason,
+        9 reason: Reason,
         /// The digest of the guard path that required the approval.
         10 policy_digest: Digest,
         /// The log time of the request.
@@ -45,7 +45,7 @@ decision::stored! {
         /// the state, and are deleted once it has run.
         17 successor: Option<Successor>,
         /// The call's signals and the session's labels, if there are any.
-        18 noticed: Option<Findings>,
+        18 findings: Option<Findings>,
         /// What the call would add to meters.
         19 metering: Box<Metering>,
     }
@@ -88,7 +88,7 @@ decision::string_enum! {
 
 impl ApprovalStatus {
     /// Returns whether the status is final.
-    pub const fn is_over(self) -> bool {
+    pub const fn is_final(self) -> bool {
         match self {
             Self::Pending | Self::Deferred | Self::Escalated | Self::Approved | Self::Modified => false,
             Self::Rejected | Self::Consumed | Self::Expired | Self::Cancelled => true,
@@ -125,7 +125,7 @@ impl Approval {
     /// not fired yet.
     pub fn transition(&self, now: Timestamp) -> Transition {
         let (decision, terminal) = match self.status {
-            status if !status.is_over() && now >= self.expires_at => {
+            status if !status.is_final() && now >= self.expires_at => {
                 (HumanDecision::Approve, Some(Terminal::Expired))
             }
             ApprovalStatus::Pending => (HumanDecision::Unknown, None),
@@ -154,7 +154,7 @@ impl Approval {
     ///
     /// The encoding is a label followed by the fields, each with a 4-byte length prefix. Numbers
     /// have 8 bytes. Lengths and numbers are big-endian.
-    pub fn shown(&self, id: &ApprovalId) -> Vec<u8> {
+    pub fn review_bytes(&self, id: &ApprovalId) -> Vec<u8> {
         let number = |number: u64| number.to_be_bytes().to_vec();
         let fields = [
             id.as_str().as_bytes().to_vec(),
@@ -169,26 +169,26 @@ impl Approval {
                 .unwrap_or_default(),
             number(self.nonce),
             self.estimate.nanos().to_be_bytes().to_vec(),
-            self.why.code().as_bytes().to_vec(),
+            self.reason.code().as_bytes().to_vec(),
             self.policy_digest.as_bytes().to_vec(),
             number(self.expires_at.nanos()),
         ];
         let mut bytes = b"haltgate approval v2\n".to_vec();
-        let noticed = self
-            .noticed
+        let findings = self
+            .findings
             .iter()
-            .flat_map(|it| [it.signals.to_string(), it.labels.to_string()]);
+            .flat_map(|details| [details.signals.to_string(), details.labels.to_string()]);
         let metering = (*self.metering != Metering::default()).then(|| self.metering.clone());
-        let metering = metering.into_iter().flat_map(|it| {
+        let metering = metering.into_iter().flat_map(|details| {
             [
-                it.model.into_bytes(),
-                number(it.tokens),
-                it.exceeded_meter.into_bytes(),
+                details.model.into_bytes(),
+                number(details.tokens),
+                details.exceeded_meter.into_bytes(),
             ]
         });
         for field in fields
             .into_iter()
-            .chain(noticed.map(String::into_bytes))
+            .chain(findings.map(String::into_bytes))
             .chain(metering)
         {
             let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
@@ -200,7 +200,7 @@ impl Approval {
 
     /// Returns whether a call has the approved tool and model, and does not exceed the approved
     /// amounts. The parameter digest does not cover these.
-    pub fn is_about(&self, tool: &ToolName, hold: NanoUsd, model: &str, tokens: u64) -> bool {
+    pub fn covers(&self, tool: &ToolName, hold: NanoUsd, model: &str, tokens: u64) -> bool {
         self.tool == *tool && hold <= self.estimate && self.metering.model == model && tokens <= self.metering.tokens
     }
 }

@@ -23,7 +23,7 @@ decision::stored! {
         /// The call's progress.
         2 phase: Phase,
         /// The original reply, which a retry receives again.
-        3 answer: VerdictReply,
+        3 reply: VerdictReply,
         /// The tool that the call uses.
         4 tool: ToolName,
         /// The digest of the call's parameters.

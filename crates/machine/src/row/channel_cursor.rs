@@ -3,8 +3,8 @@
 decision::stored! {
     /// The position of one notification channel in the audit log. Its key is the channel's name in
     /// the node configuration.
-    pub struct Channel {
+    pub struct ChannelCursor {
         /// The sequence number of the audit entry up to which notifications have been delivered.
-        0 told_to: u64,
+        0 delivered_to: u64,
     }
 }

@@ -22,13 +22,13 @@ decision::stored! {
         5 version: u32,
         /// The current leader's term and its start. Session idle times are measured from no earlier
         /// than this.
-        6 led: Option<LeaderTerm>,
+        6 leader_term: Option<LeaderTerm>,
         /// The number of revocations. It is `None` if there are none, which saves a lookup for
         /// every command.
         7 revoked: Option<u32>,
         /// The halt epoch of the last node revocation. A quorum check that was made before it must
         /// be repeated.
-        8 cut_off_at: Option<u64>,
+        8 node_revoked_at: Option<u64>,
         /// Shortly after a restore, the first guard whose body has not yet been written to the new
         /// audit chain.
         9 unrecorded_from: Option<GuardScope>,
@@ -49,7 +49,7 @@ decision::stored! {
 impl Cluster {
     /// Converts an audit sequence number into an ID that stays unique across restores, which
     /// restart the sequence numbers.
-    pub(crate) fn lasting(&self, sequence: u64) -> u64 {
+    pub(crate) fn unique_id(&self, sequence: u64) -> u64 {
         sequence.saturating_add(self.entries_before.unwrap_or(0))
     }
 }
@@ -75,7 +75,7 @@ impl Chain {
     ///
     /// The digest detects accidental divergence rather than forgery, so the changes are hashed with
     /// the fast 128-bit SipHash-1-3 under a zero key. The results are chained with SHA-256.
-    pub(crate) fn state_moved(&mut self, changes: &[u8]) {
+    pub(crate) fn add_changes(&mut self, changes: &[u8]) {
         let mut folded = self.state.as_bytes().to_vec();
         folded.extend(u128::from(SipHasher13::new().hash(changes)).to_be_bytes());
         self.state = Digest::sha256(&folded);

@@ -7,21 +7,21 @@ use crate::principal::Principal;
 /// The maximum number of API keys per organization. All of them are scanned when another is issued.
 pub const CREDENTIALS_MAX: usize = 4_096;
 /// The shortest lifetime of an API key.
-pub const CREDENTIAL_LEAST: DurationNs = DurationNs::from_secs(3600);
+pub const API_KEY_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
 /// The longest lifetime of an API key. Every key expires.
-pub const CREDENTIAL_MOST: DurationNs = DurationNs::from_secs(400 * 24 * 3600);
+pub const API_KEY_TTL_MAX: DurationNs = DurationNs::from_secs(400 * 24 * 3600);
 
 /// The maximum number of console sessions and links per user. All of them are scanned when another
 /// is opened.
 pub const CONSOLE_SESSIONS_MAX: usize = 32;
 /// The lifetime of a console link, which only has to be copied from a terminal into a browser.
-pub const CONSOLE_LINK: DurationNs = DurationNs::from_secs(60);
+pub const CONSOLE_LINK_TTL: DurationNs = DurationNs::from_secs(60);
 /// The time after which an unused console session expires.
-pub const CONSOLE_IDLE: DurationNs = DurationNs::from_secs(30 * 60);
+pub const CONSOLE_IDLE_TIMEOUT: DurationNs = DurationNs::from_secs(30 * 60);
 /// The maximum lifetime of a console session: one working day.
-pub const CONSOLE_MOST: DurationNs = DurationNs::from_secs(8 * 3600);
+pub const CONSOLE_SESSION_TTL: DurationNs = DurationNs::from_secs(8 * 3600);
 /// The minimum interval between log writes that extend one console session.
-pub const CONSOLE_NOTED: DurationNs = DurationNs::from_secs(60);
+pub const CONSOLE_TOUCH_INTERVAL: DurationNs = DurationNs::from_secs(60);
 
 decision::stored! {
     /// An API key, console link or console session. The row is deleted when it expires or is
@@ -46,7 +46,7 @@ decision::stored! {
     /// opens the link.
     pub struct ConsoleSession {
         /// The revocation keys of the certificate that requested the link, besides its identity.
-        0 marks: Vec<String>,
+        0 revocation_keys: Vec<String>,
         /// The absolute expiry time, regardless of activity.
         1 until: Timestamp,
         /// Whether this is a link that has not been opened yet.

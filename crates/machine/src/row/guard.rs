@@ -30,12 +30,12 @@ pub const POLICY_KEYS_MAX: usize = 4;
 pub const GUARD_BYTES_MAX: usize = 16 << 10;
 
 /// The limit on an agent's open sessions if its guard sets none.
-pub const AGENT_SESSIONS: u32 = 1_000;
+pub const DEFAULT_MAX_AGENT_SESSIONS: u32 = 1_000;
 /// The limit on an organization's open sessions if the guard sets none.
-pub const ORGANIZATION_SESSIONS: u32 = 100_000;
+pub const DEFAULT_MAX_ORGANIZATION_SESSIONS: u32 = 100_000;
 /// The most that a call is charged beyond its hold if the guard sets no limit (100 USD). It bounds
 /// the damage of one incorrect report.
-pub const OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
+pub const DEFAULT_MAX_OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
 
 /// Declares [`Guard`] from a table of settings. Each line has the form `number name: type =
 /// default, merge function[, validation function];`. The functions are defined at the end of this
@@ -46,7 +46,7 @@ pub const OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
 /// of existing guards do not change. It must be refused until its state machine version is active,
 /// because older binaries would drop it.
 macro_rules! guard {
-    ($($(#[$doc:meta])* $number:literal $setting:ident: $type:ty = $shipped:expr,
+    ($($(#[$doc:meta])* $number:literal $setting:ident: $type:ty = $default:expr,
         $tighten:ident $(, $bound:ident)?;)*) => {
         /// A set of limits and policy rules: those of SP/1.0 §5.2, and Haltgate's extensions.
         /// `None` means no limit unless a field says otherwise. The API layer converts the wire
@@ -60,13 +60,13 @@ macro_rules! guard {
             /// Returns the default guard. It stops loops, charges a default cost for unpriced
             /// calls, and leaves everything else to budgets.
             fn default() -> Self {
-                Self { $($setting: $shipped,)* }
+                Self { $($setting: $default,)* }
             }
         }
 
         impl Guard {
             fn canonical(&self) -> Canonical {
-                Canonical::of("haltgate guard v1")$(.put($number, &self.$setting))*
+                Canonical::new("haltgate guard v1")$(.put($number, &self.$setting))*
             }
 
             /// Decodes the result of [`body`](Self::body). Returns `None` if it is corrupt or has
@@ -84,9 +84,9 @@ macro_rules! guard {
 
             /// Merges the ceiling into this guard. Settings that the ceiling leaves at their
             /// defaults are ignored.
-            pub fn stay_below(&mut self, ceiling: &Guard) {
-                let shipped = Guard::default();
-                $(if ceiling.$setting != shipped.$setting {
+            pub fn apply_ceiling(&mut self, ceiling: &Guard) {
+                let default = Guard::default();
+                $(if ceiling.$setting != default.$setting {
                     $tighten(&mut self.$setting, &ceiling.$setting);
                 })*
             }
@@ -106,29 +106,29 @@ guard! {
     0 version: u64 = 0, own;
     /// The limit with which the account for `budget_scope` is created at registration. A named
     /// guard's own account is created with it when the guard is written.
-    1 budget: Option<NanoUsd> = None, own, above_zero;
+    1 budget: Option<NanoUsd> = None, own, positive;
     /// The account that `budget` applies to.
     2 budget_scope: BudgetScope = BudgetScope::Session, own;
     /// The number of identical consecutive calls that may run.
-    3 max_repeat_calls: Option<u32> = Some(3), least;
+    3 max_repeat_calls: Option<u32> = Some(3), min_limit;
     /// Whether repeating a call that just failed counts as a loop.
     4 error_amplification: bool = true, either;
     /// The maximum log time since the session's first call.
-    5 timeout: Option<DurationNs> = None, least;
+    5 timeout: Option<DurationNs> = None, min_limit;
     /// The limit on calls per tool in a fixed time window.
-    6 window: Option<Window> = None, tighter;
+    6 window: Option<Window> = None, stricter_window;
     /// The maximum number of calls in a session.
-    7 max_total_calls: Option<u32> = None, least;
+    7 max_total_calls: Option<u32> = None, min_limit;
     /// The jitter ratio of probabilistic denial.
     8 probabilistic: Option<PerBillion> = None, larger;
     /// When calls require approval.
-    9 hitl: HitlRule = HitlRule::Never, stricter;
+    9 hitl: HitlRule = HitlRule::Never, stricter_hitl;
     /// The time after which an unsettled hold expires.
     10 hold_ttl: DurationNs = DurationNs::from_secs(600), smaller;
     /// What happens to a hold that expires.
     11 unsettled: Unsettled = Unsettled::Charge, smaller;
     /// Which denials trip the circuit breaker.
-    12 trip_policy: TripPolicy = TripPolicy::Behaviour, readier;
+    12 trip_policy: TripPolicy = TripPolicy::Behaviour, stricter_trip_policy;
     /// The cost of a call without an estimate or a listed price. The default is one cent, about the
     /// cost of a model call, so that missing prices use up a budget instead of going unnoticed.
     13 default_cost: NanoUsd = NanoUsd::new(10_000_000), larger, not_negative;
@@ -144,60 +144,60 @@ guard! {
     /// organization's guard, it is the tree in which the sessions run.
     18 parent: Option<GuardId> = None, own;
     /// The agents that may register under this named guard. By default, none may.
-    19 agents: Vec<AgentPattern> = Vec::new(), own, short;
+    19 agents: Vec<AgentPattern> = Vec::new(), own, bounded_list;
     /// Whether the guard enforces its limits or only reports what it would deny.
     20 mode: Mode = Mode::Enforce, own;
     /// The tools that may be called. `None` allows every tool, and an empty list allows none.
-    21 allowed_tools: Option<Vec<ToolPattern>> = None, own, short_or_unset;
+    21 allowed_tools: Option<Vec<ToolPattern>> = None, own, bounded_optional_list;
     /// The limit on calls in a sliding time window.
-    22 rate: Option<Rate> = None, slower, above_zero_rate;
+    22 rate: Option<Rate> = None, stricter_rate, positive_rate;
     /// The settings of the loop and error detectors.
-    23 breakers: Breakers = Breakers::default(), tripping_at_either, sound_breakers;
+    23 breakers: Breakers = Breakers::default(), stricter_breakers, valid_breakers;
     /// The maximum input and output tokens of a session.
-    24 max_tokens: Option<u64> = None, least;
+    24 max_tokens: Option<u64> = None, min_limit;
     /// The maximum total cost of a session.
-    25 max_cost: Option<NanoUsd> = None, least, above_zero;
+    25 max_cost: Option<NanoUsd> = None, min_limit, positive;
     /// The prices of tools and models.
-    26 prices: Prices = Prices::default(), own, sound_prices;
+    26 prices: Prices = Prices::default(), own, valid_prices;
     /// Limits for individual tools. They can only be stricter than the guard's own.
-    27 tool_limits: Vec<ToolLimit> = Vec::new(), all, short;
+    27 tool_limits: Vec<ToolLimit> = Vec::new(), concat, bounded_list;
     /// The built-in rules, in addition to R5b, whose denials [`HitlRule::OnDeny`] turns into
     /// approval requests.
-    28 on_deny_rules: RuleSet = RuleSet::EMPTY, in_both;
+    28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection;
     /// Whether a trip also blocks the agent's new sessions.
     29 latch_scope: LatchScope = LatchScope::Session, larger;
     /// The maximum open sessions per agent. The default is [`AGENT_SESSIONS`].
-    30 max_agent_sessions: Option<u32> = None, least;
+    30 max_agent_sessions: Option<u32> = None, min_limit;
     /// The maximum open sessions per organization. The default is
     /// [`ORGANIZATION_SESSIONS`].
-    31 max_organization_sessions: Option<u32> = None, least;
+    31 max_organization_sessions: Option<u32> = None, min_limit;
     /// The lifetime of a ticket. If it is `None`, no tickets are issued.
-    32 ticket_ttl: Option<DurationNs> = None, least;
+    32 ticket_ttl: Option<DurationNs> = None, min_limit;
     /// The fraction of a limit from which an ALLOW carries a warning.
-    33 warn_at: Option<PerBillion> = None, least;
+    33 warn_at: Option<PerBillion> = None, min_limit;
     /// The most that a call is charged beyond its hold. The default is [`OVERDRAFT`].
-    34 max_overdraft: Option<NanoUsd> = None, least, not_negative_or_unset;
+    34 max_overdraft: Option<NanoUsd> = None, min_limit, not_negative_or_unset;
     /// The policy rules.
-    35 rules: Vec<Rule> = Vec::new(), own, sound_rules;
+    35 rules: Vec<Rule> = Vec::new(), own, valid_rules;
     /// The maximum expected cost of one call, so that a single hold cannot block a shared budget.
-    36 max_call: Option<NanoUsd> = None, least, above_zero;
+    36 max_call: Option<NanoUsd> = None, min_limit, positive;
     /// A named guard that must be on the guard path of every session.
     37 required_guard: Option<GuardId> = None, own;
     /// Whether an approval can be used by a call with another call number and nonce than the
     /// approver reviewed. `None` means yes.
-    38 follow_approvals: Option<bool> = None, least;
+    38 follow_approvals: Option<bool> = None, min_limit;
     /// Whether a session may be shared by many runs. `None` means yes.
-    39 shared_session: Option<bool> = None, least;
+    39 shared_session: Option<bool> = None, min_limit;
     /// The tool catalog.
-    40 tools: Option<Catalog> = None, own, short_catalogue;
+    40 tools: Option<Catalog> = None, own, bounded_catalog;
     /// The operations that each tool type may perform. `None` allows every operation.
-    41 types: Option<Vec<DecisionType>> = None, own, short_or_unset;
+    41 types: Option<Vec<DecisionType>> = None, own, bounded_optional_list;
     /// The tool types that may be called. `None` allows every type.
-    42 allowed_types: Option<Vec<Keyword>> = None, own, short_or_unset;
+    42 allowed_types: Option<Vec<Keyword>> = None, own, bounded_optional_list;
     /// How long an agent retains the labels of its sessions.
     43 label_hold: Option<DurationNs> = None, larger;
     /// Ed25519 public keys, one of which must sign any change to this guard or its descendants.
-    44 policy_keys: Option<Vec<[u8; 32]>> = None, own, short_or_unset;
+    44 policy_keys: Option<Vec<[u8; 32]>> = None, own, bounded_optional_list;
     /// The tokens that a call holds on token meters if it gives no estimate.
     45 default_tokens: Option<u64> = None, larger;
 }
@@ -374,7 +374,7 @@ impl Guard {
 
     /// Checks the encoded size. Every call reads all guards on its path, so a large guard would
     /// slow down other tenants.
-    pub(crate) fn is_small(&self) -> Result<(), InvalidError> {
+    pub(crate) fn check_size(&self) -> Result<(), InvalidError> {
         let bytes = minicbor::to_vec(self).map_or(usize::MAX, |bytes| bytes.len());
         if bytes > GUARD_BYTES_MAX {
             return Err(InvalidError::GuardTooLarge(bytes, GUARD_BYTES_MAX));
@@ -383,7 +383,7 @@ impl Guard {
     }
 
     /// Returns whether the agent may register under this named guard.
-    pub fn is_for(&self, agent: &AgentId) -> bool {
+    pub fn permits_agent(&self, agent: &AgentId) -> bool {
         self.agents.iter().any(|pattern| pattern.matches(agent))
     }
 
@@ -398,14 +398,14 @@ impl Guard {
     }
 
     /// Iterates over the labels that the guard's tools and rules add.
-    pub fn gives_labels(&self) -> impl Iterator<Item = &Keyword> {
-        let of_rules = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
-        self.catalogue().iter().flat_map(|row| &row.adds_labels).chain(of_rules)
+    pub fn added_labels(&self) -> impl Iterator<Item = &Keyword> {
+        let rule_labels = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
+        self.catalogue().iter().flat_map(|row| &row.adds_labels).chain(rule_labels)
     }
 
     /// Iterates over the labels that the guard adds or that its rules test.
-    pub fn names_labels(&self) -> impl Iterator<Item = &Keyword> {
-        self.gives_labels()
+    pub fn used_labels(&self) -> impl Iterator<Item = &Keyword> {
+        self.added_labels()
             .chain(self.rules.iter().flat_map(Rule::required_labels))
     }
 
@@ -417,31 +417,31 @@ impl Guard {
     }
 
     /// Returns the repeat limit for a tool, including its tool limits.
-    pub fn max_repeats_of(&self, tool: &ToolName) -> Option<u32> {
-        let mut most = self.max_repeat_calls;
-        self.limits_of(tool)
-            .for_each(|limit| least(&mut most, &limit.max_repeat_calls));
-        most
+    pub fn max_repeats_for(&self, tool: &ToolName) -> Option<u32> {
+        let mut max = self.max_repeat_calls;
+        self.limits_for(tool)
+            .for_each(|limit| min_limit(&mut max, &limit.max_repeat_calls));
+        max
     }
 
     /// Returns the call window for a tool, including its tool limits (rule Q4).
-    pub fn window_of(&self, tool: &ToolName) -> Option<Window> {
+    pub fn window_for(&self, tool: &ToolName) -> Option<Window> {
         let mut window = self.window;
-        self.limits_of(tool)
-            .for_each(|limit| tighter(&mut window, &limit.window));
+        self.limits_for(tool)
+            .for_each(|limit| stricter_window(&mut window, &limit.window));
         window
     }
 
     /// Returns when calls to a tool require approval, including its tool limits (rule R7).
-    pub fn hitl_of(&self, tool: &ToolName) -> HitlRule {
-        if self.limits_of(tool).any(|limit| limit.ask) {
+    pub fn hitl_for(&self, tool: &ToolName) -> HitlRule {
+        if self.limits_for(tool).any(|limit| limit.ask) {
             HitlRule::Always
         } else {
             self.hitl
         }
     }
 
-    fn limits_of<'g>(&'g self, tool: &'g ToolName) -> impl Iterator<Item = &'g ToolLimit> {
+    fn limits_for<'g>(&'g self, tool: &'g ToolName) -> impl Iterator<Item = &'g ToolLimit> {
         self.tool_limits
             .iter()
             .filter(move |limit| limit.tool.matches_ignore_case(tool))
@@ -455,11 +455,11 @@ impl Guard {
 fn own<T>(_: &mut T, _: &T) {}
 
 /// Takes the smaller limit, where `None` is unlimited.
-fn least<T: Ord + Copy>(own: &mut Option<T>, other: &Option<T>) {
-    both(own, other, T::min);
+fn min_limit<T: Ord + Copy>(own: &mut Option<T>, other: &Option<T>) {
+    merge_limits(own, other, T::min);
 }
 
-fn both<T: Copy>(own: &mut Option<T>, other: &Option<T>, tighten: impl FnOnce(T, T) -> T) {
+fn merge_limits<T: Copy>(own: &mut Option<T>, other: &Option<T>, tighten: impl FnOnce(T, T) -> T) {
     *own = match (*own, *other) {
         (Some(own), Some(other)) => Some(tighten(own, other)),
         (own, other) => own.or(other),
@@ -479,16 +479,16 @@ fn larger<T: Ord + Copy>(own: &mut T, other: &T) {
 }
 
 /// Takes fewer calls in a longer time, which is at least as strict as both windows.
-fn tighter(own: &mut Option<Window>, other: &Option<Window>) {
-    both(own, other, |own, other| Window {
+fn stricter_window(own: &mut Option<Window>, other: &Option<Window>) {
+    merge_limits(own, other, |own, other| Window {
         duration: own.duration.max(other.duration),
         max_calls: own.max_calls.min(other.max_calls),
     });
 }
 
 /// Takes fewer calls in a longer time, which is at least as strict as both rates.
-fn slower(own: &mut Option<Rate>, other: &Option<Rate>) {
-    both(own, other, |own, other| Rate {
+fn stricter_rate(own: &mut Option<Rate>, other: &Option<Rate>) {
+    merge_limits(own, other, |own, other| Rate {
         calls: own.calls.min(other.calls),
         span: own.span.max(other.span),
     });
@@ -496,7 +496,7 @@ fn slower(own: &mut Option<Rate>, other: &Option<Rate>) {
 
 /// `Always` is stricter than a threshold, which is stricter than `Never`. `OnDeny` is more
 /// permissive than `Never`, so it applies only if both guards have it.
-fn stricter(own: &mut HitlRule, other: &HitlRule) {
+fn stricter_hitl(own: &mut HitlRule, other: &HitlRule) {
     *own = match (*own, *other) {
         (HitlRule::Always, _) | (_, HitlRule::Always) => HitlRule::Always,
         (HitlRule::OnThreshold(one), HitlRule::OnThreshold(two)) => HitlRule::OnThreshold(one.max(two)),
@@ -507,7 +507,7 @@ fn stricter(own: &mut HitlRule, other: &HitlRule) {
 }
 
 /// Takes the policy that trips on more denials.
-fn readier(own: &mut TripPolicy, other: &TripPolicy) {
+fn stricter_trip_policy(own: &mut TripPolicy, other: &TripPolicy) {
     *own = match (*own, *other) {
         (TripPolicy::EveryDenial, _) | (_, TripPolicy::EveryDenial) => TripPolicy::EveryDenial,
         (TripPolicy::Behaviour, _) | (_, TripPolicy::Behaviour) => TripPolicy::Behaviour,
@@ -515,21 +515,21 @@ fn readier(own: &mut TripPolicy, other: &TripPolicy) {
     };
 }
 
-fn tripping_at_either(own: &mut Breakers, other: &Breakers) {
+fn stricter_breakers(own: &mut Breakers, other: &Breakers) {
     *own = own.tightened(other);
 }
 
-fn all<T: Clone>(own: &mut Vec<T>, other: &[T]) {
+fn concat<T: Clone>(own: &mut Vec<T>, other: &[T]) {
     own.extend_from_slice(other);
 }
 
-fn in_both(own: &mut RuleSet, other: &RuleSet) {
+fn intersection(own: &mut RuleSet, other: &RuleSet) {
     *own = own.intersection(*other);
 }
 
 // Validation functions. Each one receives the name of the setting for its error.
 
-fn above_zero(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError> {
+fn positive(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError> {
     match amount {
         Some(amount) if *amount <= NanoUsd::ZERO => Err(InvalidError::NotPositive(setting.to_owned())),
         _ => Ok(()),
@@ -547,42 +547,42 @@ fn not_negative_or_unset(setting: &str, amount: &Option<NanoUsd>) -> Result<(), 
     amount.map_or(Ok(()), |amount| not_negative(setting, &amount))
 }
 
-fn short<T>(setting: &str, list: &[T]) -> Result<(), InvalidError> {
+fn bounded_list<T>(setting: &str, list: &[T]) -> Result<(), InvalidError> {
     if list.len() > LIST_MAX {
         return Err(InvalidError::TooManyEntries(setting.to_owned(), LIST_MAX));
     }
     Ok(())
 }
 
-fn short_or_unset<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), InvalidError> {
-    short(setting, list.as_deref().unwrap_or_default())
+fn bounded_optional_list<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), InvalidError> {
+    bounded_list(setting, list.as_deref().unwrap_or_default())
 }
 
-fn short_catalogue(setting: &str, rows: &Option<Catalog>) -> Result<(), InvalidError> {
+fn bounded_catalog(setting: &str, rows: &Option<Catalog>) -> Result<(), InvalidError> {
     if rows.as_ref().is_some_and(|rows| rows.0.len() > TOOL_ROWS_MAX) {
         return Err(InvalidError::TooManyEntries(setting.to_owned(), TOOL_ROWS_MAX));
     }
     Ok(())
 }
 
-fn above_zero_rate(setting: &str, rate: &Option<Rate>) -> Result<(), InvalidError> {
+fn positive_rate(setting: &str, rate: &Option<Rate>) -> Result<(), InvalidError> {
     if rate.is_some_and(|rate| rate.calls == 0 || rate.span.nanos() == 0) {
         return Err(InvalidError::NotPositive(format!("the calls and span of {setting}")));
     }
     Ok(())
 }
 
-fn sound_breakers(_: &str, breakers: &Breakers) -> Result<(), InvalidError> {
+fn valid_breakers(_: &str, breakers: &Breakers) -> Result<(), InvalidError> {
     breakers.check().map_err(|error| InvalidError::Breakers(error.to_string()))
 }
 
-fn sound_rules(_: &str, rules: &[Rule]) -> Result<(), InvalidError> {
+fn valid_rules(_: &str, rules: &[Rule]) -> Result<(), InvalidError> {
     check_rules(rules).map_err(|error| InvalidError::PolicyRules(error.to_string()))
 }
 
-fn sound_prices(_: &str, prices: &Prices) -> Result<(), InvalidError> {
-    short("tool_prices", &prices.tools)?;
-    short("model_prices", &prices.models)?;
+fn valid_prices(_: &str, prices: &Prices) -> Result<(), InvalidError> {
+    bounded_list("tool_prices", &prices.tools)?;
+    bounded_list("model_prices", &prices.models)?;
     for price in &prices.tools {
         not_negative("tool_prices", &price.cost)?;
     }

@@ -3,7 +3,7 @@
 use decision::{DurationNs, HaltMode, Timestamp};
 
 /// The time within which a second user must confirm a release under the two-person rule.
-pub const RELEASE_ASKED_KEPT: DurationNs = DurationNs::from_secs(3600);
+pub const SECOND_APPROVAL_TIMEOUT: DurationNs = DurationNs::from_secs(3600);
 /// The number of changes that are retained in a halt's row.
 pub const HALT_HISTORY_MAX: usize = 32;
 
@@ -36,13 +36,13 @@ decision::stored! {
         11 drains: bool,
         /// The cluster operator who engaged the halt, even if a tenant did so first. If this is
         /// set, only a cluster-wide role can release it.
-        12 provider: Option<String>,
+        12 cluster_operator: Option<String>,
     }
 }
 
 impl Halt {
     /// Returns whether the halt was already engaged before the change with this epoch.
-    pub fn stood_before(&self, epoch: u64) -> bool {
+    pub fn was_engaged_before(&self, epoch: u64) -> bool {
         let mut earlier = self
             .history
             .iter()
@@ -55,14 +55,14 @@ impl Halt {
 impl PendingRelease {
     /// Returns whether `name` can confirm this release. That requires a different user than the
     /// requester, and a request that has not expired.
-    pub fn is_answered_by(&self, name: &str, now: Timestamp) -> bool {
-        now < self.at.plus(RELEASE_ASKED_KEPT) && !person(&self.by).eq_ignore_ascii_case(person(name))
+    pub fn is_confirmed_by(&self, name: &str, now: Timestamp) -> bool {
+        now < self.at.plus(SECOND_APPROVAL_TIMEOUT) && !user_name(&self.by).eq_ignore_ascii_case(user_name(name))
     }
 }
 
 /// Returns the user name in an identity, without the role. Two certificates with the same user name
 /// count as one user.
-pub(crate) fn person(name: &str) -> &str {
+pub(crate) fn user_name(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 

@@ -38,7 +38,7 @@ decision::stored! {
         /// The tokens that have been reported so far.
         1 tokens_reported: i64,
         /// The charges on each meter, grouped by account.
-        2 draws: Vec<(AccountId, Vec<MeterCharge>)>,
+        2 charges: Vec<(AccountId, Vec<MeterCharge>)>,
     }
 
     /// A call's use of one meter, in that meter's unit.
@@ -59,14 +59,14 @@ decision::stored! {
 }
 
 impl Hold {
-    pub(crate) fn is_of(&self, allocation: &Allocation) -> bool {
+    pub(crate) fn has_allocation(&self, allocation: &Allocation) -> bool {
         self.allocations.iter().flatten().any(|(_, own)| own == allocation)
     }
 
     /// If the account `id` was an allocation that has since been returned, returns the source
     /// account that took over this hold.
     pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
-        let (_, allocation) = self.allocations.as_ref()?.iter().find(|(of, _)| of == id)?;
-        (account.allocation.as_deref() != Some(allocation)).then_some(&allocation.of)
+        let (_, allocation) = self.allocations.as_ref()?.iter().find(|(account_id, _)| account_id == id)?;
+        (account.allocation.as_deref() != Some(allocation)).then_some(&allocation.source)
     }
 }

@@ -5,7 +5,7 @@ use decision::{Digest, DurationNs};
 use crate::row::reply::Reply;
 
 /// How long the reply to a registration or an admin command is retained for retries.
-pub const REQUEST_KEPT: DurationNs = DurationNs::from_secs(24 * 3600);
+pub const REQUEST_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
 
 decision::stored! {
     /// The stored result of a request. Its key is the requester and the request ID.
@@ -13,11 +13,11 @@ decision::stored! {
         /// The digest of the request's contents, which a retry must match.
         0 payload: Digest,
         /// The reply for a retry.
-        1 answer: Answer,
+        1 reply: StoredReply,
     }
 
     /// The location of a stored reply.
-    pub enum Answer {
+    pub enum StoredReply {
         /// The verdict is stored in the row of the call with this number.
         0 Call(u64),
         /// The reply itself.

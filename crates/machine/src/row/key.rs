@@ -28,7 +28,7 @@ decision::stored! {
         /// A session.
         5 Session(SessionId),
         /// An index of sessions by organization and agent.
-        6 SessionOf(OrganizationId, AgentId, SessionId),
+        6 SessionIndex(OrganizationId, AgentId, SessionId),
         /// A call, by its session and call number.
         7 Call(SessionId, u64),
         /// A hold, by its session and call number.
@@ -38,7 +38,7 @@ decision::stored! {
         /// The idempotency record of a request.
         10 Request(Requester, RequestId),
         /// A timer, ordered by the log time at which it is due.
-        11 Due(Timestamp, Timer),
+        11 Timer(Timestamp, Timer),
         /// The audit signing keys.
         12 Keys,
         /// The seal whose range ends at this sequence number.
@@ -46,9 +46,9 @@ decision::stored! {
         /// An approval.
         14 Approval(ApprovalId),
         /// An index of approvals by organization.
-        15 ApprovalOf(OrganizationId, ApprovalId),
+        15 ApprovalIndex(OrganizationId, ApprovalId),
         /// The state of an organization, agent or named guard.
-        16 Tally(AccountId),
+        16 ScopeState(AccountId),
         /// A revocation, by its revocation key.
         17 Revoked(String),
         /// An index of sessions by their session key.
@@ -56,9 +56,9 @@ decision::stored! {
         /// An API key, console link or console session.
         19 Credential(CredentialId),
         /// An index of API keys by organization.
-        20 CredentialOf(OrganizationId, CredentialId),
+        20 CredentialIndex(OrganizationId, CredentialId),
         /// An index of console sessions and links by the user's identity.
-        21 ConsoleOf(String, CredentialId),
+        21 ConsoleIndex(String, CredentialId),
         /// The cursor of a notification channel, by the channel's name.
         22 Channel(String),
         /// The command-signing CAs.
@@ -101,7 +101,7 @@ decision::stored! {
         /// again.
         9 LabelsExpiry(OrganizationId, AgentId),
         /// Writes more guard bodies to the new audit chain after a restore.
-        13 OlderGuards,
+        13 RestoredGuards,
         /// Closes the periods of the account's meters that have ended.
         14 PeriodEnd(AccountId),
     }

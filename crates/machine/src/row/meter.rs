@@ -63,10 +63,10 @@ decision::stored! {
         /// It distinguishes successive meters with the same name.
         1 id: u64,
         /// Whether a cluster-wide role was the last to set it.
-        2 by_provider: bool,
+        2 by_cluster_operator: bool,
         /// The usage in the last period in which the meter was written, which may have ended. See
         /// [`MeterState::at`].
-        3 figures: PeriodUsage,
+        3 usage: PeriodUsage,
     }
 
     /// The usage of a meter in one period.
@@ -88,7 +88,7 @@ decision::stored! {
 
 impl Unit {
     /// Formats an amount in this unit for display.
-    pub fn written(self, amount: i64) -> String {
+    pub fn format(self, amount: i64) -> String {
         match self {
             Self::Usd => NanoUsd::new(amount).to_string(),
             Self::Tokens | Self::Calls => amount.to_string(),
@@ -127,17 +127,17 @@ impl Meter {
 
     /// Returns whether the meter counts calls to this tool.
     pub fn counts_tool(&self, tool: &ToolName) -> bool {
-        names(&self.tools, tool.as_str())
+        matches_any(&self.tools, tool.as_str())
     }
 
     /// Returns whether the meter counts calls that use this model. A call without a model is
     /// counted only by meters that list no models.
     pub fn counts_model(&self, model: &str) -> bool {
-        names(&self.models, model)
+        matches_any(&self.models, model)
     }
 }
 
-fn names(patterns: &[Pattern], name: &str) -> bool {
+fn matches_any(patterns: &[Pattern], name: &str) -> bool {
     patterns.is_empty() || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_ignore_case(name))
 }
 
@@ -147,17 +147,17 @@ impl fmt::Display for Meter {
         write!(
             f,
             "{} {} period {}",
-            self.unit.written(self.amount),
+            self.unit.format(self.amount),
             self.unit,
             self.period
         )?;
         if self.offset_minutes != 0 {
             write!(f, " offset_minutes {}", self.offset_minutes)?;
         }
-        for (word, list) in [("tool", &self.tools), ("model", &self.models)] {
+        for (name, list) in [("tool", &self.tools), ("model", &self.models)] {
             // Patterns are quoted because they may contain spaces.
             list.iter()
-                .try_for_each(|it| write!(f, " {word} \"{}\"", it.as_str().replace('"', "\"\"")))?;
+                .try_for_each(|pattern| write!(f, " {name} \"{}\"", pattern.as_str().replace('"', "\"\"")))?;
         }
         self.alerts
             .iter()
@@ -170,12 +170,12 @@ impl MeterState {
     /// written yet.
     pub fn at(&self, now: Timestamp) -> PeriodUsage {
         let (start, _) = self.meter.period.bounds(now, self.meter.offset_minutes);
-        match start > self.figures.start {
+        match start > self.usage.start {
             true => PeriodUsage {
                 start,
                 ..PeriodUsage::default()
             },
-            false => self.figures.clone(),
+            false => self.usage.clone(),
         }
     }
 }
@@ -192,7 +192,7 @@ impl PeriodUsage {
     }
 
     /// Returns whether at least this percentage of the meter's amount is spent or held.
-    pub fn reach(&self, meter: &Meter, percent: u8) -> bool {
+    pub fn reaches_percent(&self, meter: &Meter, percent: u8) -> bool {
         (i128::from(self.spent) + i128::from(self.held)) * 100
             >= i128::from(meter.amount) * i128::from(percent)
     }

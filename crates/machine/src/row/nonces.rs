@@ -17,19 +17,19 @@ impl Nonces {
 
     /// Returns whether the nonce has been used. It must belong to this block.
     pub fn has(&self, nonce: u64) -> bool {
-        let (word, bit) = place(nonce);
+        let (word, bit) = bit_position(nonce);
         self.bits.get(word).is_some_and(|bits| bits & bit != 0)
     }
 
     /// Marks the nonce as used. It must belong to this block.
     pub fn add(&mut self, nonce: u64) {
-        let (word, bit) = place(nonce);
+        let (word, bit) = bit_position(nonce);
         if let Some(bits) = self.bits.get_mut(word) {
             *bits |= bit;
         }
     }
 }
 
-fn place(nonce: u64) -> (usize, u64) {
+fn bit_position(nonce: u64) -> (usize, u64) {
     (usize::try_from((nonce >> 6) & 3).unwrap_or(0), 1 << (nonce & 63))
 }

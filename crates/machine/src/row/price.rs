@@ -72,35 +72,35 @@ impl Default for Prices {
 
 impl Prices {
     /// Returns the highest price that matches the tool.
-    pub fn of_tool(&self, tool: &ToolName) -> Option<NanoUsd> {
+    pub fn tool_cost(&self, tool: &ToolName) -> Option<NanoUsd> {
         let matching = self.tools.iter().filter(|price| price.tool.matches_ignore_case(tool));
         matching.map(|price| price.cost).max()
     }
 
     /// Returns the cost of the tokens at the highest price that matches the model.
-    fn of_tokens(&self, model: &str, tokens: Tokens) -> Option<NanoUsd> {
+    fn token_cost(&self, model: &str, tokens: Tokens) -> Option<NanoUsd> {
         let matching = self.models.iter().filter(|row| row.model.matches(model));
-        matching.map(|row| row.price.of(tokens)).max()
+        matching.map(|row| row.price.cost(tokens)).max()
     }
 }
 
 /// Returns the cost of tokens under several guards. The highest price that lists the model applies.
 /// If none does, the highest price for unlisted models applies.
-pub(crate) fn of_tokens<'g>(
+pub(crate) fn token_cost<'g>(
     guards: impl Iterator<Item = &'g Prices> + Clone,
     model: &str,
     tokens: Tokens,
 ) -> Option<NanoUsd> {
     let listed = guards
         .clone()
-        .filter_map(|prices| prices.of_tokens(model, tokens));
-    let others = guards.map(|prices| prices.other_models.of(tokens));
+        .filter_map(|prices| prices.token_cost(model, tokens));
+    let others = guards.map(|prices| prices.other_models.cost(tokens));
     listed.max().or_else(|| others.max())
 }
 
 impl TokenPrice {
     /// Returns the cost of the tokens, rounded up so that tokens with a price are never free.
-    fn of(self, tokens: Tokens) -> NanoUsd {
+    fn cost(self, tokens: Tokens) -> NanoUsd {
         let cost = |price: NanoUsd, tokens: u64| i128::from(price.nanos()).saturating_mul(i128::from(tokens));
         let sum = cost(self.input, tokens.input.saturating_sub(tokens.cached))
             .saturating_add(cost(self.cached_input.unwrap_or(self.input), tokens.cached))

@@ -34,7 +34,7 @@ decision::stored! {
         /// A session was changed. This is its new status.
         7 Session(SessionStatus, CommitPosition),
         /// Timers were fired. The value is true if more timers are due.
-        8 Due(bool),
+        8 TimersFired(bool),
         /// The command was refused. It changed nothing, except that an authorization failure is
         /// audited.
         9 Refused(Refusal),
@@ -63,7 +63,7 @@ decision::stored! {
 
 impl Reply {
     /// Marks a stored reply as the response to a retry.
-    pub(crate) fn again(self) -> Self {
+    pub(crate) fn into_replayed(self) -> Self {
         match self {
             Self::Settled(settled) => Self::Settled(Settled {
                 replayed: true,
@@ -80,7 +80,7 @@ decision::stored! {
         /// The reason why the ticket was rejected, or `None` if it was redeemed.
         0 refused: Option<Reason>,
         /// Where the command was applied.
-        1 place: CommitPosition,
+        1 position: CommitPosition,
     }
 
     /// The point in the Raft log and the audit log at which a command was applied.
@@ -103,7 +103,7 @@ decision::stored! {
         /// The session's effective guard.
         1 guard: Guard,
         /// Where the command was applied.
-        2 place: CommitPosition,
+        2 position: CommitPosition,
     }
 
     /// The verdict for a call.
@@ -131,7 +131,7 @@ decision::stored! {
         /// Whether this is the stored reply to an earlier request.
         9 replayed: bool,
         /// Where the command was applied.
-        10 place: CommitPosition,
+        10 position: CommitPosition,
         /// The limits that an allowed call has brought close to exhaustion.
         11 warnings: Vec<Warning>,
         /// The ticket for an allowed call, if the guard issues tickets.
@@ -139,7 +139,7 @@ decision::stored! {
         /// For an exhausted rate, window or meter, the time after which a retry may succeed.
         13 retry_after: Option<DurationNs>,
         /// The signals and labels that the deciding policy rule tested.
-        14 because: Option<Box<Findings>>,
+        14 findings: Option<Box<Findings>>,
     }
 }
 
@@ -171,7 +171,7 @@ decision::stored! {
         /// Whether this is the stored reply to an earlier request.
         2 replayed: bool,
         /// Where the command was applied.
-        3 place: CommitPosition,
+        3 position: CommitPosition,
     }
 
     /// The state of a halt after a command.
@@ -182,7 +182,7 @@ decision::stored! {
         1 engaged: bool,
         /// Where the command was applied. Nodes enforce the change once they have reached its halt
         /// epoch.
-        2 place: CommitPosition,
+        2 position: CommitPosition,
         /// The mode of the halt.
         3 mode: HaltMode,
         /// Whether a second user must still request the release.
@@ -199,7 +199,7 @@ decision::stored! {
         /// The log time at which it expires.
         1 expires_at: Timestamp,
         /// Where the command was applied.
-        2 place: CommitPosition,
+        2 position: CommitPosition,
     }
 
     /// The state of an approval after a decision.
@@ -213,6 +213,6 @@ decision::stored! {
         /// The call that may run instead of the original, without its parameters.
         3 successor: Option<Successor>,
         /// Where the command was applied.
-        4 place: CommitPosition,
+        4 position: CommitPosition,
     }
 }

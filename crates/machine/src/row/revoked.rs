@@ -8,9 +8,9 @@ use crate::row::halt::PendingRelease;
 pub const REVOKED_MAX: usize = 10_000;
 /// The maximum number of revocations per organization. The same number is reserved for cluster-wide
 /// roles.
-pub const REVOKED_OF_ONE_MAX: usize = 500;
+pub const REVOKED_PER_ORGANIZATION_MAX: usize = 500;
 /// The maximum length of a revocation key in bytes.
-pub const MARK_BYTES_MAX: usize = 256;
+pub const REVOCATION_KEY_BYTES_MAX: usize = 256;
 
 decision::stored! {
     /// One revocation.

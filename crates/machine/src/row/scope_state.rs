@@ -50,14 +50,14 @@ impl HeldLabels {
 
 /// The maximum number of named guards that an agent's sessions can be under at once. Every call
 /// checks each of them for a halt.
-pub const STAYS_MAX: usize = 64;
+pub const AGENT_GUARDS_MAX: usize = 64;
 
 decision::stored! {
     /// The sessions of one agent under one named guard.
     #[derive(Copy, Default)]
     pub struct GuardMembership {
         /// The number of sessions that have not been deleted, including ended ones.
-        0 kept: u32,
+        0 stored: u32,
         /// The number of open sessions.
         1 open: u32,
         /// The log time at which the last session ended.
@@ -92,7 +92,7 @@ impl ScopeState {
 
     /// Records that one tripped session was reset. Resetting the last one also clears the latch.
     pub fn reset_one(&mut self) {
-        self.fewer_tripped();
+        self.decrement_tripped();
         // It is unknown whether this session was one of the lifted ones. Assume that it was, so
         // that another session's trip is never lifted by mistake.
         self.lifted = self
@@ -105,36 +105,36 @@ impl ScopeState {
     }
 
     /// Records that a tripped session is deleted, and preserves its latch.
-    pub fn lose_one(&mut self, latch: impl FnOnce() -> Latch) {
+    pub fn remove_tripped(&mut self, latch: impl FnOnce() -> Latch) {
         if self.is_latched() && self.latch.is_none() {
             self.latch = Some(latch());
         }
-        self.fewer_tripped();
+        self.decrement_tripped();
     }
 
     /// Records that a session of the agent was opened under a guard.
     pub fn enter(&mut self, guard: &GuardId) {
         let guards = self.guards.get_or_insert_default();
-        let stay = guards.entry(guard.clone()).or_default();
-        stay.kept = stay.kept.saturating_add(1);
-        stay.open = stay.open.saturating_add(1);
+        let membership = guards.entry(guard.clone()).or_default();
+        membership.stored = membership.stored.saturating_add(1);
+        membership.open = membership.open.saturating_add(1);
     }
 
     /// Records that a session under a guard ended.
     pub fn leave(&mut self, guard: &GuardId, now: Timestamp) {
-        if let Some(stay) = self.guards.as_mut().and_then(|guards| guards.get_mut(guard)) {
-            stay.open = stay.open.saturating_sub(1);
-            stay.left_at = Some(now);
+        if let Some(membership) = self.guards.as_mut().and_then(|guards| guards.get_mut(guard)) {
+            membership.open = membership.open.saturating_sub(1);
+            membership.left_at = Some(now);
         }
     }
 
     /// Records that a session under a guard was deleted.
     pub fn forget(&mut self, guard: &GuardId) {
         let Some(guards) = &mut self.guards else { return };
-        if let Some(stay) = guards.get_mut(guard) {
-            stay.kept = stay.kept.saturating_sub(1);
+        if let Some(membership) = guards.get_mut(guard) {
+            membership.stored = membership.stored.saturating_sub(1);
         }
-        guards.retain(|_, stay| stay.kept > 0);
+        guards.retain(|_, membership| membership.stored > 0);
         if guards.is_empty() {
             self.guards = None;
         }
@@ -147,7 +147,7 @@ impl ScopeState {
     }
 
     /// Decrements the number of tripped sessions without changing the latch.
-    pub fn fewer_tripped(&mut self) {
+    pub fn decrement_tripped(&mut self) {
         self.tripped = self.tripped.saturating_sub(1);
         let lifted = self.lifted.map(|lifted| lifted.min(self.tripped));
         self.lifted = lifted.filter(|lifted| *lifted > 0);
@@ -156,17 +156,17 @@ impl ScopeState {
 
 impl Session {
     /// Returns the scopes whose [`ScopeState`] counts this session.
-    pub fn tallies(&self) -> Vec<AccountId> {
+    pub fn scopes(&self) -> Vec<AccountId> {
         let organization = self.organization.clone();
-        let mut of = vec![
+        let mut scopes = vec![
             AccountId::Organization(organization.clone()),
             AccountId::Agent(organization.clone(), self.agent.clone()),
         ];
-        of.extend(
+        scopes.extend(
             self.guard
                 .clone()
                 .map(|guard| AccountId::Guard(organization, guard)),
         );
-        of
+        scopes
     }
 }

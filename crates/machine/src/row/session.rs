@@ -16,17 +16,17 @@ use crate::scope::AccountId;
 
 /// The time without activity after which a session is stale: three heartbeats of 30 seconds (SP/1.0
 /// §4.5).
-pub const SESSION_IDLE: DurationNs = DurationNs::from_secs(90);
+pub const SESSION_STALE_AFTER: DurationNs = DurationNs::from_secs(90);
 /// The time without activity after which a session ends.
 pub const SESSION_TTL: DurationNs = DurationNs::from_secs(24 * 3600);
 /// The time without activity after which a session with a session key ends. It is shorter because
 /// clients rarely end such sessions, and the key simply opens a new one.
-pub const RUN_TTL: DurationNs = DurationNs::from_secs(3600);
+pub const KEYED_SESSION_TTL: DurationNs = DurationNs::from_secs(3600);
 /// How long an ended session is retained, for late reports and queries.
-pub const SESSION_KEPT: DurationNs = DurationNs::from_secs(3600);
+pub const SESSION_RETENTION: DurationNs = DurationNs::from_secs(3600);
 /// How long a session is retained if an operator ended it and it has a session key. During this
 /// time, the agent cannot evade the operator by registering with the key again.
-pub const RUN_KEPT: DurationNs = DurationNs::from_secs(24 * 3600);
+pub const KEYED_SESSION_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
 /// The number of rejected approvals that a session remembers, so that repeating a rejected call
 /// does not create a new approval request.
 pub const REJECTED_MAX: usize = 16;
@@ -92,9 +92,9 @@ decision::stored! {
         /// The audit sequence number up to which the session's tickets are void.
         24 tickets_void_to: u64,
         /// The cluster operator who paused the session. If this is set, a tenant cannot resume it.
-        25 paused_by_provider: Option<String>,
+        25 paused_by_cluster_operator: Option<String>,
         /// The state of loop detection, if a guard enables it.
-        26 trail: Option<LoopState>,
+        26 loop_state: Option<LoopState>,
         /// The session key. It is cleared when the agent ends the session or the session times out.
         28 key: Option<SessionKey>,
         /// The latest rejected approvals, newest first, up to [`REJECTED_MAX`].
@@ -114,7 +114,7 @@ decision::stored! {
 
 impl Session {
     /// Creates a new, active session.
-    pub fn opened(
+    pub fn new(
         organization: OrganizationId,
         agent: AgentId,
         metadata: BTreeMap<String, String>,
@@ -141,8 +141,8 @@ impl Session {
             recent: Vec::new(),
             recent_numbers: Vec::new(),
             tickets_void_to: 0,
-            paused_by_provider: None,
-            trail: None,
+            paused_by_cluster_operator: None,
+            loop_state: None,
             key: None,
             rejected: None,
             shared_session: false,
@@ -162,11 +162,11 @@ impl Session {
     /// an outage does not make all sessions stale.
     #[must_use]
     pub fn at(self, cluster: &Cluster) -> Self {
-        let Some(led) = cluster.led else {
+        let Some(led) = cluster.leader_term else {
             return self;
         };
         let heard = self.last_activity.max(led.since);
-        let silent = cluster.now >= heard.plus(SESSION_IDLE) && self.waiting.is_empty();
+        let silent = cluster.now >= heard.plus(SESSION_STALE_AFTER) && self.waiting.is_empty();
         match self.status {
             SessionStatus::Active if silent => Self {
                 status: SessionStatus::Stale,
@@ -180,16 +180,16 @@ impl Session {
     /// longer time, because it is waiting for a user.
     pub fn ttl(&self) -> DurationNs {
         match self.status {
-            SessionStatus::Active | SessionStatus::Stale if self.key.is_some() => RUN_TTL,
+            SessionStatus::Active | SessionStatus::Stale if self.key.is_some() => KEYED_SESSION_TTL,
             _ => SESSION_TTL,
         }
     }
 
     /// Returns how long the session's rows are retained after it ends.
-    pub fn kept(&self) -> DurationNs {
+    pub fn retention(&self) -> DurationNs {
         match self.key {
-            Some(_) => RUN_KEPT,
-            None => SESSION_KEPT,
+            Some(_) => KEYED_SESSION_RETENTION,
+            None => SESSION_RETENTION,
         }
     }
 

@@ -18,52 +18,52 @@ use crate::row::Guard;
 /// signed command produces such an entry.
 ///
 /// This parses the entries' `detail` strings, so it must change together with them.
-pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
-    let asked = |verb| {
+pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
+    let with_request = |verb| {
         AdminCommand::new(verb)
             .with("request", &entry.request_id)
             .with("reason", &entry.reason)
     };
-    let word = |place| entry.detail.split(' ').nth(place).unwrap_or("?");
-    let of_account = |verb| asked(verb).with("account", word(0));
-    let of_session = |verb| asked(verb).with("session", &entry.session_id);
+    let detail_word = |index| entry.detail.split(' ').nth(index).unwrap_or("?");
+    let with_account = |verb| with_request(verb).with("account", detail_word(0));
+    let with_session = |verb| with_request(verb).with("session", &entry.session_id);
     let (before, after) = (entry.budget_before, entry.budget_after);
     Some(match entry.kind {
         Kind::HaltReleased | Kind::ReleaseRequested if is_drill(&entry.operator_id, &entry.organization_id) => {
             return None;
         }
-        Kind::HaltReleased | Kind::ReleaseRequested => asked(CommandKind::Release).with("scope", word(0)),
+        Kind::HaltReleased | Kind::ReleaseRequested => with_request(CommandKind::Release).with("scope", detail_word(0)),
         Kind::BudgetSet => match entry.detail.split_once('#') {
-            None => of_account(CommandKind::SetBudget).with("limit", word(1)),
+            None => with_account(CommandKind::SetBudget).with("limit", detail_word(1)),
             Some((account, meter)) if meter.ends_with(" removed") => {
                 let name = meter.split(' ').next();
-                asked(CommandKind::RemoveMeter)
+                with_request(CommandKind::RemoveMeter)
                     .with("account", account)
                     .with_each("meter", name)
             }
-            Some((account, meter)) => asked(CommandKind::SetMeter)
+            Some((account, meter)) => with_request(CommandKind::SetMeter)
                 .with("account", account)
                 .with("meter", meter),
         },
-        Kind::BudgetGranted => of_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
+        Kind::BudgetGranted => with_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
         // The entry of an unlimited account has no balances from which to derive the amount.
         Kind::Adjustment => match Detail::from_entry(entry) {
             Ok(Detail::Limited {
                 limit: Limit::Unlimited,
                 ..
-            }) => of_account(CommandKind::Adjust),
-            _ => of_account(CommandKind::Adjust).with("amount", before.saturating_sub(after)),
+            }) => with_account(CommandKind::Adjust),
+            _ => with_account(CommandKind::Adjust).with("amount", before.saturating_sub(after)),
         },
-        Kind::Allocation if word(1) == "returned" => of_account(CommandKind::Return),
-        Kind::Allocation => asked(CommandKind::Allocate)
-            .with("account", word(4))
-            .with("amount", word(2))
-            .with_each("guard", word(0).rsplit('/').next()),
+        Kind::Allocation if detail_word(1) == "returned" => with_account(CommandKind::Return),
+        Kind::Allocation => with_request(CommandKind::Allocate)
+            .with("account", detail_word(4))
+            .with("amount", detail_word(2))
+            .with_each("guard", detail_word(0).rsplit('/').next()),
         Kind::GuardPut => {
             let guard = entry.guard_body().and_then(Guard::from_body);
-            asked(CommandKind::PutGuards).with(
+            with_request(CommandKind::PutGuards).with(
                 "guard",
-                guard.map_or("?".to_owned(), |guard| named(word(0), guard)),
+                guard.map_or("?".to_owned(), |guard| named(detail_word(0), guard)),
             )
         }
         Kind::ApprovalDecided if entry.reason != "reject" => AdminCommand::new(CommandKind::Decide)
@@ -72,20 +72,20 @@ pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
             .with("approval", &entry.approval_id)
             .with("decision", &entry.reason)
             .with("shown", hex(&entry.info_digest)),
-        Kind::CircuitReset => of_session(CommandKind::ResetCircuit),
-        Kind::SessionUnpaused => of_session(CommandKind::Resume),
-        Kind::LabelsCleared => of_session(CommandKind::ClearLabels),
-        Kind::LatchReset => asked(CommandKind::ResetLatch).with("scope", word(0)),
-        Kind::CredentialIssued => asked(CommandKind::IssueKey).with("identity", word(2)),
+        Kind::CircuitReset => with_session(CommandKind::ResetCircuit),
+        Kind::SessionUnpaused => with_session(CommandKind::Resume),
+        Kind::LabelsCleared => with_session(CommandKind::ClearLabels),
+        Kind::LatchReset => with_request(CommandKind::ResetLatch).with("scope", detail_word(0)),
+        Kind::CredentialIssued => with_request(CommandKind::IssueKey).with("identity", detail_word(2)),
         Kind::IdentityReinstated | Kind::ReinstateRequested => {
-            asked(CommandKind::ReinstateIdentity).with("identity", word(0))
+            with_request(CommandKind::ReinstateIdentity).with("identity", detail_word(0))
         }
-        Kind::KeyRetired => asked(CommandKind::RetireKey).with("key", word(0)),
-        Kind::VersionActivated => AdminCommand::new(CommandKind::ActivateVersion).with("version", word(1)),
+        Kind::KeyRetired => with_request(CommandKind::RetireKey).with("key", detail_word(0)),
+        Kind::VersionActivated => AdminCommand::new(CommandKind::ActivateVersion).with("version", detail_word(1)),
         Kind::MembershipChanged if !entry.operator_id.starts_with("node/") => {
             AdminCommand::new(CommandKind::ChangeMembers).with("change", &entry.detail)
         }
-        Kind::AuthoritiesSet => asked(CommandKind::SetAuthorities),
+        Kind::AuthoritiesSet => with_request(CommandKind::SetAuthorities),
         Kind::ConsoleSignedIn => AdminCommand::new(CommandKind::OpenConsole),
         _ => return None,
     })
@@ -137,10 +137,10 @@ pub struct SignedCommandVerifier {
     pub signed: u64,
     /// The number of entries whose command is unsigned, so that only a node attests to the user's
     /// identity.
-    pub vouched: u64,
+    pub unsigned: u64,
     authorities: Option<TrustStore>,
     revoked: BTreeSet<String>,
-    carried_out: BTreeSet<Digest>,
+    executed: BTreeSet<Digest>,
 }
 
 impl SignedCommandVerifier {
@@ -149,9 +149,9 @@ impl SignedCommandVerifier {
     /// # Errors
     /// Fails if a correct node could not have written this entry.
     pub fn push(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
-        match (told(entry), &entry.signed_command) {
-            (Some(told), Some(proof)) => self.signed(entry, &told, proof)?,
-            (Some(told), None) => self.vouched(entry, &told)?,
+        match (from_entry(entry), &entry.signed_command) {
+            (Some(from_entry), Some(proof)) => self.signed(entry, &from_entry, proof)?,
+            (Some(from_entry), None) => self.unsigned(entry, &from_entry)?,
             (None, Some(first)) if entry.kind == Kind::Genesis => {
                 let named = AdminCommand::parse(first).and_then(|order| TrustStore::from_command(&order));
                 self.authorities = Some(named.ok_or(SignedCommandError::Malformed)?);
@@ -167,41 +167,41 @@ impl SignedCommandVerifier {
         Ok(())
     }
 
-    fn vouched(&mut self, entry: &Entry, told: &AdminCommand) -> Result<(), SignedCommandError> {
-        let demand = |known: &TrustStore| known.requires_signature(told.verb, &entry.operator_id);
-        if told.verb == CommandKind::SetAuthorities || self.authorities.as_ref().is_some_and(demand) {
+    fn unsigned(&mut self, entry: &Entry, from_entry: &AdminCommand) -> Result<(), SignedCommandError> {
+        let demand = |known: &TrustStore| known.requires_signature(from_entry.verb, &entry.operator_id);
+        if from_entry.verb == CommandKind::SetAuthorities || self.authorities.as_ref().is_some_and(demand) {
             return Err(SignedCommandError::Unsigned);
         }
-        if self.authorities.is_some() && !is_theirs(entry, told) {
+        if self.authorities.is_some() && !is_permitted(entry, from_entry) {
             return Err(SignedCommandError::NotPermitted);
         }
-        self.vouched = self.vouched.saturating_add(1);
+        self.unsigned = self.unsigned.saturating_add(1);
         Ok(())
     }
 
-    fn signed(&mut self, entry: &Entry, told: &AdminCommand, proof: &str) -> Result<(), SignedCommandError> {
+    fn signed(&mut self, entry: &Entry, from_entry: &AdminCommand, proof: &str) -> Result<(), SignedCommandError> {
         let proof = Proof::parse(proof).ok_or(SignedCommandError::Malformed)?;
         let (last, _) = proof.signed.last().ok_or(SignedCommandError::Malformed)?;
         let next = TrustStore::from_command(&last.command);
-        let judges = TrustStore::applicable(self.authorities.as_ref(), next.as_ref());
-        let marks = judges.map(|judge| judge.check(&proof)).reduce(Result::and);
-        let marks = marks.ok_or(SignatureError::Untrusted)??;
-        if !is_of(entry, told, last) {
+        let trust_stores = TrustStore::applicable(self.authorities.as_ref(), next.as_ref());
+        let keys = trust_stores.map(|store| store.check(&proof)).reduce(Result::and);
+        let keys = keys.ok_or(SignatureError::Untrusted)??;
+        if !matches_entry(entry, from_entry, last) {
             return Err(SignedCommandError::Mismatch);
         }
-        if !is_theirs(entry, told) {
+        if !is_permitted(entry, from_entry) {
             return Err(SignedCommandError::NotPermitted);
         }
-        if marks
+        if keys
             .iter()
             .chain([&last.by])
-            .any(|mark| self.revoked.contains(mark))
+            .any(|key| self.revoked.contains(key))
         {
             return Err(SignedCommandError::Revoked);
         }
         // What has no request id is recorded again where its answer was lost.
-        let once = Digest::sha256(format!("{last}{told}").as_bytes());
-        if !entry.request_id.is_empty() && !self.carried_out.insert(once) {
+        let digest = Digest::sha256(format!("{last}{from_entry}").as_bytes());
+        if !entry.request_id.is_empty() && !self.executed.insert(digest) {
             return Err(SignedCommandError::Replayed);
         }
         self.authorities = next.or(self.authorities.take());
@@ -210,20 +210,20 @@ impl SignedCommandVerifier {
     }
 }
 
-fn is_of(entry: &Entry, told: &AdminCommand, signed: &Statement) -> bool {
-    let says_it = told
+fn matches_entry(entry: &Entry, from_entry: &AdminCommand, signed: &Statement) -> bool {
+    let has_all_fields = from_entry
         .fields
         .iter()
         .all(|field| signed.command.fields.contains(field));
     let request = signed.command.values("request").next().unwrap_or_default();
     signed.cluster == entry.chain_id
         && signed.by == entry.operator_id
-        && signed.command.verb == told.verb
+        && signed.command.verb == from_entry.verb
         && request == entry.request_id
-        && says_it
+        && has_all_fields
 }
 
-fn is_theirs(entry: &Entry, told: &AdminCommand) -> bool {
+fn is_permitted(entry: &Entry, from_entry: &AdminCommand) -> bool {
     let own = person(&entry.operator_id).and_then(|(organization, _)| organization);
-    told.verb.is_permitted_for(&entry.operator_id) && own.is_none_or(|own| own == entry.organization_id)
+    from_entry.verb.is_permitted_for(&entry.operator_id) && own.is_none_or(|own| own == entry.organization_id)
 }

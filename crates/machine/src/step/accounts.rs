@@ -34,14 +34,14 @@ pub(crate) struct Accounts {
     pub hold: NanoUsd,
     metered: Metered,
     /// The meters that do not cover the call, each with the mode in which it applies.
-    short: Vec<(MeterShortfall, Mode)>,
+    shortfalls: Vec<(MeterShortfall, Mode)>,
     /// The largest shortfall among the meters of the session's own account.
     pub own_meter: Option<Shortfall>,
 }
 
 impl Accounts {
-    pub fn of(
-        turn: &ApplyContext<'_>,
+    pub fn load(
+        ctx: &ApplyContext<'_>,
         call: &PreExec,
         session: &Record<Session>,
         path: &GuardPath,
@@ -61,70 +61,70 @@ impl Accounts {
                 tokens_held: i64::try_from(tokens).unwrap_or(i64::MAX).min(CALL_TOKENS_MAX),
                 ..Metered::default()
             },
-            short: Vec::new(),
+            shortfalls: Vec::new(),
             own_meter: None,
         };
         for (id, mode) in accounts_above(session, path, &own_id) {
-            accounts.draw(turn, call, id, mode)?;
+            accounts.add_account(ctx, call, id, mode)?;
         }
         // A trip blocks the sessions under the descendants of its guard, but not the other sessions
         // under the same guard.
         let own_guard = session.guard.as_ref();
         for (guard, by) in path.named().rev().filter(|(guard, _)| Some(*guard) != own_guard) {
-            let of = AccountId::Guard(session.organization.clone(), guard.clone());
-            if turn.rows.tally(&of)?.unwrap_or_default().is_latched() {
-                accounts.stop(guard.as_str().to_owned(), by.mode);
+            let owner = AccountId::Guard(session.organization.clone(), guard.clone());
+            if ctx.rows.scope_state(&owner)?.unwrap_or_default().is_latched() {
+                accounts.block(guard.as_str().to_owned(), by.mode);
             }
         }
         // A claimed guard that is not on the path is treated like an exhausted one.
-        if let Some(claimed) = call.parent_guard.as_ref().filter(|claimed| !path.has(claimed)) {
-            accounts.stop(claimed.clone(), Mode::Enforce);
+        if let Some(claimed) = call.parent_guard.as_ref().filter(|claimed| !path.contains(claimed)) {
+            accounts.block(claimed.clone(), Mode::Enforce);
         }
         Ok(accounts)
     }
 
     /// Adds an account to the path if it exists, and checks its limit and meters.
-    fn draw(
+    fn add_account(
         &mut self,
-        turn: &ApplyContext<'_>,
+        ctx: &ApplyContext<'_>,
         call: &PreExec,
         id: AccountId,
         mode: Mode,
     ) -> Result<(), Fault> {
         let is_organization = matches!(id, AccountId::Organization(_));
-        let Some(account) = turn.find::<Account>(&id)? else {
-            self.organization_exceeded |= is_organization && !turn.cluster.allow_unbudgeted_organizations;
+        let Some(account) = ctx.find::<Account>(&id)? else {
+            self.organization_exceeded |= is_organization && !ctx.cluster.allow_unbudgeted_organizations;
             return Ok(());
         };
         let is_own = id == self.own_id;
         // Rules R5 and R5b check a session account, and an approver can override them. A shared
         // account is always checked here, even if it is the session's own.
         let left_to_r5 = is_own && matches!(id, AccountId::Session(_));
-        let payer = self.slice_that_pays(&account);
+        let payer = self.paying_allocation(&account);
         let is_suspended = account.limit == Limit::Suspended;
         let is_short = match payer {
             // A second allocation from the same source must cover the call too, so that registering
             // under a guard never loosens a limit.
-            Some(_) if account.allocation.is_some() => !bears(&account, self.hold),
+            Some(_) if account.allocation.is_some() => !covers(&account, self.hold),
             // The source no longer covers its allocations if its limit was lowered or a report
             // overdrew it.
             Some(_) => is_suspended || account.overdraft() > NanoUsd::ZERO,
-            None => !fits(&account, self.hold) || !(left_to_r5 || bears(&account, self.hold)),
+            None => !fits(&account, self.hold) || !(left_to_r5 || covers(&account, self.hold)),
         };
         if is_short {
             // An allocation is enforced even in observe mode, because no account behind it would
             // stop the call.
-            let is_firm = is_suspended || account.allocation.is_some();
-            self.refuse(&id, shown(&id), if is_firm { Mode::Enforce } else { mode });
+            let always_enforced = is_suspended || account.allocation.is_some();
+            self.refuse(&id, display_name(&id), if always_enforced { Mode::Enforce } else { mode });
         }
         if account.meters.is_some() && !is_suspended {
-            for short in self.metered.draw(&account, call, self.hold, turn.now()) {
-                let mode = if short.fits { mode } else { Mode::Enforce };
-                if !(left_to_r5 && short.fits) {
-                    self.refuse(&id, shown_meter(&short), mode);
+            for shortfalls in self.metered.plan(&account, call, self.hold, ctx.now()) {
+                let mode = if shortfalls.fits { mode } else { Mode::Enforce };
+                if !(left_to_r5 && shortfalls.fits) {
+                    self.refuse(&id, meter_display_name(&shortfalls), mode);
                 }
-                self.own_meter = self.own_meter.max(is_own.then_some(short.lack));
-                self.short.push((short, mode));
+                self.own_meter = self.own_meter.max(is_own.then_some(shortfalls.shortfall));
+                self.shortfalls.push((shortfalls, mode));
             }
         }
         if is_own {
@@ -138,9 +138,9 @@ impl Accounts {
 
     /// Returns the index of the allocation that pays in place of this account. It also pays in
     /// place of other allocations from the same source, so that nothing is charged twice.
-    fn slice_that_pays(&self, account: &Record<Account>) -> Option<usize> {
-        let source = account.allocation.as_ref().map_or(&account.id, |allocation| &allocation.of);
-        let pays = |drawn: &Record<Account>| drawn.allocation.as_ref().is_some_and(|allocation| allocation.of == *source);
+    fn paying_allocation(&self, account: &Record<Account>) -> Option<usize> {
+        let source = account.allocation.as_ref().map_or(&account.id, |allocation| &allocation.source);
+        let pays = |drawn: &Record<Account>| drawn.allocation.as_ref().is_some_and(|allocation| allocation.source == *source);
         self.accounts.iter().position(pays)
     }
 
@@ -148,23 +148,23 @@ impl Accounts {
     fn refuse(&mut self, id: &AccountId, name: String, mode: Mode) {
         match id {
             AccountId::Organization(_) => self.organization_exceeded = true,
-            AccountId::Agent(..) | AccountId::Guard(..) | AccountId::Session(_) => self.stop(name, mode),
+            AccountId::Agent(..) | AccountId::Guard(..) | AccountId::Session(_) => self.block(name, mode),
         }
     }
 
     /// Returns the meter that caused a denial. It is `None` if the account's total limit would deny
     /// the call in any period.
-    pub fn meter_behind(&self, reason: &Reason) -> Option<&MeterShortfall> {
-        let short = self.enforced_short().find(|short| match reason {
-            Reason::BudgetExhausted | Reason::BudgetOverrun => short.account == self.own_id,
-            Reason::ParentGuardDenied(name) => *name == shown_meter(short),
-            Reason::OrganizationQuotaExceeded => matches!(short.account, AccountId::Organization(_)),
+    pub fn denying_meter(&self, reason: &Reason) -> Option<&MeterShortfall> {
+        let shortfalls = self.enforced_shortfalls().find(|shortfalls| match reason {
+            Reason::BudgetExhausted | Reason::BudgetOverrun => shortfalls.account == self.own_id,
+            Reason::ParentGuardDenied(name) => *name == meter_display_name(shortfalls),
+            Reason::OrganizationQuotaExceeded => matches!(shortfalls.account, AccountId::Organization(_)),
             _ => false,
         })?;
-        let account = self.accounts.iter().find(|account| account.id == short.account);
+        let account = self.accounts.iter().find(|account| account.id == shortfalls.account);
         account
-            .is_none_or(|account| bears(&without_holds(account), self.hold))
-            .then_some(short)
+            .is_none_or(|account| covers(&without_holds(account), self.hold))
+            .then_some(shortfalls)
     }
 
     /// Returns the tokens that the call holds if it is allowed.
@@ -173,25 +173,25 @@ impl Accounts {
     }
 
     /// Returns the time from which all meters will cover the call, or `None` if one never will.
-    pub fn meters_bear_at(&self) -> Option<Timestamp> {
-        self.enforced_short()
-            .try_fold(Timestamp::ZERO, |latest, short| Some(latest.max(short.until?)))
+    pub fn meters_cover_at(&self) -> Option<Timestamp> {
+        self.enforced_shortfalls()
+            .try_fold(Timestamp::ZERO, |latest, shortfalls| Some(latest.max(shortfalls.until?)))
     }
 
     /// Describes the first meter that does not cover the call, preferring enforced ones.
     pub fn exceeded_meter(&self) -> Option<&str> {
-        let (short, _) = self.short.iter().min_by_key(|(_, mode)| *mode)?;
-        Some(&short.words)
+        let (shortfalls, _) = self.shortfalls.iter().min_by_key(|(_, mode)| *mode)?;
+        Some(&shortfalls.description)
     }
 
-    fn enforced_short(&self) -> impl Iterator<Item = &MeterShortfall> {
-        self.short
+    fn enforced_shortfalls(&self) -> impl Iterator<Item = &MeterShortfall> {
+        self.shortfalls
             .iter()
-            .filter_map(|(short, mode)| (*mode == Mode::Enforce).then_some(short))
+            .filter_map(|(shortfalls, mode)| (*mode == Mode::Enforce).then_some(shortfalls))
     }
 
     /// Records the first guard or account that blocks the call, separately for each mode (rule Q1).
-    fn stop(&mut self, name: String, mode: Mode) {
+    fn block(&mut self, name: String, mode: Mode) {
         match mode {
             Mode::Enforce => self.denied.get_or_insert(name),
             Mode::Observe => self.observed.get_or_insert(name),
@@ -202,7 +202,7 @@ impl Accounts {
     /// released.
     pub fn own_waits_for_holds(&self) -> bool {
         self.own()
-            .is_some_and(|own| is_borne_without_holds(own, self.hold))
+            .is_some_and(|own| covers_without_holds(own, self.hold))
     }
 
     /// Returns whether the session's own account would be empty even if all open holds were
@@ -215,15 +215,15 @@ impl Accounts {
     /// Returns whether some account does not cover the call, and each such account would if all
     /// open holds were released.
     pub fn shared_wait_for_holds(&self) -> bool {
-        let short = |account: &&Record<Account>| !bears(account, self.hold);
-        let mut short = self.accounts.iter().filter(short).peekable();
-        short.peek().is_some() && short.all(|account| is_borne_without_holds(account, self.hold))
+        let shortfalls = |account: &&Record<Account>| !covers(account, self.hold);
+        let mut shortfalls = self.accounts.iter().filter(shortfalls).peekable();
+        shortfalls.peek().is_some() && shortfalls.all(|account| covers_without_holds(account, self.hold))
     }
 
     /// Returns the session's own account, which rule R5 checks.
     pub fn own(&self) -> Option<&Account> {
         self.own
-            .and_then(|place| self.accounts.get(place))
+            .and_then(|index| self.accounts.get(index))
             .map(|account| &account.row)
     }
 
@@ -245,20 +245,20 @@ impl Accounts {
     /// Reserves an allowed call's hold on every account on its path.
     pub fn hold(
         &mut self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         call: &PreExec,
         path: &GuardPath,
     ) -> Result<(), Fault> {
         let guard = path.effective();
-        let insists = |ceiling: &&Guard| ceiling.settle_at_least_hold;
+        let charges_at_least_hold = |ceiling: &&Guard| ceiling.settle_at_least_hold;
         let unsettled = guard
             .unsettled
-            .min(path.ceiling().filter(insists).unwrap_or(guard).unsettled);
+            .min(path.ceiling().filter(charges_at_least_hold).unwrap_or(guard).unsettled);
         for account in &mut self.accounts {
             account.held = account.held.saturating_add(self.hold);
-            turn.save(account.clone());
+            ctx.save(account.clone());
         }
-        self.metered.hold(turn)?;
+        self.metered.hold(ctx)?;
         let allocation = |account: &Record<Account>| {
             account
                 .allocation
@@ -271,15 +271,15 @@ impl Accounts {
             open: self.hold,
             charged: NanoUsd::ZERO,
             accounts: self.accounts.iter().map(|account| account.id.clone()).collect(),
-            expires_at: turn.now().plus(guard.hold_ttl),
+            expires_at: ctx.now().plus(guard.hold_ttl),
             unsettled,
             at_least: guard.settle_at_least_hold,
-            metered: (!self.metered.draws.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
+            metered: (!self.metered.charges.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
             allocations: (!allocations.is_empty()).then_some(allocations),
         };
         let id = (call.session.clone(), call.call_number);
-        turn.schedule(hold.expires_at, Timer::HoldExpiry(id.0.clone(), id.1));
-        turn.save(Record::new(id, hold));
+        ctx.schedule(hold.expires_at, Timer::HoldExpiry(id.0.clone(), id.1));
+        ctx.save(Record::new(id, hold));
         Ok(())
     }
 }
@@ -292,31 +292,31 @@ fn accounts_above<'p>(
     own: &'p AccountId,
 ) -> impl Iterator<Item = (AccountId, Mode)> + 'p {
     let organization = &session.organization;
-    let of_guard =
+    let guard_account =
         |(guard, by): (&GuardId, &Guard)| (AccountId::Guard(organization.clone(), guard.clone()), by.mode);
     // Observe mode extends to the session's own account, but an organization's account is always
     // enforced.
-    let whole = |id: AccountId| match &id {
+    let with_mode = |id: AccountId| match &id {
         AccountId::Organization(_) => (id, Mode::Enforce),
         _ if id == *own && !path.enforces_own_account() => (id, Mode::Observe),
         _ => (id, Mode::Enforce),
     };
     let agent = AccountId::Agent(organization.clone(), session.agent.clone());
-    std::iter::once(whole(AccountId::Session(session.id.clone())))
-        .chain(path.named().rev().map(of_guard))
-        .chain([whole(agent), whole(AccountId::Organization(organization.clone()))])
+    std::iter::once(with_mode(AccountId::Session(session.id.clone())))
+        .chain(path.named().rev().map(guard_account))
+        .chain([with_mode(agent), with_mode(AccountId::Organization(organization.clone()))])
 }
 
 /// Returns an account's name in a denial reason: the ID for a guard, and the full scope otherwise.
-fn shown(id: &AccountId) -> String {
+fn display_name(id: &AccountId) -> String {
     match id {
         AccountId::Guard(_, guard) => guard.as_str().to_owned(),
         id => id.to_string(),
     }
 }
 
-fn shown_meter(short: &MeterShortfall) -> String {
-    format!("{}#{}", shown(&short.account), short.name)
+fn meter_display_name(shortfalls: &MeterShortfall) -> String {
+    format!("{}#{}", display_name(&shortfalls.account), shortfalls.name)
 }
 
 /// Returns the session's own account, which the guard's budget scope selects.
@@ -326,11 +326,11 @@ pub(crate) fn own_account(guard: &Guard, session: &Record<Session>) -> AccountId
 
 /// Returns the available amount of the session's own account, or `None` if there is no limit.
 pub(crate) fn own_available(
-    turn: &ApplyContext<'_>,
+    ctx: &ApplyContext<'_>,
     path: &GuardPath,
     session: &Record<Session>,
 ) -> Result<Option<NanoUsd>, Fault> {
-    let account = path.payer(&*turn.rows, &own_account(path.effective(), session))?;
+    let account = path.payer(&*ctx.rows, &own_account(path.effective(), session))?;
     Ok(account.as_ref().and_then(Account::available))
 }
 
@@ -344,15 +344,15 @@ pub(crate) fn not_negative(field: &str, amount: Option<NanoUsd>) -> Result<(), I
 
 /// Returns whether the account covers a hold. An exact fit is enough, but an empty account does not
 /// cover even a free call.
-pub(crate) fn bears(account: &Account, hold: NanoUsd) -> bool {
+pub(crate) fn covers(account: &Account, hold: NanoUsd) -> bool {
     account
         .available()
         .is_none_or(|left| Shortfall::check(left.nanos(), hold.nanos()).is_none())
 }
 
 /// Returns whether a limited account would cover a hold if all open holds were released.
-fn is_borne_without_holds(account: &Account, hold: NanoUsd) -> bool {
-    account.granted().is_some() && bears(&without_holds(account), hold)
+fn covers_without_holds(account: &Account, hold: NanoUsd) -> bool {
+    account.granted().is_some() && covers(&without_holds(account), hold)
 }
 
 /// Returns the account as it would be without open holds. Allocations stay reserved, because no
@@ -361,7 +361,7 @@ fn without_holds(account: &Account) -> Account {
     Account {
         spent: account.spent,
         held: account.allocated.unwrap_or_default(),
-        ..Account::opened(account.limit)
+        ..Account::new(account.limit)
     }
 }
 
@@ -384,7 +384,7 @@ pub(crate) enum Settle {
 /// Applies a settlement to all accounts of a hold. `estimated` is added to their estimated spend.
 /// Returns false, and changes nothing, if a sum would be out of range.
 pub(crate) fn settle(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
     settle: Settle,
     estimated: NanoUsd,
@@ -395,13 +395,13 @@ pub(crate) fn settle(
     };
     let mut moved = Vec::with_capacity(hold.accounts.len());
     for id in &hold.accounts {
-        let mut account = turn.require::<Account>(id)?;
+        let mut account = ctx.require::<Account>(id)?;
         if let Some(source) = hold.returned_to(id, &account) {
-            account = turn.require(source)?;
+            account = ctx.require(source)?;
         }
         // The account became an allocation after this hold was taken. Its source is charged
         // directly, and would be charged again when the allocation is returned.
-        if account.allocation.as_deref().is_some_and(|allocation| !hold.is_of(allocation)) {
+        if account.allocation.as_deref().is_some_and(|allocation| !hold.has_allocation(allocation)) {
             continue;
         }
         let overdraft = account.overdraft();
@@ -421,7 +421,7 @@ pub(crate) fn settle(
         {
             // An allocation may never be returned, so its overdraft is held on the source
             // immediately.
-            let mut source = turn.require::<Account>(&allocation.of)?;
+            let mut source = ctx.require::<Account>(&allocation.source)?;
             let more = account.overdraft().saturating_sub(overdraft);
             if source.held.checked_add(more).is_none() {
                 return Ok(false);
@@ -436,7 +436,7 @@ pub(crate) fn settle(
     };
     hold.charged = charged;
     hold.open = hold.open.saturating_sub(freed);
-    moved.into_iter().for_each(|account| turn.save(account));
+    moved.into_iter().for_each(|account| ctx.save(account));
     Ok(true)
 }
 
@@ -449,11 +449,11 @@ pub(crate) fn unsettled_charge(hold: &Hold) -> NanoUsd {
 }
 
 /// Creates an account with a guard's budget, unless there is no budget or the account exists.
-pub(crate) fn open(turn: &mut ApplyContext<'_>, id: AccountId, budget: Option<NanoUsd>) -> Result<(), Fault> {
+pub(crate) fn open(ctx: &mut ApplyContext<'_>, id: AccountId, budget: Option<NanoUsd>) -> Result<(), Fault> {
     if let Some(budget) = budget
-        && turn.rows.account(&id)?.is_none()
+        && ctx.rows.account(&id)?.is_none()
     {
-        turn.save(Record::new(id, Account::opened(Limit::Amount(budget))));
+        ctx.save(Record::new(id, Account::new(Limit::Amount(budget))));
     }
     Ok(())
 }
@@ -476,7 +476,7 @@ pub(crate) fn left(account: &Account) -> NanoUsd {
 }
 
 /// The fields that all admin commands on an account have in common.
-pub(crate) struct Order<'o> {
+pub(crate) struct AccountCommand<'o> {
     pub by: &'o Principal,
     pub account: &'o AccountId,
     pub request: &'o Request,
@@ -485,9 +485,9 @@ pub(crate) struct Order<'o> {
 }
 
 /// Builds an [`Order`] from a command that has these fields.
-macro_rules! order {
+macro_rules! account_command {
     ($command:ident, $kind:expr) => {
-        Order {
+        AccountCommand {
             by: &$command.by,
             account: &$command.account,
             request: &$command.request,
@@ -496,49 +496,49 @@ macro_rules! order {
         }
     };
 }
-pub(crate) use order;
+pub(crate) use account_command;
 
-impl Order<'_> {
+impl AccountCommand<'_> {
     /// Checks that the caller may access the account, and then runs `act` at most once per request
     /// ID. `act` receives the audit entry to complete and record.
-    pub fn once(
+    pub fn run_once(
         &self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         act: impl FnOnce(&mut ApplyContext<'_>, Entry) -> ApplyResult,
     ) -> ApplyResult {
         let organization = match self.account {
-            AccountId::Session(session) => turn.session_in_reach(self.by, session)?.organization.clone(),
-            AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => of.clone(),
+            AccountId::Session(session) => ctx.accessible_session(self.by, session)?.organization.clone(),
+            AccountId::Organization(owner) | AccountId::Agent(owner, _) | AccountId::Guard(owner, _) => owner.clone(),
         };
-        turn.reaches(self.by, Some(&organization), || AccessError::Scope(self.account.clone().into()))?;
+        ctx.check_access(self.by, Some(&organization), || AccessError::Scope(self.account.clone().into()))?;
         let entry = Entry {
             organization_id: organization.as_str().to_owned(),
-            ..turn.order(self.kind, self.by, self.request, self.justification)
+            ..ctx.admin_entry(self.kind, self.by, self.request, self.justification)
         };
-        turn.idempotent(Requester::identity(self.by), self.request, |turn| {
-            act(turn, entry)
+        ctx.idempotent(Requester::identity(self.by), self.request, |ctx| {
+            act(ctx, entry)
         })
     }
 
     /// Loads the account, which must exist.
-    pub fn find(&self, turn: &ApplyContext<'_>) -> ApplyResult<Record<Account>> {
-        let account = turn.find(self.account)?;
+    pub fn find(&self, ctx: &ApplyContext<'_>) -> ApplyResult<Record<Account>> {
+        let account = ctx.find(self.account)?;
         Ok(account.ok_or_else(|| NotFoundError::Account(self.account.clone()))?)
     }
 
     /// Returns whether a tenant is changing its own organization's account.
-    pub fn is_tenants_own(&self) -> bool {
+    pub fn is_tenant_changing_own_organization(&self) -> bool {
         matches!(self.account, AccountId::Organization(_)) && self.by.organization.is_some()
     }
 
     /// Changes an account's limit or spend. All admin commands that do so go through this function.
-    pub fn carry_out(
+    pub fn update(
         self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         change: impl FnOnce(Option<Account>) -> Result<Account, Refusal>,
     ) -> ApplyResult {
-        self.once(turn, |turn, entry| {
-            let before = turn.rows.account(self.account)?;
+        self.run_once(ctx, |ctx, entry| {
+            let before = ctx.rows.account(self.account)?;
             // Changing an allocation would create money that its source never gave, or destroy
             // money that it should get back.
             if before.as_ref().is_some_and(|account| account.allocation.is_some()) {
@@ -546,10 +546,10 @@ impl Order<'_> {
             }
             let mut after = change(before.clone())?;
             after.add_estimated(NanoUsd::ZERO);
-            let own = self.is_tenants_own();
-            let was_unlimited = turn.cluster.allow_unbudgeted_organizations;
+            let own = self.is_tenant_changing_own_organization();
+            let was_unlimited = ctx.cluster.allow_unbudgeted_organizations;
             if own && is_raised(before.as_ref(), &after, was_unlimited) {
-                return Err(turn.permission_denied(self.by, AccessError::RaisesBudget(self.account.clone())));
+                return Err(ctx.permission_denied(self.by, AccessError::RaisesBudget(self.account.clone())));
             }
             let entry = Entry {
                 budget_before: before.as_ref().map_or(NanoUsd::ZERO, left),
@@ -561,9 +561,9 @@ impl Order<'_> {
                 .to_string(),
                 ..entry
             };
-            let sequence = turn.record(entry);
-            turn.save(Record::new(self.account.clone(), after.clone()));
-            Ok(Reply::Account(after, turn.place(sequence)))
+            let sequence = ctx.record(entry);
+            ctx.save(Record::new(self.account.clone(), after.clone()));
+            Ok(Reply::Account(after, ctx.position(sequence)))
         })
     }
 }

@@ -15,30 +15,30 @@ use crate::refusal::NotFoundError;
 use crate::row::approval::Metering;
 use crate::row::reply::ApprovalReply;
 use crate::row::{
-    Approval, ApprovalStatus, Call, Fault, Key, PauseScope, Phase, Record, SESSION_KEPT, Session,
+    Approval, ApprovalStatus, Call, Fault, Key, PauseScope, Phase, Record, SESSION_RETENTION, Session,
     SessionStatus, Timer, Waiting,
 };
 use crate::step::accounts::Accounts;
-use crate::step::dedup::{close_call, see_nonce};
+use crate::step::dedup::{close_call, mark_nonce_used};
 
 /// Loads the approval that a command refers to.
-pub(crate) fn named(turn: &ApplyContext<'_>, id: &ApprovalId) -> ApplyResult<Record<Approval>> {
-    let found = turn.find(id)?;
+pub(crate) fn load(ctx: &ApplyContext<'_>, id: &ApprovalId) -> ApplyResult<Record<Approval>> {
+    let found = ctx.find(id)?;
     Ok(found.ok_or_else(|| NotFoundError::Approval(id.clone()))?)
 }
 
 /// Opens an approval for a call that got HITL, and pauses the session if its guard requires that.
 pub(crate) fn open(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     call: &PreExec,
     path: &GuardPath,
     accounts: &Accounts,
-    why: &Reason,
-    noticed: &Findings,
+    reason: &Reason,
+    findings: &Findings,
 ) -> Option<ApprovalId> {
     let guard = path.effective();
-    let id = ApprovalId::parse(&turn.mint("apr_")).ok()?;
+    let id = ApprovalId::parse(&ctx.generate_id("apr_")).ok()?;
     let mut approval = Approval {
         session: call.session.clone(),
         organization: session.organization.clone(),
@@ -49,24 +49,24 @@ pub(crate) fn open(
         digest: call.digest,
         nonce: call.nonce,
         estimate: accounts.hold,
-        why: why.clone(),
+        reason: reason.clone(),
         policy_digest: path.digest(),
-        opened_at: turn.now(),
-        expires_at: turn.now().plus(guard.approval_ttl),
+        opened_at: ctx.now(),
+        expires_at: ctx.now().plus(guard.approval_ttl),
         info_digest: Digest::sha256(&[]),
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-        noticed: noticed.clone().if_any(),
+        findings: findings.clone().if_any(),
         metering: Box::new(Metering {
             model: call.model.clone().unwrap_or_default(),
             tokens: accounts.tokens(),
             exceeded_meter: accounts
-                .meter_behind(why)
-                .map_or(String::new(), |short| short.words.clone()),
+                .denying_meter(reason)
+                .map_or(String::new(), |shortfall| shortfall.description.clone()),
         }),
     };
-    approval.info_digest = Digest::sha256(&approval.shown(&id));
+    approval.info_digest = Digest::sha256(&approval.review_bytes(&id));
     if guard.pause_scope == PauseScope::Session {
         session.status = SessionStatus::Paused;
     }
@@ -74,38 +74,38 @@ pub(crate) fn open(
         call_number: call.call_number,
         approval_id: id.clone(),
     });
-    turn.schedule(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
-    turn.mark(Key::ApprovalOf(approval.organization.clone(), id.clone()));
-    save(turn, Record::new(id.clone(), approval));
+    ctx.schedule(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
+    ctx.put_key(Key::ApprovalIndex(approval.organization.clone(), id.clone()));
+    save(ctx, Record::new(id.clone(), approval));
     Some(id)
 }
 
 /// Saves an approval and notifies the streams that watch it.
-pub(crate) fn save(turn: &mut ApplyContext<'_>, approval: Record<Approval>) {
-    turn.emit(Event::Approval {
+pub(crate) fn save(ctx: &mut ApplyContext<'_>, approval: Record<Approval>) {
+    ctx.emit(Event::Approval {
         session: approval.session.clone(),
         id: approval.id.clone(),
     });
-    turn.save(approval);
+    ctx.save(approval);
 }
 
 /// Gives an approval a final status, and replaces its expiry timer with one for its removal.
-pub(crate) fn finish(turn: &mut ApplyContext<'_>, mut approval: Record<Approval>, status: ApprovalStatus) {
+pub(crate) fn finish(ctx: &mut ApplyContext<'_>, mut approval: Record<Approval>, status: ApprovalStatus) {
     let id = approval.id.clone();
-    turn.disarm(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
-    turn.schedule(turn.now().plus(SESSION_KEPT), Timer::ApprovalRemoval(id));
+    ctx.cancel(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
+    ctx.schedule(ctx.now().plus(SESSION_RETENTION), Timer::ApprovalRemoval(id));
     approval.status = status;
-    save(turn, approval);
+    save(ctx, approval);
 }
 
 /// Removes a call from the session's pending calls, and resumes the session unless something else
 /// pauses it. Its idle time restarts, because the agent was told to wait.
-fn stop_waiting(turn: &ApplyContext<'_>, session: &mut Session, call_number: u64) {
+fn stop_waiting(ctx: &ApplyContext<'_>, session: &mut Session, call_number: u64) {
     session
         .waiting
         .retain(|waiting| waiting.call_number != call_number);
     if session.waiting.is_empty() {
-        session.last_activity = session.last_activity.max(turn.now());
+        session.last_activity = session.last_activity.max(ctx.now());
     }
     if session.waiting.is_empty() && session.status == SessionStatus::Paused && !session.paused_by_operator {
         session.status = SessionStatus::Active;
@@ -114,20 +114,20 @@ fn stop_waiting(turn: &ApplyContext<'_>, session: &mut Session, call_number: u64
 
 /// Cancels a pending call permanently, and marks its nonce and its successor's as used.
 pub(crate) fn cancel_call(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &mut Session,
     approval: &Approval,
 ) -> Result<(), Fault> {
     let (id, number) = (&approval.session, approval.call_number);
-    stop_waiting(turn, session, number);
-    see_nonce(turn, id, approval.nonce)?;
+    stop_waiting(ctx, session, number);
+    mark_nonce_used(ctx, id, approval.nonce)?;
     if let Some(successor) = &approval.successor {
-        see_nonce(turn, id, successor.nonce)?;
+        mark_nonce_used(ctx, id, successor.nonce)?;
     }
-    let call = turn.find::<Call>(&(id.clone(), number))?;
+    let call = ctx.find::<Call>(&(id.clone(), number))?;
     if let Some(mut call) = call.filter(|call| call.phase == Phase::AwaitingApproval) {
         call.phase = Phase::Cancelled;
-        close_call(turn, session, call);
+        close_call(ctx, session, call);
     }
     Ok(())
 }
@@ -135,117 +135,117 @@ pub(crate) fn cancel_call(
 /// Uses up an approval for an allowed call. If that is not the original call, the original is
 /// canceled.
 pub(crate) fn consume(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &mut Session,
     call: &PreExec,
     approval: Record<Approval>,
 ) -> Result<(), Fault> {
     if approval.call_number == call.call_number {
-        stop_waiting(turn, session, call.call_number);
+        stop_waiting(ctx, session, call.call_number);
     } else {
-        cancel_call(turn, session, &approval)?;
+        cancel_call(ctx, session, &approval)?;
     }
-    finish(turn, approval, ApprovalStatus::Consumed);
+    finish(ctx, approval, ApprovalStatus::Consumed);
     Ok(())
 }
 
 /// Returns the undecided approvals that a pause requested, if no pause or halt applies any longer.
-pub(crate) fn passed(
-    turn: &ApplyContext<'_>,
+pub(crate) fn obsolete(
+    ctx: &ApplyContext<'_>,
     session: &Record<Session>,
 ) -> Result<Vec<Record<Approval>>, Fault> {
-    let mut passed = Vec::new();
+    let mut obsolete = Vec::new();
     for waiting in &session.waiting {
-        let approval = turn.require::<Approval>(&waiting.approval_id)?;
-        if approval.status.is_open() && matches!(approval.why, Reason::RunHalted(_)) {
-            passed.push(approval);
+        let approval = ctx.require::<Approval>(&waiting.approval_id)?;
+        if approval.status.is_open() && matches!(approval.reason, Reason::RunHalted(_)) {
+            obsolete.push(approval);
         }
     }
-    if !passed.is_empty()
-        && ActiveHalts::above(&*turn.rows, session, Some(&session.id))?
-            .any_call()
+    if !obsolete.is_empty()
+        && ActiveHalts::load(&*ctx.rows, session, Some(&session.id))?
+            .blocking_scope()
             .is_some()
     {
-        passed.clear();
+        obsolete.clear();
     }
-    Ok(passed)
+    Ok(obsolete)
 }
 
 /// Withdraws approvals from a released pause, so that their calls are evaluated again.
 pub(crate) fn withdraw(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
-    passed: Vec<Record<Approval>>,
+    obsolete: Vec<Record<Approval>>,
 ) -> Result<(), Fault> {
-    for approval in passed {
-        take_back(turn, session, &approval)?;
-        finish(turn, approval, ApprovalStatus::Cancelled);
+    for approval in obsolete {
+        make_retryable(ctx, session, &approval)?;
+        finish(ctx, approval, ApprovalStatus::Cancelled);
     }
-    turn.save(session.clone());
+    ctx.save(session.clone());
     Ok(())
 }
 
 /// Turns a pending call into a transient denial. Its nonce stays unused, so the same request can be
 /// evaluated again.
-fn take_back(turn: &mut ApplyContext<'_>, session: &mut Session, approval: &Approval) -> Result<(), Fault> {
-    stop_waiting(turn, session, approval.call_number);
-    let mut call = turn.require::<Call>(&(approval.session.clone(), approval.call_number))?;
+fn make_retryable(ctx: &mut ApplyContext<'_>, session: &mut Session, approval: &Approval) -> Result<(), Fault> {
+    stop_waiting(ctx, session, approval.call_number);
+    let mut call = ctx.require::<Call>(&(approval.session.clone(), approval.call_number))?;
     call.phase = Phase::DeniedRetryable;
-    close_call(turn, session, call);
+    close_call(ctx, session, call);
     Ok(())
 }
 
 /// Cancels all pending calls of a session, when it is resumed by an operator or ends.
-pub(crate) fn cancel_all(turn: &mut ApplyContext<'_>, session: &mut Session) -> Result<(), Fault> {
+pub(crate) fn cancel_all(ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result<(), Fault> {
     for waiting in session.waiting.clone() {
-        let approval = turn.require::<Approval>(&waiting.approval_id)?;
-        cancel_call(turn, session, &approval)?;
-        finish(turn, approval, ApprovalStatus::Cancelled);
+        let approval = ctx.require::<Approval>(&waiting.approval_id)?;
+        cancel_call(ctx, session, &approval)?;
+        finish(ctx, approval, ApprovalStatus::Cancelled);
     }
     Ok(())
 }
 
 /// Expires an approval and records that in the audit log.
-pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), Fault> {
-    let found = turn.find::<Approval>(id)?;
-    let Some(approval) = found.filter(|approval| !approval.status.is_over()) else {
+pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), Fault> {
+    let found = ctx.find::<Approval>(id)?;
+    let Some(approval) = found.filter(|approval| !approval.status.is_final()) else {
         return Ok(());
     };
-    let mut session = turn.require::<Session>(&approval.session)?;
-    let is_of_pause = approval.status.is_open() && matches!(approval.why, Reason::RunHalted(_));
-    if is_of_pause {
-        take_back(turn, &mut session, &approval)?;
+    let mut session = ctx.require::<Session>(&approval.session)?;
+    let is_from_pause = approval.status.is_open() && matches!(approval.reason, Reason::RunHalted(_));
+    if is_from_pause {
+        make_retryable(ctx, &mut session, &approval)?;
     } else {
-        cancel_call(turn, &mut session, &approval)?;
+        cancel_call(ctx, &mut session, &approval)?;
     }
-    turn.record(entry(turn, Kind::ApprovalExpired, &approval));
-    turn.save(session);
-    finish(turn, approval, ApprovalStatus::Expired);
+    ctx.record(entry(ctx, Kind::ApprovalExpired, &approval));
+    ctx.save(session);
+    finish(ctx, approval, ApprovalStatus::Expired);
     Ok(())
 }
 
 /// Deletes a finished approval at the end of its retention period.
-pub(crate) fn forget(turn: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), Fault> {
-    if let Some(approval) = turn.find::<Approval>(&id)? {
-        turn.unmark(Key::ApprovalOf(approval.organization.clone(), id.clone()));
-        turn.remove::<Approval>(&id);
+pub(crate) fn forget(ctx: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), Fault> {
+    if let Some(approval) = ctx.find::<Approval>(&id)? {
+        ctx.delete_key(Key::ApprovalIndex(approval.organization.clone(), id.clone()));
+        ctx.remove::<Approval>(&id);
     }
     Ok(())
 }
 
 /// Returns the reply that describes an approval's current state.
-pub(crate) fn reply(turn: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> ApprovalReply {
+pub(crate) fn reply(ctx: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> ApprovalReply {
     ApprovalReply {
         id: approval.id.clone(),
         status: approval.status,
         info_digest: approval.info_digest,
         successor: approval.successor.clone(),
-        place: turn.place(sequence),
+        position: ctx.position(sequence),
     }
 }
 
 /// Returns an audit entry for an approval.
-pub(crate) fn entry(turn: &ApplyContext<'_>, kind: Kind, approval: &Record<Approval>) -> Entry {
+pub(crate) fn entry(ctx: &ApplyContext<'_>, kind: Kind, approval: &Record<Approval>) -> Entry {
     let digest = approval.digest.map(|digest| digest.as_bytes().to_vec());
     Entry {
         session_id: approval.session.as_str().to_owned(),
@@ -258,6 +258,6 @@ pub(crate) fn entry(turn: &ApplyContext<'_>, kind: Kind, approval: &Record<Appro
         policy_digest: approval.policy_digest.as_bytes().to_vec(),
         approval_id: approval.id.as_str().to_owned(),
         info_digest: approval.info_digest.as_bytes().to_vec(),
-        ..turn.entry(kind)
+        ..ctx.entry(kind)
     }
 }

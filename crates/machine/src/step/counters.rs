@@ -28,7 +28,7 @@ pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
 }
 
 /// Returns the view of a call that result-aware loop detection uses.
-pub(crate) fn asking(session: &Session, call: &PreExec, breakers: &Breakers) -> CurrentCall {
+pub(crate) fn current_call(session: &Session, call: &PreExec, breakers: &Breakers) -> CurrentCall {
     let same_tool = session
         .last_call
         .as_ref()
@@ -54,11 +54,11 @@ pub(crate) fn count(session: &mut Session, call: &PreExec, guard: &Guard, now: T
     let before = identical(session, call).map_or(0, |last| last.repeats);
     let breakers = &guard.breakers;
     if breakers.loops.is_some() {
-        let asking = asking(session, call, breakers);
+        let current_call = current_call(session, call, breakers);
         session
-            .trail
+            .loop_state
             .get_or_insert_default()
-            .record_allowed(call.call_number, asking);
+            .record_allowed(call.call_number, current_call);
     }
     let before = breakers.repeats(before, &session.recent, &candidate(call));
     session.last_call = Some(LastCall {
@@ -77,13 +77,13 @@ pub(crate) fn count(session: &mut Session, call: &PreExec, guard: &Guard, now: T
 }
 
 fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
-    let Some(window) = guard.window_of(&call.tool) else {
+    let Some(window) = guard.window_for(&call.tool) else {
         return;
     };
     if session.windows.len() >= WINDOW_TOOLS_MAX {
         session.windows.retain(|tool, counted| {
             guard
-                .window_of(tool)
+                .window_for(tool)
                 .is_some_and(|window| now.since(counted.start) < window.duration)
         });
     }
@@ -133,7 +133,7 @@ pub(crate) fn retry_after(
         Reason::RateExceeded => guard.rate.map(|rate| session.rate.retry_after(now, rate)),
         Reason::WindowExceeded => {
             let counted = session.windows.get(&call.lowercase_tool())?;
-            Some(counted.retry_after(now, guard.window_of(&call.tool)?.duration))
+            Some(counted.retry_after(now, guard.window_for(&call.tool)?.duration))
         }
         _ => None,
     }
@@ -187,7 +187,7 @@ pub(crate) fn warnings(
 }
 
 /// Records a call's outcome and result, which the breakers use for later calls.
-pub(crate) fn note_outcome(session: &mut Session, report: &PostExec) {
+pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
     let failed = !report.success || report.error_signal;
     let outcome = if failed {
         Outcome::Failed
@@ -196,11 +196,11 @@ pub(crate) fn note_outcome(session: &mut Session, report: &PostExec) {
     };
     session.outcomes = session.outcomes.with(outcome);
     let number = report.call_number;
-    if let Some(trail) = &mut session.trail {
-        trail.record_outcome(number, failed, report.result);
+    if let Some(loops) = &mut session.loop_state {
+        loops.record_outcome(number, failed, report.result);
     }
-    let place = session.recent_numbers.iter().position(|recent| *recent == number);
-    if let Some(recent) = place.and_then(|place| session.recent.get_mut(place)) {
+    let index = session.recent_numbers.iter().position(|recent| *recent == number);
+    if let Some(recent) = index.and_then(|index| session.recent.get_mut(index)) {
         recent.outcome = outcome;
         recent.result = report.result;
     }
@@ -212,19 +212,19 @@ pub(crate) fn note_outcome(session: &mut Session, report: &PostExec) {
 
 /// Trips the session if it has reached its token, cost or error rate limit, so that its next call
 /// is denied.
-pub(crate) fn trip_if_outgrown(
-    turn: &mut ApplyContext<'_>,
+pub(crate) fn trip_if_over_limit(
+    ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     guard: &Guard,
     call_number: u64,
 ) -> Result<(), Fault> {
-    match outgrown(guard, session) {
-        Some(reason) => trip(turn, session, reason, call_number),
+    match exceeded_limit(guard, session) {
+        Some(reason) => trip(ctx, session, reason, call_number),
         None => Ok(()),
     }
 }
 
-fn outgrown(guard: &Guard, session: &Session) -> Option<Reason> {
+fn exceeded_limit(guard: &Guard, session: &Session) -> Option<Reason> {
     if session.status == SessionStatus::Terminated {
         return None;
     }
@@ -242,9 +242,9 @@ fn outgrown(guard: &Guard, session: &Session) -> Option<Reason> {
 
 /// Records a warning after rule Q6 denied a call. The heuristics warn before they trip.
 pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
-    let asking = asking(session, call, &guard.breakers);
-    if let Some(trail) = &mut session.trail {
-        trail.record_denial(asking, *reason == Reason::LoopDetected);
+    let current_call = current_call(session, call, &guard.breakers);
+    if let Some(loops) = &mut session.loop_state {
+        loops.record_denial(current_call, *reason == Reason::LoopDetected);
         // A warning resets all counts.
         if guard.breakers.has_pattern_detectors() {
             session.recent.clear();
@@ -254,14 +254,14 @@ pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason:
 }
 
 /// Returns whether rule Q6 has used up its warnings, so that its denials now trip.
-pub(crate) fn is_warned(session: &Session, guard: &Guard) -> bool {
-    let warned = session.trail.as_ref().map_or(u32::MAX, |trail| trail.denials);
+pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
+    let warned = session.loop_state.as_ref().map_or(u32::MAX, |loops| loops.denials);
     warned > guard.breakers.warnings()
 }
 
 /// Trips the circuit breaker. If it is already tripped, the first reason is retained.
 pub(crate) fn trip(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     reason: Reason,
     call_number: u64,
@@ -269,43 +269,43 @@ pub(crate) fn trip(
     if session.trip.is_some() {
         return Ok(());
     }
-    turn.record_after(Entry {
+    ctx.record_after(Entry {
         call_number,
         reason: reason.to_string(),
-        ..turn.entry_of(Kind::CircuitTripped, session)
+        ..ctx.session_entry(Kind::CircuitTripped, session)
     });
-    session.tickets_void_to = turn.next_sequence();
+    session.tickets_void_to = ctx.next_sequence();
     session.trip = Some(Trip {
         reason,
-        at: turn.now(),
+        at: ctx.now(),
         call_number,
     });
-    tally(turn, session, |_, tally| {
-        tally.tripped = tally.tripped.saturating_add(1)
+    update_scopes(ctx, session, |_, state| {
+        state.tripped = state.tripped.saturating_add(1)
     })?;
-    turn.emit(Event::Tripped {
+    ctx.emit(Event::Tripped {
         session: session.id.clone(),
     });
     Ok(())
 }
 
 /// Applies a change to the state of each scope that counts the session.
-pub(crate) fn tally(
-    turn: &mut ApplyContext<'_>,
+pub(crate) fn update_scopes(
+    ctx: &mut ApplyContext<'_>,
     session: &Session,
     change: impl Fn(&AccountId, &mut ScopeState),
 ) -> Result<(), Fault> {
-    for of in session.tallies() {
-        let mut tally = turn.find_or_default::<ScopeState>(&of)?;
-        change(&of, &mut tally);
-        turn.save_unless_empty(tally);
+    for of in session.scopes() {
+        let mut state = ctx.find_or_default::<ScopeState>(&of)?;
+        change(&of, &mut state);
+        ctx.save_unless_empty(state);
     }
     Ok(())
 }
 
 /// Records activity in a session. A stale session needs a registration instead, and an ended one is
 /// never revived.
-pub(crate) fn heard_from(session: &mut Session, now: Timestamp) {
+pub(crate) fn record_activity(session: &mut Session, now: Timestamp) {
     match session.status {
         SessionStatus::Active | SessionStatus::Paused => {
             session.last_activity = session.last_activity.max(now);

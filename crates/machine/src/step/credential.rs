@@ -12,23 +12,23 @@ use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Record, Timer};
 ///
 /// INVARIANT: no command runs with a credential that has expired or was revoked earlier in the log,
 /// whatever the receiving node believed. A link can open one console session and do nothing else.
-pub(crate) fn holds(
-    turn: &ApplyContext<'_>,
+pub(crate) fn is_valid(
+    ctx: &ApplyContext<'_>,
     id: &CredentialId,
     by: &Principal,
-    order: &Command,
+    command: &Command,
 ) -> Result<bool, Fault> {
-    let found = turn.find::<Credential>(id)?;
-    let opens = matches!(order, Command::OpenConsole(_));
+    let found = ctx.find::<Credential>(id)?;
+    let opens = matches!(command, Command::OpenConsole(_));
     Ok(found.is_some_and(|found| {
         let is_link = found.console.as_ref().is_some_and(|console| console.is_link);
-        found.holder.name == by.name && turn.now() < found.expires_at && is_link == opens
+        found.holder.name == by.name && ctx.now() < found.expires_at && is_link == opens
     }))
 }
 
 /// Deletes an expired credential. The end of a console session is audited.
-pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
-    let Some(credential) = turn.find::<Credential>(id)? else {
+pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
+    let Some(credential) = ctx.find::<Credential>(id)? else {
         return Ok(());
     };
     if credential
@@ -40,33 +40,33 @@ pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(
         let entry = Entry {
             detail: format!("{id} of {}", holder.name),
             reason: "expired".to_owned(),
-            organization_id: named(holder.organization.as_ref()),
-            ..turn.entry(Kind::ConsoleEnded)
+            organization_id: organization_name(holder.organization.as_ref()),
+            ..ctx.entry(Kind::ConsoleEnded)
         };
-        turn.record(entry);
+        ctx.record(entry);
     }
-    remove(turn, credential);
+    remove(ctx, credential);
     Ok(())
 }
 
-pub(crate) fn remove(turn: &mut ApplyContext<'_>, credential: Record<Credential>) {
+pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) {
     let Record { id, row } = credential;
-    turn.disarm(row.expires_at, Timer::CredentialExpiry(id.clone()));
+    ctx.cancel(row.expires_at, Timer::CredentialExpiry(id.clone()));
     match (row.console, row.holder.organization) {
-        (Some(_), _) => turn.unmark(Key::ConsoleOf(row.holder.name, id.clone())),
-        (None, Some(organization)) => turn.unmark(Key::CredentialOf(organization, id.clone())),
+        (Some(_), _) => ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone())),
+        (None, Some(organization)) => ctx.delete_key(Key::CredentialIndex(organization, id.clone())),
         (None, None) => {}
     }
-    turn.remove::<Credential>(&id);
+    ctx.remove::<Credential>(&id);
 }
 
 /// Returns the IDs of a user's console sessions and links.
-pub(crate) fn console_of(turn: &ApplyContext<'_>, person: &str) -> Result<Vec<CredentialId>, Fault> {
+pub(crate) fn console_sessions(ctx: &ApplyContext<'_>, user: &str) -> Result<Vec<CredentialId>, Fault> {
     let all = [CredentialId::below_all(), CredentialId::above_all()];
-    let [first, last] = all.map(|id| Key::ConsoleOf(person.to_owned(), id));
-    let found = turn.scan(&first, &last, CONSOLE_SESSIONS_MAX)?;
+    let [first, last] = all.map(|id| Key::ConsoleIndex(user.to_owned(), id));
+    let found = ctx.scan(&first, &last, CONSOLE_SESSIONS_MAX)?;
     let ids = found.into_iter().filter_map(|(key, _)| match key {
-        Key::ConsoleOf(_, id) => Some(id),
+        Key::ConsoleIndex(_, id) => Some(id),
         _ => None,
     });
     Ok(ids.collect())
@@ -74,19 +74,19 @@ pub(crate) fn console_of(turn: &ApplyContext<'_>, person: &str) -> Result<Vec<Cr
 
 /// Deletes a user's console sessions and links, or only the given one, and returns their IDs.
 pub(crate) fn end_console(
-    turn: &mut ApplyContext<'_>,
-    person: &str,
+    ctx: &mut ApplyContext<'_>,
+    user: &str,
     only: Option<&CredentialId>,
 ) -> Result<Vec<CredentialId>, Fault> {
-    let mut ids = console_of(turn, person)?;
+    let mut ids = console_sessions(ctx, user)?;
     ids.retain(|id| only.is_none_or(|only| only == id));
     for id in &ids {
-        let credential = turn.require::<Credential>(id)?;
-        remove(turn, credential);
+        let credential = ctx.require::<Credential>(id)?;
+        remove(ctx, credential);
     }
     Ok(ids)
 }
 
-pub(crate) fn named(organization: Option<&OrganizationId>) -> String {
+pub(crate) fn organization_name(organization: Option<&OrganizationId>) -> String {
     organization.map_or(String::new(), |own| own.as_str().to_owned())
 }

@@ -9,47 +9,47 @@ use std::borrow::Cow;
 use decision::{Digest, RequestId, SessionId};
 
 use crate::command::PreExec;
-use crate::context::{ApplyContext, ApplyResult, used_for_another};
+use crate::context::{ApplyContext, ApplyResult, request_id_reused};
 use crate::refusal::{ConflictError, InvalidError};
 use crate::row::{
-    Answer, CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record,
+    StoredReply, CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record,
     Requester, Row, Session, Table as _,
 };
 
 /// The result of looking up an incoming call.
 pub(crate) enum Arrival {
     /// The call is a retry of this stored call.
-    Again(Record<Call>),
+    Retry(Record<Call>),
     /// The call must be evaluated. The value is the stored call with the same number, if any.
     New(Option<Record<Call>>),
 }
 
 /// Looks up a call by its request ID, or else by its number.
-pub(crate) fn arrival(turn: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arrival> {
+pub(crate) fn arrival(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arrival> {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
-        if let Some(recorded) = turn.find::<IdempotencyRecord>(&id)? {
-            let Answer::Call(number) = recorded.row.answer_to(request)? else {
-                return Err(used_for_another(request).into());
+        if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)? {
+            let StoredReply::Call(number) = recorded.row.reply_for(request)? else {
+                return Err(request_id_reused(request).into());
             };
-            return Ok(known(turn.require(&(call.session.clone(), number))?));
+            return Ok(classify_retry(ctx.require(&(call.session.clone(), number))?));
         }
     }
-    let Some(earlier) = turn.find::<Call>(&(call.session.clone(), call.call_number))? else {
+    let Some(earlier) = ctx.find::<Call>(&(call.session.clone(), call.call_number))? else {
         return Ok(Arrival::New(None));
     };
-    let alike = earlier.tool == call.tool && earlier.digest == call.digest;
+    let is_identical = earlier.tool == call.tool && earlier.digest == call.digest;
     // Frameworks resend a call that required approval with a new request ID. It is still the same
     // call.
-    let put_to_people = match earlier.phase {
+    let required_approval = match earlier.phase {
         Phase::AwaitingApproval | Phase::Cancelled | Phase::DeniedRetryable => earlier.approval.is_some(),
         // A final denial is replayed only to clients that use request IDs. Rule R3 denies the
         // others.
         Phase::Denied => earlier.approval.is_some() && earlier.request.is_some(),
         Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => false,
     };
-    if put_to_people && earlier.nonce == call.nonce && alike {
-        return Ok(known(earlier));
+    if required_approval && earlier.nonce == call.nonce && is_identical {
+        return Ok(classify_retry(earlier));
     }
     let taken = ConflictError::CallNumberReused(call.call_number);
     if call.request.is_some() || earlier.nonce != call.nonce {
@@ -58,10 +58,10 @@ pub(crate) fn arrival(turn: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Ar
     // INVARIANT: a call that has a request ID and an unused nonce can be reached only through that
     // ID. Otherwise a call without an ID could reuse its number and overwrite the reply that a
     // retry must get.
-    let same = earlier.request.is_none() && alike;
+    let same = earlier.request.is_none() && is_identical;
     match earlier.phase {
         // Without a request ID, only a call that required approval is recognized as a retry.
-        Phase::Cancelled if same => Ok(Arrival::Again(earlier)),
+        Phase::Cancelled if same => Ok(Arrival::Retry(earlier)),
         Phase::Denied | Phase::DeniedRetryable if same => Ok(Arrival::New(Some(earlier))),
         Phase::AwaitingApproval | Phase::Denied | Phase::DeniedRetryable => Err(taken.into()),
         // The nonce is used, so rule R3 denies the call.
@@ -72,17 +72,17 @@ pub(crate) fn arrival(turn: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Ar
 }
 
 /// Classifies a retry. After a transient denial, the call is evaluated again.
-fn known(earlier: Record<Call>) -> Arrival {
+fn classify_retry(earlier: Record<Call>) -> Arrival {
     match earlier.phase {
         Phase::DeniedRetryable => Arrival::New(Some(earlier)),
-        _ => Arrival::Again(earlier),
+        _ => Arrival::Retry(earlier),
     }
 }
 
 /// Assigns a call number and nonce if they are 0. A retry gets the same ones as the original
 /// request.
 pub(crate) fn numbered<'c>(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &Session,
     call: &'c PreExec,
 ) -> ApplyResult<Cow<'c, PreExec>> {
@@ -94,7 +94,7 @@ pub(crate) fn numbered<'c>(
         return Ok(Cow::Borrowed(call));
     };
     let mut numbered = call.clone();
-    let earlier = call_of(turn, &call.session, &request.id)?;
+    let earlier = call_of(ctx, &call.session, &request.id)?;
     if call.call_number == 0 {
         let next = session.highest_call.saturating_add(1);
         numbered.call_number = earlier.as_ref().map_or(next, |earlier| earlier.id.1);
@@ -102,7 +102,7 @@ pub(crate) fn numbered<'c>(
     if call.nonce == 0 {
         numbered.nonce = match earlier {
             Some(earlier) => earlier.nonce,
-            None => nonce_of(&request.id),
+            None => derive_nonce(&request.id),
         };
     }
     Ok(Cow::Owned(numbered))
@@ -110,7 +110,7 @@ pub(crate) fn numbered<'c>(
 
 /// Derives a nonce from a request ID. A request keeps its nonce even after its idempotency record
 /// is deleted, so it still runs only once.
-fn nonce_of(request: &RequestId) -> u64 {
+fn derive_nonce(request: &RequestId) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *Digest::sha256(request.as_str().as_bytes()).as_bytes();
     // Use 53 bits, which a JSON number represents exactly in every language. Zero is reserved.
     (u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11).max(1)
@@ -118,17 +118,17 @@ fn nonce_of(request: &RequestId) -> u64 {
 
 /// Returns the call that was made with this request ID.
 pub(crate) fn call_of(
-    turn: &ApplyContext<'_>,
+    ctx: &ApplyContext<'_>,
     session: &SessionId,
     request: &RequestId,
 ) -> Result<Option<Record<Call>>, Fault> {
     let id = (Requester::Session(session.clone()), request.clone());
-    match turn
+    match ctx
         .find::<IdempotencyRecord>(&id)?
-        .map(|recorded| recorded.row.answer)
+        .map(|recorded| recorded.row.reply)
     {
-        Some(Answer::Call(number)) => turn.require(&(session.clone(), number)).map(Some),
-        Some(Answer::Reply(_)) | None => Ok(None),
+        Some(StoredReply::Call(number)) => ctx.require(&(session.clone(), number)).map(Some),
+        Some(StoredReply::Reply(_)) | None => Ok(None),
     }
 }
 
@@ -151,21 +151,21 @@ fn behind_window(highest: u64, number: u64) -> bool {
 }
 
 /// Stores a call and the idempotency record of its request.
-pub(crate) fn remember(turn: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
+pub(crate) fn remember(ctx: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
-        turn.remember(id, request, Answer::Call(call.call_number));
+        ctx.remember(id, request, StoredReply::Call(call.call_number));
     }
-    turn.save(Record::new((call.session.clone(), call.call_number), row));
+    ctx.save(Record::new((call.session.clone(), call.call_number), row));
 }
 
 /// The most calls that are deleted with individual lookups instead of a scan. Call numbers usually
 /// increase by one, and a scan costs as much as several lookups.
-const POINTS_MAX: u64 = 4;
+const POINT_LOOKUPS_MAX: u64 = 4;
 
 /// Advances the window to include a call number, and deletes the calls that fall below it.
 pub(crate) fn move_window(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     number: u64,
 ) -> Result<(), Fault> {
@@ -173,28 +173,28 @@ pub(crate) fn move_window(
         return Ok(());
     }
     let oldest = session.highest_call.saturating_sub(CALL_WINDOW);
-    let kept = number.saturating_sub(CALL_WINDOW);
+    let new_oldest = number.saturating_sub(CALL_WINDOW);
     session.highest_call = number;
-    if oldest >= kept {
+    if oldest >= new_oldest {
         return Ok(());
     }
     let id = &session.id;
-    if kept.saturating_sub(oldest) <= POINTS_MAX {
-        for number in oldest..kept {
-            if let Some(call) = turn.find::<Call>(&(id.clone(), number))? {
-                forget_call(turn, call);
+    if new_oldest.saturating_sub(oldest) <= POINT_LOOKUPS_MAX {
+        for number in oldest..new_oldest {
+            if let Some(call) = ctx.find::<Call>(&(id.clone(), number))? {
+                forget_call(ctx, call);
             }
         }
         return Ok(());
     }
     // Call numbers can jump, so scan the rows that exist instead of trying each number.
-    let (from, below) = (Key::Call(id.clone(), oldest), Key::Call(id.clone(), kept));
-    for (key, row) in turn.scan(&from, &below, usize::MAX)? {
+    let (from, below) = (Key::Call(id.clone(), oldest), Key::Call(id.clone(), new_oldest));
+    for (key, row) in ctx.scan(&from, &below, usize::MAX)? {
         let (Key::Call(_, number), Row::Call(_)) = (&key, &row) else {
             return Err(Fault::WrongRow(key));
         };
         if let Some(call) = Call::from_row(row) {
-            forget_call(turn, Record::new((id.clone(), *number), call));
+            forget_call(ctx, Record::new((id.clone(), *number), call));
         }
     }
     Ok(())
@@ -202,64 +202,64 @@ pub(crate) fn move_window(
 
 /// Deletes a call and its idempotency records. An open or pending call is deleted when it closes
 /// instead.
-fn forget_call(turn: &mut ApplyContext<'_>, call: Record<Call>) {
+fn forget_call(ctx: &mut ApplyContext<'_>, call: Record<Call>) {
     if matches!(call.phase, Phase::Allowed | Phase::AwaitingApproval) {
         return;
     }
     let Record { id, row } = call;
     for request in row.request.into_iter().chain(row.reports) {
-        forget_request(turn, &id.0, request);
+        forget_request(ctx, &id.0, request);
     }
-    turn.remove::<Hold>(&id);
-    turn.remove::<Call>(&id);
+    ctx.remove::<Hold>(&id);
+    ctx.remove::<Call>(&id);
 }
 
-pub(crate) fn forget_request(turn: &mut ApplyContext<'_>, session: &SessionId, request: RequestId) {
-    turn.remove::<IdempotencyRecord>(&(Requester::Session(session.clone()), request));
+pub(crate) fn forget_request(ctx: &mut ApplyContext<'_>, session: &SessionId, request: RequestId) {
+    ctx.remove::<IdempotencyRecord>(&(Requester::Session(session.clone()), request));
 }
 
 /// Saves a call that has closed, or deletes it if it has fallen below the window.
-pub(crate) fn close_call(turn: &mut ApplyContext<'_>, session: &Session, call: Record<Call>) {
+pub(crate) fn close_call(ctx: &mut ApplyContext<'_>, session: &Session, call: Record<Call>) {
     if behind_window(session.highest_call, call.id.1) {
-        forget_call(turn, call);
+        forget_call(ctx, call);
     } else {
-        turn.save(call);
+        ctx.save(call);
     }
 }
 
 /// Loads the block of the session's used nonces that contains `nonce`.
 pub(crate) fn nonces(
-    turn: &ApplyContext<'_>,
+    ctx: &ApplyContext<'_>,
     session: &SessionId,
     nonce: u64,
 ) -> Result<Record<Nonces>, Fault> {
-    turn.find_or_default(&(session.clone(), Nonces::block(nonce)))
+    ctx.find_or_default(&(session.clone(), Nonces::block(nonce)))
 }
 
-pub(crate) fn nonce_seen(turn: &ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<bool, Fault> {
-    Ok(nonces(turn, session, nonce)?.has(nonce))
+pub(crate) fn nonce_seen(ctx: &ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<bool, Fault> {
+    Ok(nonces(ctx, session, nonce)?.has(nonce))
 }
 
 /// Generates a nonce that the session has not used and that differs from `except`.
 pub(crate) fn fresh_nonce(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &SessionId,
-    besides: u64,
+    except: u64,
 ) -> Result<u64, Fault> {
     loop {
-        let [a, b, c, d, e, f, g, h, ..] = turn.random();
+        let [a, b, c, d, e, f, g, h, ..] = ctx.random();
         // Use 53 bits, which a JSON number represents exactly in every language.
         let nonce = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11;
-        if nonce != 0 && nonce != besides && !nonce_seen(turn, session, nonce)? {
+        if nonce != 0 && nonce != except && !nonce_seen(ctx, session, nonce)? {
             return Ok(nonce);
         }
     }
 }
 
 /// Marks a nonce as used in the session.
-pub(crate) fn see_nonce(turn: &mut ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<(), Fault> {
-    let mut nonces = nonces(turn, session, nonce)?;
+pub(crate) fn mark_nonce_used(ctx: &mut ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<(), Fault> {
+    let mut nonces = nonces(ctx, session, nonce)?;
     nonces.add(nonce);
-    turn.save(nonces);
+    ctx.save(nonces);
     Ok(())
 }

@@ -18,14 +18,14 @@ use crate::row::{
     Approval, Call, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session, SessionStatus,
 };
 use crate::step::accounts::Accounts;
-use crate::step::counters::{asking, candidate, identical, window_exceeded};
+use crate::step::counters::{current_call, candidate, identical, window_exceeded};
 
 /// Returns the amount to hold for a call: its expected cost, but at least the cost that any
 /// matching rule sets.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
-    let least = matched.iter().filter_map(|found| found.cost).max();
+    let min_cost = matched.iter().filter_map(|found| found.cost).max();
     path.price(&call.tool, call.estimate)
-        .max(least.unwrap_or(NanoUsd::ZERO))
+        .max(min_cost.unwrap_or(NanoUsd::ZERO))
 }
 
 /// The approval that applies to a call, which is the input of rule R4.
@@ -34,21 +34,21 @@ pub(crate) struct CallApproval {
     /// The approval's state for rule R4, if it has been decided or does not belong to the session.
     pub transition: Option<Transition>,
     /// The stored row of this call, if it was pending.
-    pub held: Option<Record<Call>>,
+    pub pending: Option<Record<Call>>,
     /// Whether the session is paused only for other calls that have all been decided, so that this
     /// call can proceed.
-    pub goes_on: bool,
+    pub can_proceed: bool,
     /// The number of the pending call that this call replaces, if it follows an approval under
     /// another number.
-    pub stands_for: Option<u64>,
+    pub replaces: Option<u64>,
 }
 
 impl CallApproval {
     /// Finds the approval for a call. In order of preference, this is the approval of the stored
     /// pending call, the one that the call presents, the one that the session is paused for, or
     /// that of an earlier call with the same number.
-    pub fn of(
-        turn: &ApplyContext<'_>,
+    pub fn find(
+        ctx: &ApplyContext<'_>,
         session: &Session,
         call: &PreExec,
         held: Option<Record<Call>>,
@@ -59,50 +59,50 @@ impl CallApproval {
         let awaited = session.waiting.first().filter(|_| paused);
         if held.is_none()
             && call.approval.is_none()
-            && call.follows
+            && call.follow_approval
             && guard.follow_approvals != Some(false)
-            && let Some(approval) = asked_before(turn, session, call)?
+            && let Some(approval) = find_matching_approval(ctx, session, call)?
         {
-            return Ok(Self::following(turn, call, approval));
+            return Ok(Self::following(ctx, call, approval));
         }
         // A withdrawn approval has no effect, even if the call presents it.
-        let taken_back = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
-        let taken_back = taken_back.and_then(|earlier| earlier.approval.as_ref());
+        let withdrawn = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
+        let withdrawn = withdrawn.and_then(|earlier| earlier.approval.as_ref());
         let named = call.approval.as_ref();
-        let named = named.filter(|id| taken_back != Some(*id));
+        let named = named.filter(|id| withdrawn != Some(*id));
         let id = match &held {
             Some(held) => held.approval.clone(),
             None => named
                 .cloned()
                 .or_else(|| awaited.map(|waiting| waiting.approval_id.clone()))
-                .or_else(|| match taken_back {
+                .or_else(|| match withdrawn {
                     Some(_) => None,
                     None => earlier?.approval.clone(),
                 }),
         };
-        let none = |held, goes_on| Self {
+        let none = |held, can_proceed| Self {
             approval: None,
             transition: None,
-            held,
-            goes_on,
-            stands_for: None,
+            pending: held,
+            can_proceed,
+            replaces: None,
         };
         let Some(id) = id else {
             return Ok(none(held, false));
         };
         let own = |found: &Record<Approval>| found.session == call.session;
-        let approval = turn.find::<Approval>(&id)?.filter(own);
+        let approval = ctx.find::<Approval>(&id)?.filter(own);
         let names_none = held.is_none() && named.is_none() && awaited.is_some();
         if names_none
             && approval
                 .as_ref()
-                .is_some_and(|approval| !is_about(approval, call))
+                .is_some_and(|approval| !is_approved_call(approval, call))
         {
-            return Ok(none(held, are_decided(turn, session)?));
+            return Ok(none(held, are_decided(ctx, session)?));
         }
         let transition = match &approval {
             Some(approval) if approval.status.is_open() => None,
-            Some(approval) => Some(approval.transition(turn.now())),
+            Some(approval) => Some(approval.transition(ctx.now())),
             // The presented approval does not belong to this session. Use a transition that matches
             // no call, so that it allows nothing.
             None => Some(Transition {
@@ -118,34 +118,34 @@ impl CallApproval {
         Ok(Self {
             approval,
             transition,
-            held,
-            goes_on: false,
-            stands_for: None,
+            pending: held,
+            can_proceed: false,
+            replaces: None,
         })
     }
 
     /// Applies an approval to a call with another number and nonce. Only the tool, the parameters
     /// and the amounts must match.
-    fn following(turn: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
+    fn following(ctx: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
         let successor = approval.successor.as_ref();
         let is_successor = successor.is_some_and(|successor| Some(successor.digest) == call.digest);
         let bound = Transition {
             original_nonce: Some(call.nonce).filter(|_| !is_successor),
             successor_nonce: Some(call.nonce).filter(|_| is_successor),
-            ..approval.transition(turn.now())
+            ..approval.transition(ctx.now())
         };
         Self {
             transition: (!approval.status.is_open()).then_some(bound),
-            stands_for: (!approval.status.is_over()).then_some(approval.call_number),
+            replaces: (!approval.status.is_final()).then_some(approval.call_number),
             approval: Some(approval),
-            held: None,
-            goes_on: false,
+            pending: None,
+            can_proceed: false,
         }
     }
 
     /// Returns the call number under which approval was requested.
-    pub fn asked_as(&self, call: &PreExec) -> u64 {
-        self.stands_for.unwrap_or(call.call_number)
+    pub fn requested_as(&self, call: &PreExec) -> u64 {
+        self.replaces.unwrap_or(call.call_number)
     }
 
     /// Returns the digest that rule R4 compares. It is `None`, which never matches, if the call has
@@ -153,17 +153,17 @@ impl CallApproval {
     fn digest(&self, call: &PreExec, accounts: &Accounts) -> Option<Digest> {
         let model = call.model.as_deref().unwrap_or_default();
         match &self.approval {
-            Some(approval) if !approval.is_about(&call.tool, accounts.hold, model, accounts.tokens()) => None,
+            Some(approval) if !approval.covers(&call.tool, accounts.hold, model, accounts.tokens()) => None,
             Some(_) | None => call.digest,
         }
     }
 
     /// Returns the approval if it has been granted but not used. It stays valid while something
     /// else blocks the call.
-    pub fn given(&self) -> Option<&ApprovalId> {
+    pub fn granted(&self) -> Option<&ApprovalId> {
         let approval = self.approval.as_ref()?;
-        let given = !approval.status.is_open() && !approval.status.is_over();
-        given.then_some(&approval.id)
+        let is_granted = !approval.status.is_open() && !approval.status.is_final();
+        is_granted.then_some(&approval.id)
     }
 
     /// Returns the approval if this call is already pending on it.
@@ -172,15 +172,15 @@ impl CallApproval {
         session
             .waiting
             .iter()
-            .any(|waiting| waiting.approval_id == *id && waiting.call_number == self.asked_as(call))
+            .any(|waiting| waiting.approval_id == *id && waiting.call_number == self.requested_as(call))
             .then_some(id)
     }
 }
 
 /// Finds an approval in this session for the same tool and parameters. A granted approval takes
 /// precedence over an open one, and an open one over a rejected one.
-fn asked_before(
-    turn: &ApplyContext<'_>,
+fn find_matching_approval(
+    ctx: &ApplyContext<'_>,
     session: &Session,
     call: &PreExec,
 ) -> Result<Option<Record<Approval>>, Fault> {
@@ -190,14 +190,14 @@ fn asked_before(
     let waiting = session.waiting.iter().map(|waiting| &waiting.approval_id);
     let mut open = None;
     for id in waiting.chain(session.rejected.iter().flatten()) {
-        let Some(approval) = turn.find::<Approval>(id)? else {
+        let Some(approval) = ctx.find::<Approval>(id)? else {
             continue;
         };
         let successor = approval.successor.as_ref().map(|successor| successor.digest);
         if approval.tool != call.tool || ![approval.digest, successor].contains(&Some(digest)) {
             continue;
         }
-        if !approval.status.is_open() && !approval.status.is_over() {
+        if !approval.status.is_open() && !approval.status.is_final() {
             return Ok(Some(approval));
         }
         open = open.or(Some(approval));
@@ -206,7 +206,7 @@ fn asked_before(
 }
 
 /// Returns whether this is the call that the approval was requested for, or its successor.
-fn is_about(approval: &Approval, call: &PreExec) -> bool {
+fn is_approved_call(approval: &Approval, call: &PreExec) -> bool {
     let successor = approval.successor.as_ref();
     approval.call_number == call.call_number
         || approval.nonce == call.nonce
@@ -214,9 +214,9 @@ fn is_about(approval: &Approval, call: &PreExec) -> bool {
 }
 
 /// Returns whether all pending calls of a session have been decided and no operator has paused it.
-fn are_decided(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
+fn are_decided(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
     for waiting in &session.waiting {
-        let approval = turn.find::<Approval>(&waiting.approval_id)?;
+        let approval = ctx.find::<Approval>(&waiting.approval_id)?;
         if approval.is_none_or(|approval| approval.status.is_open()) {
             return Ok(false);
         }
@@ -231,15 +231,15 @@ pub(crate) struct CallFacts<'a> {
     pub path: &'a GuardPath,
     pub accounts: &'a Accounts,
     pub approval: &'a CallApproval,
-    pub weighed: &'a RuleEvaluation,
-    pub stops: ActiveHalts,
+    pub evaluation: &'a RuleEvaluation,
+    pub halts: ActiveHalts,
     pub nonces: &'a Nonces,
     pub now: Timestamp,
     /// A random value for probabilistic denial.
     pub drawn: u32,
     /// Whether the session has the maximum number of pending calls, so that the call is denied
     /// instead of requiring approval.
-    pub asks_no_more: bool,
+    pub pending_limit_reached: bool,
 }
 
 impl CallFacts<'_> {
@@ -247,23 +247,23 @@ impl CallFacts<'_> {
     pub fn decide(&self) -> (Decision, Bytes) {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
-        let grounds = DecisionInputs {
+        let inputs = DecisionInputs {
             metadata: self.about(),
             enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
             observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };
-        decide_on(&grounds, self.call)
+        decide_on(&inputs, self.call)
     }
 
     fn about(&self) -> CallMetadata<'_> {
-        let weighed = self.weighed;
+        let evaluation = self.evaluation;
         CallMetadata {
-            inspectors: weighed.inspectors,
-            signals: weighed.noticed.signals,
-            rules: weighed.hits.clone(),
-            labels: weighed.noticed.labels.clone(),
-            points: weighed.points,
-            level: weighed.level,
+            inspectors: evaluation.inspectors,
+            signals: evaluation.findings.signals,
+            rules: evaluation.hits.clone(),
+            labels: evaluation.findings.labels.clone(),
+            points: evaluation.points,
+            level: evaluation.level,
             exceeded_meter: self.accounts.exceeded_meter(),
             ..about(self.path, self.call)
         }
@@ -274,19 +274,19 @@ impl CallFacts<'_> {
         let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
         let counts = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
         let asks = self.matched(enforcing).find_map(|found| found.approval_rule.as_ref());
-        let denied = first_denied(self.matched(enforcing));
+        let denied = select_denial(self.matched(enforcing));
         Facts {
-            halt: self.stops.halt.clone(),
-            pause: self.stops.pause.clone(),
-            status: match self.approval.goes_on {
+            halt: self.halts.halt.clone(),
+            pause: self.halts.pause.clone(),
+            status: match self.approval.can_proceed {
                 true => Status::Active,
-                false if self.asks_no_more => Status::Paused {
+                false if self.pending_limit_reached => Status::Paused {
                     is_pending_call: false,
                     decided: false,
                 },
                 false => status(
                     session,
-                    self.approval.asked_as(call),
+                    self.approval.requested_as(call),
                     self.approval.transition.is_some(),
                 ),
             },
@@ -298,11 +298,11 @@ impl CallFacts<'_> {
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             tool_not_allowed: !self.path.allows(&call.tool, enforcing),
-            type_not_allowed: self.weighed.type_refused.first().is_some_and(counts),
-            operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts),
+            type_not_allowed: self.evaluation.type_refused.first().is_some_and(counts),
+            operation_not_allowed: self.evaluation.operation_refused.first().is_some_and(counts),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             params_missing: self.params_missing(guard, enforcing),
-            call_limit_exceeded: guard.max_call.is_some_and(|most| accounts.hold > most),
+            call_limit_exceeded: guard.max_call.is_some_and(|max| accounts.hold > max),
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,
@@ -316,7 +316,7 @@ impl CallFacts<'_> {
                 .is_some_and(|rate| session.rate.is_full(self.now, rate)),
             window_exceeded: self.window_exceeded(guard),
             total_calls_reached: self.total_calls_reached(guard),
-            hitl: guard.hitl_of(&call.tool),
+            hitl: guard.hitl_for(&call.tool),
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque,
             policy_hitl: asks.map(|rule| rule.as_str()),
@@ -325,14 +325,14 @@ impl CallFacts<'_> {
                 jitter,
             }),
             mode,
-            ..behaviour(session, guard, call)
+            ..behavior_facts(session, guard, call)
         }
     }
 
     fn params_missing(&self, guard: &Guard, enforcing: bool) -> bool {
         let needed = || self.matched(enforcing).any(|found| found.params_needed);
         // A rule that denies without looking at the parameters takes precedence.
-        let denied = || first_denied(self.matched(enforcing)).is_some();
+        let denied = || select_denial(self.matched(enforcing)).is_some();
         self.call.params == Params::HashOnly && (guard.require_params || needed()) && !denied()
     }
 
@@ -353,7 +353,7 @@ impl CallFacts<'_> {
 
     fn window_exceeded(&self, guard: &Guard) -> bool {
         guard
-            .window_of(&self.call.tool)
+            .window_for(&self.call.tool)
             .is_some_and(|window| window_exceeded(self.session, self.call, window, self.now))
     }
 
@@ -368,14 +368,14 @@ impl CallFacts<'_> {
     /// Iterates over the guards' rule results, outermost first. If `enforcing` is set, guards in
     /// observe mode are skipped.
     fn matched(&self, enforcing: bool) -> impl Iterator<Item = &Matched> {
-        found_by(self.path, &self.weighed.matched, enforcing)
+        rule_results(self.path, &self.evaluation.matched, enforcing)
     }
 
     /// Checks that the session's named guard still permits its agent (rule P1).
     fn delegation_failed(&self) -> Option<&'static str> {
         let named = self.session.guard.as_ref()?;
         let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
-        (!guard.is_for(&self.session.agent)).then_some("guard_not_permitted")
+        (!guard.permits_agent(&self.session.agent)).then_some("guard_not_permitted")
     }
 }
 
@@ -383,9 +383,9 @@ impl CallFacts<'_> {
 ///
 /// INVARIANT: the recorded facts are exactly those that the decision was computed from (property
 /// I16).
-pub(crate) fn decide_on(grounds: &DecisionInputs<'_>, call: &PreExec) -> (Decision, Bytes) {
-    let facts = grounds.bytes(Some(call.nonce), call.digest);
-    (grounds.decide(), facts)
+pub(crate) fn decide_on(inputs: &DecisionInputs<'_>, call: &PreExec) -> (Decision, Bytes) {
+    let facts = inputs.bytes(Some(call.nonce), call.digest);
+    (inputs.decide(), facts)
 }
 
 /// Returns the metadata that every verdict's audit entry has about its call and guards.
@@ -402,15 +402,15 @@ pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c>
 }
 
 /// Returns only the facts that depend on the session's recent calls (rules R6 and Q6).
-pub(crate) fn behaviour<'f>(session: &Session, guard: &Guard, call: &PreExec) -> Facts<'f> {
+pub(crate) fn behavior_facts<'f>(session: &Session, guard: &Guard, call: &PreExec) -> Facts<'f> {
     let breakers = &guard.breakers;
     let recent = session.recent.as_slice();
-    let (candidate, asking) = (candidate(call), asking(session, call, breakers));
-    let trail = session.trail.as_ref().zip(breakers.loops.as_ref());
+    let (candidate, current_call) = (candidate(call), current_call(session, call, breakers));
+    let state = session.loop_state.as_ref().zip(breakers.loops.as_ref());
     let identical = identical(session, call);
     let repeats = identical.map_or(0, |last| last.repeats);
     Facts {
-        max_repeat: guard.max_repeats_of(&call.tool),
+        max_repeat: guard.max_repeats_for(&call.tool),
         repeats: breakers.repeats(repeats, recent, &candidate),
         same_tool: session
             .last_call
@@ -419,18 +419,18 @@ pub(crate) fn behaviour<'f>(session: &Session, guard: &Guard, call: &PreExec) ->
         last_error_signal: identical.is_some_and(|last| last.failed),
         error_amplification: guard.error_amplification,
         name_repeat_exceeded: breakers.name_repeat_exceeded(recent, &candidate)
-            || trail.is_some_and(|(trail, loops)| trail.has_unreported_streak(loops, asking)),
+            || state.is_some_and(|(state, loops)| state.has_unreported_streak(loops, current_call)),
         retry_storm: breakers.retry_storm(recent, &candidate)
-            || trail.is_some_and(|(trail, loops)| trail.has_excess_failures(loops, asking)),
+            || state.is_some_and(|(state, loops)| state.has_excess_failures(loops, current_call)),
         loop_detected: breakers.loop_detected(recent, &candidate)
-            || trail.is_some_and(|(trail, loops)| trail.is_looping(loops, breakers.result_aware, asking)),
+            || state.is_some_and(|(state, loops)| state.is_looping(loops, breakers.result_aware, current_call)),
         ..Facts::default()
     }
 }
 
 /// Iterates over the rule results of the guards on a path. If `enforcing` is set, guards in observe
 /// mode are skipped.
-pub(crate) fn found_by<'m>(
+pub(crate) fn rule_results<'m>(
     path: &'m GuardPath,
     matched: &'m [Matched],
     enforcing: bool,
@@ -443,7 +443,7 @@ pub(crate) fn found_by<'m>(
 }
 
 /// Selects among the guards' policy denials: the first that trips, or else the first (rule P3).
-pub(crate) fn first_denied<'m>(matched: impl Iterator<Item = &'m Matched>) -> Option<&'m Denied> {
+pub(crate) fn select_denial<'m>(matched: impl Iterator<Item = &'m Matched>) -> Option<&'m Denied> {
     let mut first = None;
     for denied in matched.filter_map(|found| found.denied.as_ref()) {
         if denied.trips {
@@ -455,7 +455,7 @@ pub(crate) fn first_denied<'m>(matched: impl Iterator<Item = &'m Matched>) -> Op
 }
 
 /// Returns whether the session has the maximum number of pending calls.
-pub(crate) fn is_full(session: &Session) -> bool {
+pub(crate) fn has_max_pending(session: &Session) -> bool {
     session.waiting.len() >= OPEN_APPROVALS_MAX
 }
 
@@ -468,7 +468,7 @@ pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Stat
     match session.status {
         // If only calls pause, other calls continue until too many are pending.
         SessionStatus::Active if held => Status::Paused { is_pending_call: held, decided },
-        SessionStatus::Active if !decided && is_full(session) && !session.shared_session => {
+        SessionStatus::Active if !decided && has_max_pending(session) && !session.shared_session => {
             Status::Paused { is_pending_call: held, decided }
         }
         SessionStatus::Active => Status::Active,

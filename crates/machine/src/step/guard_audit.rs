@@ -11,15 +11,15 @@ use crate::row::{Fault, Guard, Key, Read as _, Row, Timer};
 use crate::scope::GuardScope;
 
 /// The number of restored guards that one command records.
-const KEPT_AT_ONCE: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 /// Records an audit entry with a guard's body, and returns its sequence number.
-pub(crate) fn record(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard, entry: Entry) -> u64 {
+pub(crate) fn record(ctx: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard, entry: Entry) -> u64 {
     let detail = Detail::Version {
         guard: scope.to_string(),
         version: guard.version,
     };
-    turn.record(Entry {
+    ctx.record(Entry {
         organization_id: scope.organization().map_or(String::new(), ToString::to_string),
         policy_digest: guard.digest().as_bytes().to_vec(),
         detail: detail.to_string(),
@@ -30,41 +30,41 @@ pub(crate) fn record(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Gu
 
 /// Records the next batch of restored guards, and schedules a timer for the rest. Returns the
 /// number of rows that it read.
-pub(crate) fn keep_older(turn: &mut ApplyContext<'_>) -> Result<usize, Fault> {
-    let Some(from) = turn.cluster.unrecorded_from.take() else {
+pub(crate) fn record_restored(ctx: &mut ApplyContext<'_>) -> Result<usize, Fault> {
+    let Some(from) = ctx.cluster.unrecorded_from.take() else {
         return Ok(0);
     };
     // The ceiling is the last key, and a scan excludes its upper bound, so read it separately.
     let last = Key::Guard(GuardScope::Ceiling);
     let mut found = match from {
         GuardScope::Ceiling => Vec::new(),
-        from => turn.scan(&Key::Guard(from), &last, KEPT_AT_ONCE + 1)?,
+        from => ctx.scan(&Key::Guard(from), &last, BATCH_SIZE + 1)?,
     };
-    let ceiling = turn.rows.guard(&GuardScope::Ceiling)?;
+    let ceiling = ctx.rows.guard(&GuardScope::Ceiling)?;
     found.extend(ceiling.map(|ceiling| (last, Row::SharedGuard(ceiling))));
-    for (kept, (key, row)) in found.iter().enumerate() {
+    for (recorded, (key, row)) in found.iter().enumerate() {
         let (Key::Guard(scope), Row::SharedGuard(guard)) = (key, row) else {
             return Err(Fault::WrongRow(key.clone()));
         };
-        if kept == KEPT_AT_ONCE {
-            turn.cluster.unrecorded_from = Some(scope.clone());
-            turn.schedule(turn.now().just_after(), Timer::OlderGuards);
+        if recorded == BATCH_SIZE {
+            ctx.cluster.unrecorded_from = Some(scope.clone());
+            ctx.schedule(ctx.now().just_after(), Timer::RestoredGuards);
             break;
         }
-        record(turn, scope, guard, turn.entry(Kind::GuardRecorded));
+        record(ctx, scope, guard, ctx.entry(Kind::GuardRecorded));
     }
     Ok(found.len())
 }
 
 /// Records a restored guard that is replaced before its batch is reached. A verdict may already
 /// refer to it.
-pub(crate) fn keep_replaced(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard) {
-    if turn
+pub(crate) fn record_replaced(ctx: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard) {
+    if ctx
         .cluster
         .unrecorded_from
         .as_ref()
         .is_some_and(|from| from <= scope)
     {
-        record(turn, scope, guard, turn.entry(Kind::GuardRecorded));
+        record(ctx, scope, guard, ctx.entry(Kind::GuardRecorded));
     }
 }

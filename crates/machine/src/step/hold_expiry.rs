@@ -9,39 +9,39 @@ use crate::event::Event;
 use crate::guard::path::GuardPath;
 use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer};
 use crate::step::accounts::{self, Settle, own_available, settle};
-use crate::step::counters::trip_if_outgrown;
+use crate::step::counters::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::meters;
 
 /// Settles a hold according to its `unsettled` policy. Returns whether it was still open.
 pub(crate) fn expire_hold(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &SessionId,
     number: u64,
-    why: &str,
+    reason: &str,
 ) -> Result<bool, Fault> {
     let id = (session.clone(), number);
-    let (Some(mut call), Some(mut session)) = (turn.find::<Call>(&id)?, turn.find::<Session>(session)?)
+    let (Some(mut call), Some(mut session)) = (ctx.find::<Call>(&id)?, ctx.find::<Session>(session)?)
     else {
         return Ok(false);
     };
     if call.phase != Phase::Allowed {
         return Ok(false);
     }
-    let mut hold = turn.require::<Hold>(&id)?;
-    let path = GuardPath::of(&*turn.rows, &session)?;
-    let before = own_available(turn, &path, &session)?;
+    let mut hold = ctx.require::<Hold>(&id)?;
+    let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    let before = own_available(ctx, &path, &session)?;
     let in_parts = hold.charged;
     let charge = accounts::unsettled_charge(&hold);
-    if !settle(turn, &mut hold, Settle::Close(charge), charge)? {
+    if !settle(ctx, &mut hold, Settle::Close(charge), charge)? {
         // The charge would overflow an account. Release the hold instead; the audit entry shows
         // what was charged.
-        settle(turn, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
+        settle(ctx, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
     }
-    let after = own_available(turn, &path, &session)?;
+    let after = own_available(ctx, &path, &session)?;
     let used = Usage {
         basis: Some(CostSource::Expired),
-        closed_periods: meters::settle(turn, &mut hold, meters::Settled::ByTime, "", 0)?,
+        closed_periods: meters::settle(ctx, &mut hold, meters::Settled::Expired, "", 0)?,
         ..Usage::default()
     };
     let entry = Entry {
@@ -50,31 +50,31 @@ pub(crate) fn expire_hold(
         tool_name: call.tool.as_str().to_owned(),
         budget_before: before.unwrap_or(NanoUsd::ZERO),
         budget_after: after.unwrap_or(NanoUsd::ZERO),
-        reason: why.to_owned(),
+        reason: reason.to_owned(),
         detail: Detail::Expired {
             held: hold.amount,
             charged: hold.charged,
         }
         .to_string(),
-        ..turn.entry_of(Kind::HoldExpired, &session)
+        ..ctx.session_entry(Kind::HoldExpired, &session)
     };
-    turn.record(entry);
-    turn.emit(Event::HoldExpired);
-    disarm(turn, &hold);
+    ctx.record(entry);
+    ctx.emit(Event::HoldExpired);
+    cancel_timer(ctx, &hold);
     let charged = hold.charged.saturating_sub(in_parts);
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
-    trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
+    trip_if_over_limit(ctx, &mut session, path.tripping(), number)?;
     call.phase = Phase::Expired(charged);
     // The hold stays for a late report, and is deleted with its call.
-    turn.save(hold);
-    close_call(turn, &session, call);
-    turn.save(session);
+    ctx.save(hold);
+    close_call(ctx, &session, call);
+    ctx.save(session);
     Ok(true)
 }
 
 /// Cancels the expiry timer of a hold.
-pub(crate) fn disarm(turn: &mut ApplyContext<'_>, hold: &Record<Hold>) {
+pub(crate) fn cancel_timer(ctx: &mut ApplyContext<'_>, hold: &Record<Hold>) {
     let (session, number) = hold.id.clone();
-    turn.disarm(hold.expires_at, Timer::HoldExpiry(session, number));
+    ctx.cancel(hold.expires_at, Timer::HoldExpiry(session, number));
 }

@@ -12,7 +12,7 @@ use crate::scope::AccountId;
 /// Increments the count of each label. The agent gets the labels immediately rather than when the
 /// session ends, which the agent could postpone.
 pub(crate) fn gain<'l>(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &mut Session,
     path: &GuardPath,
     labels: impl Iterator<Item = &'l Keyword> + Clone,
@@ -22,16 +22,16 @@ pub(crate) fn gain<'l>(
     }
     let add = |to: &mut Labels| labels.clone().map(|label| to.add(label)).collect();
     add(session.labels.get_or_insert_default());
-    hold(turn, session, path.effective().label_hold, add)
+    hold(ctx, session, path.effective().label_hold, add)
 }
 
 /// Restarts the retention period of a session's labels on its agent, when the session ends.
-pub(crate) fn leave(turn: &mut ApplyContext<'_>, session: &Session) -> Result<(), Fault> {
+pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<(), Fault> {
     let Some(Labels(own)) = &session.labels else {
         return Ok(());
     };
-    let span = GuardPath::of(&*turn.rows, session)?.effective().label_hold;
-    hold(turn, session, span, |held| {
+    let span = GuardPath::for_session(&*ctx.rows, session)?.effective().label_hold;
+    hold(ctx, session, span, |held| {
         own.iter()
             .map(|(label, count)| held.raise(label, *count))
             .collect()
@@ -40,44 +40,44 @@ pub(crate) fn leave(turn: &mut ApplyContext<'_>, session: &Session) -> Result<()
 
 /// Applies a change to the agent's labels, and retains the labels that `change` returns for `span`.
 fn hold(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &Session,
     span: Option<DurationNs>,
     change: impl FnOnce(&mut Labels) -> Vec<Keyword>,
 ) -> Result<(), Fault> {
     let Some(span) = span else { return Ok(()) };
-    let (organization, agent, until) = (&session.organization, &session.agent, turn.now().plus(span));
-    let mut tally =
-        turn.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
-    if tally.labels.is_none() {
-        turn.schedule(until, Timer::LabelsExpiry(organization.clone(), agent.clone()));
+    let (organization, agent, until) = (&session.organization, &session.agent, ctx.now().plus(span));
+    let mut state =
+        ctx.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
+    if state.labels.is_none() {
+        ctx.schedule(until, Timer::LabelsExpiry(organization.clone(), agent.clone()));
     }
-    let held = tally.labels.get_or_insert_default();
-    held.expire(turn.now());
+    let held = state.labels.get_or_insert_default();
+    held.expire(ctx.now());
     for label in change(&mut held.labels) {
         let longest = held.until.entry(label).or_insert(until);
         *longest = until.max(*longest);
     }
-    turn.save(tally);
+    ctx.save(state);
     Ok(())
 }
 
 /// Deletes an agent's labels if all have expired, and otherwise schedules its single timer again.
 pub(crate) fn expire(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     organization: OrganizationId,
     agent: AgentId,
 ) -> Result<(), Fault> {
-    let mut tally =
-        turn.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
-    let last = tally
+    let mut state =
+        ctx.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
+    let last = state
         .labels
         .as_ref()
         .and_then(|held| held.until.values().max().copied());
-    match last.filter(|last| *last > turn.now()) {
-        Some(last) => turn.schedule(last, Timer::LabelsExpiry(organization, agent)),
-        None => tally.labels = None,
+    match last.filter(|last| *last > ctx.now()) {
+        Some(last) => ctx.schedule(last, Timer::LabelsExpiry(organization, agent)),
+        None => state.labels = None,
     }
-    turn.save_unless_empty(tally);
+    ctx.save_unless_empty(state);
     Ok(())
 }

@@ -16,33 +16,33 @@ use crate::scope::AccountId;
 pub(crate) struct MeterShortfall {
     pub account: AccountId,
     pub name: MeterName,
-    pub lack: Shortfall,
+    pub shortfall: Shortfall,
     /// Whether the meter's sums can take the hold without overflowing. If not, neither observe mode
     /// nor an approval can allow the call.
     pub fits: bool,
     /// The time from which the meter will cover the call, or `None` if it never will.
     pub until: Option<Timestamp>,
     /// A description of the meter's usage, for the audit log.
-    pub words: String,
+    pub description: String,
 }
 
 impl Metered {
     /// Computes the call's charges on an account's meters without applying them, and returns the
     /// meters that do not cover the call.
-    pub(crate) fn draw(
+    pub(crate) fn plan(
         &mut self,
         account: &Record<Account>,
         call: &PreExec,
         hold: NanoUsd,
         now: Timestamp,
     ) -> Vec<MeterShortfall> {
-        let (mut draws, mut short) = (Vec::new(), Vec::new());
+        let (mut charges, mut shortfalls) = (Vec::new(), Vec::new());
         for state in account
             .meters()
             .iter()
-            .filter(|it| it.meter.counts_tool(&call.tool))
+            .filter(|item| item.meter.counts_tool(&call.tool))
         {
-            let (meter, figures) = (&state.meter, state.at(now));
+            let (meter, usage) = (&state.meter, state.at(now));
             let counts = meter.counts_model(call.model.as_deref().unwrap_or_default());
             let open = match meter.unit {
                 _ if !counts => 0,
@@ -50,34 +50,34 @@ impl Metered {
                 Unit::Tokens => self.tokens_held,
                 Unit::Calls => 1,
             };
-            if counts && let Some(lack) = Shortfall::check(figures.available(meter), open) {
-                short.push(MeterShortfall {
+            if counts && let Some(shortfall) = Shortfall::check(usage.available(meter), open) {
+                shortfalls.push(MeterShortfall {
                     account: account.id.clone(),
                     name: meter.name.clone(),
-                    lack,
-                    fits: figures.held.checked_add(open).is_some(),
-                    until: figures.end(meter).filter(|_| open <= meter.amount),
-                    words: words(&account.id, meter, &figures),
+                    shortfall,
+                    fits: usage.held.checked_add(open).is_some(),
+                    until: usage.end(meter).filter(|_| open <= meter.amount),
+                    description: describe(&account.id, meter, &usage),
                 });
             }
-            draws.push(MeterCharge {
+            charges.push(MeterCharge {
                 meter: state.id,
-                start: figures.start,
+                start: usage.start,
                 counts,
                 open,
                 charged: 0,
             });
         }
-        if !draws.is_empty() {
-            self.draws.push((account.id.clone(), draws));
+        if !charges.is_empty() {
+            self.charges.push((account.id.clone(), charges));
         }
-        short
+        shortfalls
     }
 
     /// Reserves the computed charges on their meters.
-    pub(crate) fn hold(&mut self, turn: &mut ApplyContext<'_>) -> Result<(), Fault> {
-        self.each(turn, "", |_, state, draw| {
-            state.figures.held = state.figures.held.saturating_add(draw.open);
+    pub(crate) fn hold(&mut self, ctx: &mut ApplyContext<'_>) -> Result<(), Fault> {
+        self.each(ctx, "", |_, state, charge| {
+            state.usage.held = state.usage.held.saturating_add(charge.open);
         })
     }
 
@@ -85,28 +85,28 @@ impl Metered {
     /// `model`. Meters that have been removed are skipped.
     fn each(
         &mut self,
-        turn: &mut ApplyContext<'_>,
+        ctx: &mut ApplyContext<'_>,
         model: &str,
         mut change: impl FnMut(&AccountId, &mut MeterState, &mut MeterCharge),
     ) -> Result<(), Fault> {
-        for (id, draws) in &mut self.draws {
-            let mut account = turn.require::<Account>(id)?;
-            turn_over(turn, &mut account)?;
+        for (id, charges) in &mut self.charges {
+            let mut account = ctx.require::<Account>(id)?;
+            close_ended_periods(ctx, &mut account)?;
             for state in account.meters.iter_mut().flatten() {
-                let Some(draw) = draws.iter_mut().find(|draw| draw.meter == state.id) else {
+                let Some(charge) = charges.iter_mut().find(|charge| charge.meter == state.id) else {
                     continue;
                 };
-                draw.counts |= state.meter.counts_model(model);
-                if !draw.counts {
+                charge.counts |= state.meter.counts_model(model);
+                if !charge.counts {
                     continue;
                 }
-                change(id, state, draw);
-                if draw.start == state.figures.start {
-                    mark_used(turn, id, state);
-                    alert(turn, id, state)?;
+                change(id, state, charge);
+                if charge.start == state.usage.start {
+                    mark_used(ctx, id, state);
+                    alert(ctx, id, state)?;
                 }
             }
-            turn.save(account);
+            ctx.save(account);
         }
         Ok(())
     }
@@ -118,17 +118,17 @@ pub(crate) enum Settled {
     /// A partial report.
     Part,
     /// A final report.
-    Whole,
+    Final,
     /// A final report of a call that failed and cost nothing.
     Free,
     /// The expiry of the hold.
-    ByTime,
+    Expired,
 }
 
 /// Updates the meters to match what a hold has been charged so far. Returns descriptions of the
 /// charges that belong to periods that have already ended.
 pub(crate) fn settle(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
     settled: Settled,
     model: &str,
@@ -145,33 +145,33 @@ pub(crate) fn settle(
     let (held, reported) = (metered.tokens_held, metered.tokens_reported);
     // As with money, unreported tokens are charged at the amount that was held.
     let tokens = match settled {
-        Settled::Whole if reported == 0 || hold.at_least => held.max(reported),
+        Settled::Final if reported == 0 || hold.at_least => held.max(reported),
         Settled::Free if hold.at_least => held.max(reported),
-        Settled::ByTime if hold.unsettled == Unsettled::Charge => held.max(reported),
-        Settled::Part | Settled::Whole | Settled::Free | Settled::ByTime => reported,
+        Settled::Expired if hold.unsettled == Unsettled::Charge => held.max(reported),
+        Settled::Part | Settled::Final | Settled::Free | Settled::Expired => reported,
     };
-    metered.each(turn, model, |id, MeterState { meter, figures, .. }, draw| {
+    metered.each(ctx, model, |id, MeterState { meter, usage, .. }, charge| {
         let charged = match meter.unit {
             Unit::Usd => hold.charged.nanos(),
             Unit::Tokens => tokens,
             Unit::Calls => 1,
         };
-        let more = charged.saturating_sub(draw.charged);
+        let more = charged.saturating_sub(charge.charged);
         let freed = if settled == Settled::Part {
-            more.min(draw.open)
+            more.min(charge.open)
         } else {
-            draw.open
+            charge.open
         };
-        (draw.charged, draw.open) = (charged, draw.open.saturating_sub(freed));
-        if draw.start == figures.start {
-            figures.spent = figures.spent.saturating_add(more).max(0);
-            figures.held = figures.held.saturating_sub(freed);
+        (charge.charged, charge.open) = (charged, charge.open.saturating_sub(freed));
+        if charge.start == usage.start {
+            usage.spent = usage.spent.saturating_add(more).max(0);
+            usage.held = usage.held.saturating_sub(freed);
         } else if closed.len() < METERS_MAX {
             let (name, unit) = (&meter.name, meter.unit);
             closed.push(format!(
                 "{id}#{name} {} {unit} since {}",
-                unit.written(more),
-                draw.start.utc()
+                unit.format(more),
+                charge.start.utc()
             ));
         }
     })?;
@@ -179,32 +179,32 @@ pub(crate) fn settle(
 }
 
 /// Marks the period as used and schedules its end. An unused period needs no timer or audit entry.
-fn mark_used(turn: &mut ApplyContext<'_>, id: &AccountId, state: &mut MeterState) {
-    if !std::mem::replace(&mut state.figures.is_used, true)
-        && let Some(end) = state.figures.end(&state.meter)
+fn mark_used(ctx: &mut ApplyContext<'_>, id: &AccountId, state: &mut MeterState) {
+    if !std::mem::replace(&mut state.usage.is_used, true)
+        && let Some(end) = state.usage.end(&state.meter)
     {
-        turn.schedule(end, Timer::PeriodEnd(id.clone()));
+        ctx.schedule(end, Timer::PeriodEnd(id.clone()));
     }
 }
 
 /// Records an alert for a newly reached threshold, once per period. If several are reached at once,
 /// only the highest is recorded.
 pub(crate) fn alert(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     id: &AccountId,
     state: &mut MeterState,
 ) -> Result<(), Fault> {
     let mut highest = None;
     for percent in &state.meter.alerts {
-        if state.figures.reach(&state.meter, *percent) && !state.figures.alerted.contains(percent) {
-            state.figures.alerted.push(*percent);
+        if state.usage.reaches_percent(&state.meter, *percent) && !state.usage.alerted.contains(percent) {
+            state.usage.alerted.push(*percent);
             highest = Some(percent);
         }
     }
     if let Some(percent) = highest {
-        turn.record_after(Entry {
+        ctx.record_after(Entry {
             reason: format!("{percent}%"),
-            ..entry(turn, Kind::BudgetAlert, id, state)?
+            ..entry(ctx, Kind::BudgetAlert, id, state)?
         });
     }
     Ok(())
@@ -212,47 +212,47 @@ pub(crate) fn alert(
 
 /// Closes the periods that have ended. This runs before every change to a meter and from a timer;
 /// whichever comes first records the period.
-pub(crate) fn turn_over(turn: &mut ApplyContext<'_>, account: &mut Record<Account>) -> Result<(), Fault> {
+pub(crate) fn close_ended_periods(ctx: &mut ApplyContext<'_>, account: &mut Record<Account>) -> Result<(), Fault> {
     for state in account.row.meters.iter_mut().flatten() {
-        let present = state.at(turn.now());
-        if present.start != state.figures.start && state.figures.is_used {
-            turn.record(entry(turn, Kind::PeriodClosed, &account.id, state)?);
+        let present = state.at(ctx.now());
+        if present.start != state.usage.start && state.usage.is_used {
+            ctx.record(entry(ctx, Kind::PeriodClosed, &account.id, state)?);
         }
-        state.figures = present;
+        state.usage = present;
     }
     Ok(())
 }
 
 /// Handles the timer for the end of a period, and returns the number of meters that it checked.
-pub(crate) fn end_periods(turn: &mut ApplyContext<'_>, id: &AccountId) -> Result<usize, Fault> {
+pub(crate) fn end_periods(ctx: &mut ApplyContext<'_>, id: &AccountId) -> Result<usize, Fault> {
     // A session's account is deleted with the session.
-    let Some(mut account) = turn.find::<Account>(id)? else {
+    let Some(mut account) = ctx.find::<Account>(id)? else {
         return Ok(0);
     };
-    turn_over(turn, &mut account)?;
+    close_ended_periods(ctx, &mut account)?;
     let meters = account.meters().len();
-    turn.save(account);
+    ctx.save(account);
     Ok(meters)
 }
 
-fn entry(turn: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Result<Entry, Fault> {
+fn entry(ctx: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Result<Entry, Fault> {
     let mut entry = match id {
-        AccountId::Session(session) => turn.entry_of(kind, &turn.require::<Session>(session)?),
+        AccountId::Session(session) => ctx.session_entry(kind, &ctx.require::<Session>(session)?),
         AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => Entry {
             organization_id: of.to_string(),
-            ..turn.entry(kind)
+            ..ctx.entry(kind)
         },
     };
-    entry.detail = words(id, &state.meter, &state.figures);
+    entry.detail = describe(id, &state.meter, &state.usage);
     Ok(entry)
 }
 
-pub(crate) fn words(id: &AccountId, meter: &Meter, figures: &PeriodUsage) -> String {
+pub(crate) fn describe(id: &AccountId, meter: &Meter, usage: &PeriodUsage) -> String {
     let (name, unit) = (&meter.name, meter.unit);
     let span = match meter.period {
         Period::Total => "in total".to_owned(),
-        _ => format!("since {}", figures.start.utc()),
+        _ => format!("since {}", usage.start.utc()),
     };
-    let [spent, held, amount] = [figures.spent, figures.held, meter.amount].map(|it| unit.written(it));
+    let [spent, held, amount] = [usage.spent, usage.held, meter.amount].map(|item| unit.format(item));
     format!("{id}#{name} spent {spent} held {held} of {amount} {unit} {span}")
 }

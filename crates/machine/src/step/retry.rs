@@ -11,92 +11,92 @@ use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::own_available;
 use crate::step::facts::{about, decide_on, status};
-use crate::step::verdict::{self, Recorded, blocked_by};
+use crate::step::verdict::{self, VerdictEntry, blocked_by};
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
 /// gets a denial with its own audit entry. That denial does not trip the circuit breaker or change
 /// any counter.
 pub(crate) fn answer_retry(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &Record<Session>,
     call: &PreExec,
     mut earlier: Record<Call>,
 ) -> ApplyResult {
     if earlier.phase == Phase::Denied {
-        return Ok(repeat(earlier.row.answer));
+        return Ok(replay(earlier.row.reply));
     }
-    let path = GuardPath::of(&*turn.rows, session)?;
-    let people = ApprovalState::of(turn, call, &earlier)?;
-    let stops = ActiveHalts::on(&*turn.rows, session, Some(&session.id), &path)?;
-    let grounds = DecisionInputs {
+    let path = GuardPath::for_session(&*ctx.rows, session)?;
+    let approval_state = ApprovalState::load(ctx, call, &earlier)?;
+    let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), &path)?;
+    let inputs = DecisionInputs {
         metadata: about(&path, call),
-        enforced: facts(session, call, &earlier, &people, &stops),
+        enforced: facts(session, call, &earlier, &approval_state, &halts),
         observed: None,
     };
-    let (decision, facts) = decide_on(&grounds, call);
+    let (decision, facts) = decide_on(&inputs, call);
     match (earlier.phase, decision.verdict) {
-        (Phase::Allowed, Verdict::Allow) => return Ok(repeat(earlier.row.answer)),
+        (Phase::Allowed, Verdict::Allow) => return Ok(replay(earlier.row.reply)),
         (Phase::AwaitingApproval, Verdict::Hitl) => {
-            let answer = VerdictReply {
+            let reply = VerdictReply {
                 reason: decision.reason,
                 also: Vec::new(),
-                ..earlier.row.answer
+                ..earlier.row.reply
             };
-            return Ok(repeat(answer));
+            return Ok(replay(reply));
         }
         _ => {}
     }
-    let available = own_available(turn, &path, session)?;
-    let with = Recorded {
+    let available = own_available(ctx, &path, session)?;
+    let details = VerdictEntry {
         path: &path,
         before: available,
         after: available,
         approval: None,
         facts,
     };
-    let sequence = verdict::record(turn, session, call, &decision, with);
+    let sequence = verdict::record(ctx, session, call, &decision, details);
     // A denial of a canceled call by rule R4 is final. A denial by a halt is not.
     let is_final = earlier.phase == Phase::Cancelled && decision.rule == Rule::R4;
-    let names_it = decision.rule == Rule::R4;
-    let answer = VerdictReply {
+    let is_by_approval = decision.rule == Rule::R4;
+    let reply = VerdictReply {
         verdict: decision.verdict,
         blocked_by: blocked_by(&decision.reason, session),
         reason: decision.reason,
         also: decision.also,
         remaining: available,
-        approval_id: earlier.approval.clone().filter(|_| names_it),
+        approval_id: earlier.approval.clone().filter(|_| is_by_approval),
         authorization: None,
         retry_after: None,
-        because: None,
+        findings: None,
         warnings: Vec::new(),
         replayed: false,
-        place: turn.place(sequence),
-        ..earlier.answer.clone()
+        position: ctx.position(sequence),
+        ..earlier.reply.clone()
     };
     if is_final {
         earlier.phase = Phase::Denied;
-        earlier.answer = answer.clone();
-        turn.save(earlier);
+        earlier.reply = reply.clone();
+        ctx.save(earlier);
     }
-    Ok(Reply::Verdict(answer))
+    Ok(Reply::Verdict(reply))
 }
 
 /// The state of the approval of a retried call.
 struct ApprovalState {
     /// The transition of a deferred or escalated approval.
-    put_off: Option<Transition>,
+    postponed: Option<Transition>,
     /// The transition for rule R4 if the call was canceled.
-    over: Transition,
+    finished: Transition,
 }
 
 impl ApprovalState {
-    fn of(turn: &ApplyContext<'_>, call: &PreExec, earlier: &Call) -> Result<Self, Fault> {
+    fn load(ctx: &ApplyContext<'_>, call: &PreExec, earlier: &Call) -> Result<Self, Fault> {
         let approval = match &earlier.approval {
-            Some(id) => turn.find::<Approval>(id)?,
+            Some(id) => ctx.find::<Approval>(id)?,
             None => None,
         };
-        let transition = approval.as_ref().map(|approval| approval.transition(turn.now()));
-        let is_put_off = |approval: &Record<Approval>| {
+        let transition = approval.as_ref().map(|approval| approval.transition(ctx.now()));
+        let is_postponed = |approval: &Record<Approval>| {
             matches!(
                 approval.status,
                 ApprovalStatus::Deferred | ApprovalStatus::Escalated
@@ -113,8 +113,8 @@ impl ApprovalState {
             resume_attempt: false,
         };
         Ok(Self {
-            put_off: transition.filter(|_| approval.as_ref().is_some_and(is_put_off)),
-            over: transition.unwrap_or(forgotten),
+            postponed: transition.filter(|_| approval.as_ref().is_some_and(is_postponed)),
+            finished: transition.unwrap_or(forgotten),
         })
     }
 }
@@ -123,11 +123,11 @@ fn facts(
     session: &Session,
     call: &PreExec,
     earlier: &Call,
-    people: &ApprovalState,
-    stops: &ActiveHalts,
+    approval_state: &ApprovalState,
+    halts: &ActiveHalts,
 ) -> Facts<'static> {
     let facts = Facts {
-        halt: stops.halt.clone(),
+        halt: halts.halt.clone(),
         circuit_tripped: session.trip.is_some(),
         nonce: Some(call.nonce),
         digest: call.digest,
@@ -141,7 +141,7 @@ fn facts(
     match earlier.phase {
         // An ALLOW is not replayed under a pause, because the call would now require approval.
         Phase::Allowed => Facts {
-            halt: stops.any_call().cloned(),
+            halt: halts.blocking_scope().cloned(),
             ..facts
         },
         Phase::Denied | Phase::DeniedRetryable | Phase::Settled { .. } | Phase::Expired(_) => Facts {
@@ -149,21 +149,21 @@ fn facts(
             ..facts
         },
         Phase::AwaitingApproval => Facts {
-            status: status(session, call.call_number, people.put_off.is_some()),
+            status: status(session, call.call_number, approval_state.postponed.is_some()),
             malformed: call.params == Params::Malformed,
-            transition: people.put_off,
+            transition: approval_state.postponed,
             ..facts
         },
         Phase::Cancelled => Facts {
-            transition: Some(people.over),
+            transition: Some(approval_state.finished),
             ..facts
         },
     }
 }
 
-fn repeat(answer: VerdictReply) -> Reply {
+fn replay(reply: VerdictReply) -> Reply {
     Reply::Verdict(VerdictReply {
         replayed: true,
-        ..answer
+        ..reply
     })
 }

@@ -14,35 +14,35 @@ use crate::signed_command;
 
 /// The maximum difference between a signature's timestamp and the cluster's time. It also bounds
 /// how long a node can delay a signed command.
-pub const ORDER_GOOD: DurationNs = DurationNs::from_secs(300);
+pub const SIGNATURE_VALIDITY: DurationNs = DurationNs::from_secs(300);
 
 /// Refuses a command that requires a signature and has no valid one. A valid proof is stored in the
 /// context, and is added to the command's audit entries.
 ///
 /// INVARIANT: a signed command is executed at most once, because its request ID is remembered much
 /// longer than its signature is valid.
-pub(crate) fn admit(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
-    let (Some(by), Some(order)) = (command.by(), signed_command::of(command)) else {
+pub(crate) fn admit(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
+    let (Some(by), Some(text)) = (command.by(), signed_command::from_command(command)) else {
         return Ok(());
     };
-    let present = turn.rows.get::<TrustStore>(&())?;
-    let next = TrustStore::from_command(&order);
-    let judges = Vec::from_iter(TrustStore::applicable(present.as_ref(), next.as_ref()));
-    let (verb, Some(first)) = (order.verb, judges.first()) else {
+    let present = ctx.rows.get::<TrustStore>(&())?;
+    let next = TrustStore::from_command(&text);
+    let trust_stores = Vec::from_iter(TrustStore::applicable(present.as_ref(), next.as_ref()));
+    let (verb, Some(first)) = (text.verb, trust_stores.first()) else {
         return Ok(());
     };
     let own = by.organization.as_ref().map(OrganizationId::as_str);
     if !verb.is_permitted_for(&by.name) || person(&by.name).is_none_or(|(named, _)| named != own) {
-        return Err(turn.permission_denied(by, AccessError::Role(verb)));
+        return Err(ctx.permission_denied(by, AccessError::Role(verb)));
     }
     let proof = match &by.signature {
-        Some(signature) => proven(turn, by, order, signature, &judges)?,
+        Some(signature) => verify(ctx, by, text, signature, &trust_stores)?,
         None => Err(unsigned(verb)),
     };
     match proof {
-        Ok(proof) => turn.proof = Some(proof),
+        Ok(proof) => ctx.proof = Some(proof),
         Err(error) if first.requires_signature(verb, &by.name) => {
-            return Err(turn.permission_denied(by, AccessError::Signature(verb, error)));
+            return Err(ctx.permission_denied(by, AccessError::Signature(verb, error)));
         }
         // No signature is required, so the node that authenticated the user is trusted.
         Err(_) => {}
@@ -58,15 +58,15 @@ const fn unsigned(verb: CommandKind) -> ProofError {
 }
 
 /// Verifies a signature, and returns the proof in the form in which the audit log stores it.
-fn proven(
-    turn: &ApplyContext<'_>,
+fn verify(
+    ctx: &ApplyContext<'_>,
     by: &Principal,
-    order: AdminCommand,
+    text: AdminCommand,
     signature: &Signature,
-    judges: &[&TrustStore],
+    trust_stores: &[&TrustStore],
 ) -> Result<Result<String, ProofError>, Fault> {
-    let (at, now) = (signature.at, turn.clock());
-    if at.since(now).max(now.since(at)) > ORDER_GOOD {
+    let (at, now) = (signature.at, ctx.clock());
+    if at.since(now).max(now.since(at)) > SIGNATURE_VALIDITY {
         return Ok(Err(ProofError::ClockSkew(at, now)));
     }
     let mut proof = match &by.credential {
@@ -75,28 +75,28 @@ fn proven(
             certificates: signature.certificates.clone(),
         },
         Some(id) => {
-            let signed_in = turn.find::<Credential>(id)?.and_then(|it| it.row.console?.proof);
+            let signed_in = ctx.find::<Credential>(id)?.and_then(|credential| credential.row.console?.proof);
             match signed_in.as_deref().and_then(Proof::parse) {
                 Some(proof) => proof,
-                None => return Ok(Err(unsigned(order.verb))),
+                None => return Ok(Err(unsigned(text.verb))),
             }
         }
     };
     let statement = Statement {
-        cluster: turn.cluster.chain_id.clone(),
+        cluster: ctx.cluster.chain_id.clone(),
         by: by.name.clone(),
         at,
-        command: order,
+        command: order: text,
     };
     proof.signed.push((statement, signature.bytes.clone()));
-    for judge in judges {
-        let marks = match judge.check(&proof) {
-            Ok(marks) => marks,
+    for store in trust_stores {
+        let keys = match store.check(&proof) {
+            Ok(keys) => keys,
             Err(error) => return Ok(Err(ProofError::Verification(error.to_string()))),
         };
-        for mark in marks {
-            if turn.rows.get::<Revoked>(&mark)?.is_some() {
-                return Ok(Err(ProofError::Revoked(mark)));
+        for key in keys {
+            if ctx.rows.get::<Revoked>(&key)?.is_some() {
+                return Ok(Err(ProofError::Revoked(key)));
             }
         }
     }

@@ -4,14 +4,14 @@ use audit::facts::Bytes;
 use audit::{Entry, Kind};
 use decision::{Decision, NanoUsd, Reason};
 
-use crate::active_halts::scope_of;
+use crate::active_halts::full_scope;
 use crate::command::PreExec;
 use crate::context::ApplyContext;
 use crate::guard::path::GuardPath;
 use crate::row::{Record, Session};
 
 /// The contents of a verdict's audit entry, apart from the call and the decision.
-pub(crate) struct Recorded<'r> {
+pub(crate) struct VerdictEntry<'r> {
     pub path: &'r GuardPath,
     pub before: Option<NanoUsd>,
     pub after: Option<NanoUsd>,
@@ -21,11 +21,11 @@ pub(crate) struct Recorded<'r> {
 
 /// Records a verdict and returns the sequence number of its audit entry.
 pub(crate) fn record(
-    turn: &mut ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     session: &Record<Session>,
     call: &PreExec,
     decision: &Decision,
-    with: Recorded<'_>,
+    details: VerdictEntry<'_>,
 ) -> u64 {
     let digest = call.digest.map(|digest| digest.as_bytes().to_vec());
     let request = call.request.as_ref();
@@ -33,16 +33,16 @@ pub(crate) fn record(
         call_number: call.call_number,
         tool_name: call.tool.as_str().to_owned(),
         tool_params_hash: digest.unwrap_or_default(),
-        facts: Some(with.facts),
+        facts: Some(details.facts),
         nonce: Some(call.nonce),
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
-        budget_before: with.before.unwrap_or(NanoUsd::ZERO),
-        budget_after: with.after.unwrap_or(NanoUsd::ZERO),
-        policy_digest: with.path.digest().as_bytes().to_vec(),
-        approval_id: with.approval.map_or(String::new(), |id| id.as_str().to_owned()),
-        ..turn.entry_of(Kind::Verdict, session)
+        budget_before: details.before.unwrap_or(NanoUsd::ZERO),
+        budget_after: details.after.unwrap_or(NanoUsd::ZERO),
+        policy_digest: details.path.digest().as_bytes().to_vec(),
+        approval_id: details.approval.map_or(String::new(), |id| id.as_str().to_owned()),
+        ..ctx.session_entry(Kind::Verdict, session)
     };
-    turn.record(entry.decided(decision))
+    ctx.record(entry.decided(decision))
 }
 
 /// Returns the scope that blocked the call, in the notation of the CLI.
@@ -50,7 +50,7 @@ pub(crate) fn blocked_by(reason: &Reason, session: &Record<Session>) -> Option<S
     let organization = &session.organization;
     match reason {
         Reason::RunHalted(kind) => Some(
-            scope_of(kind, session, Some(&session.id))
+            full_scope(kind, session, Some(&session.id))
                 .map_or_else(|| kind.to_string(), |scope| scope.to_string()),
         ),
         Reason::OrganizationQuotaExceeded => Some(format!("org/{organization}")),

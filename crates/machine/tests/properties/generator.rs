@@ -7,8 +7,8 @@ use decision::{
     AgentId, ApprovalId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, SessionKey, ToolName,
 };
 use machine::command::{
-    AdjustSpend, EndSession, Engage, GrantBudget, Init, Limit, Members, Params, PostExec, PreExec, PutGuard,
-    RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release, SessionAct, SetBudget,
+    AdjustSpend, EndSession, Engage, GrantBudget, Init, Limit, RecordMembership, Params, PostExec, PreExec, PutGuard,
+    RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release, ControlSession, SetBudget,
 };
 use machine::reply::Reply;
 use machine::row::Approval;
@@ -153,7 +153,7 @@ impl Generator {
     fn command(&self, rows: &Rows, chain: &[Entry], step: &Step) -> Option<Command> {
         Some(match step {
             Step::Wait(_) => return None,
-            Step::Due => Command::Due,
+            Step::Due => Command::FireTimers,
             Step::Resend(back) => {
                 let index = self.sent.len().checked_sub(back + 1)?;
                 self.sent.get(index)?.clone()
@@ -215,10 +215,10 @@ impl Generator {
                 session,
                 act,
                 request,
-            } => Command::Session(SessionAct {
+            } => Command::Session(ControlSession {
                 by: root(),
                 session: self.session_at(*session)?.0.clone(),
-                act: *act,
+                action: *act,
                 justification: "so".into(),
                 request: admin_request(*request, &format!("{act:?} {session}")),
             }),
@@ -241,14 +241,14 @@ impl Generator {
                 public: Signer::from_seed(&[*seed; 32]).public(),
             }),
             Step::Seal { entries, wrong } => Command::Seal(seal(rows, chain, *entries, *wrong)?),
-            Step::Members => Command::Members(Members {
+            Step::Members => Command::RecordMembership(RecordMembership {
                 by: root(),
                 change: "add-learner 5".into(),
             }),
-            Step::Refused => Command::Refused(RecordAuthFailure {
+            Step::Refused => Command::RecordAuthFailure(RecordAuthFailure {
                 by: agent_principal(0),
                 rpc: "Engage".into(),
-                why: "an agent engages nothing".into(),
+                reason: "an agent engages nothing".into(),
             }),
             Step::Init => Self::initial_commands(0).remove(0),
         })
@@ -334,7 +334,7 @@ impl Generator {
             },
             numbers: Vec::new(),
             rules: None,
-            follows: false,
+            follow_approval: false,
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
         };
@@ -370,7 +370,7 @@ impl Generator {
             approval: Some(id),
             numbers: Vec::new(),
             rules: None,
-            follows: false,
+            follow_approval: false,
             model: None,
             tokens: None,
         };

@@ -15,7 +15,7 @@ use super::step::{DecisionKind, Step};
 /// Evaluates the policy rules on the session's guard path. Returns `None` if there are no rules.
 pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<RuleFacts> {
     let session = rows.session(&call.session).unwrap()?;
-    let guard_path = GuardPath::of(rows, &session).unwrap();
+    let guard_path = GuardPath::for_session(rows, &session).unwrap();
     let text = arguments(digest);
     let value = Value::parse(&text, 8).unwrap();
     let params = (call.params != Params::HashOnly).then_some(&value);
@@ -42,7 +42,7 @@ pub fn approval_at(rows: &Rows, index: usize) -> Option<(ApprovalId, Approval)> 
             _ => None,
         })
         .collect();
-    all.sort_by_key(|(_, approval)| (approval.status.is_over(), std::cmp::Reverse(approval.opened_at)));
+    all.sort_by_key(|(_, approval)| (approval.status.is_final(), std::cmp::Reverse(approval.opened_at)));
     all.into_iter().nth(index)
 }
 

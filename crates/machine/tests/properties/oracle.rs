@@ -286,7 +286,7 @@ impl Oracle {
             session_id: verdict.session.to_string(),
             organization_id: old.organization.to_string(),
             agent_id: old.agent.to_string(),
-            ..Entry::blank(Kind::Verdict, verdict.place.time)
+            ..Entry::blank(Kind::Verdict, verdict.position.time)
         };
         let guards_unchanged = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
         let engaged_throughout = |scope: &String| {
@@ -388,7 +388,7 @@ impl Oracle {
         let Some(Row::Hold(hold)) = rows.get(&Key::Hold(call.session.clone(), verdict.call_number)) else {
             return Err("the allowed call has no hold".into());
         };
-        let guard_path = GuardPath::of(
+        let guard_path = GuardPath::for_session(
             before,
             session(before, &call.session).ok_or("the allowed call has no session")?,
         )
@@ -408,12 +408,12 @@ impl Oracle {
                 format!("account {id} could not cover the hold of {}", hold.amount)
             })?;
         }
-        for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.draws) {
+        for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.charges) {
             let is_lifted = approved && matches!(id, AccountId::Session(_))
                 || observed && !matches!(id, AccountId::Organization(_));
             for state in rows.account(id).unwrap().unwrap().meters() {
                 let counts = draws.iter().any(|draw| draw.meter == state.id && draw.counts);
-                let covered = state.figures.available(&state.meter) >= 0;
+                let covered = state.usage.available(&state.meter) >= 0;
                 ensure(covered || !counts || is_lifted, || {
                     format!("a meter of account {id} could not cover the hold: {state:?}")
                 })?;
@@ -447,7 +447,7 @@ fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
         .ok()
         .and_then(|id| session(rows, &id));
     if let (Some(session), true) = (existing, guards_unchanged) {
-        let guard_path = GuardPath::of(rows, session).unwrap();
+        let guard_path = GuardPath::for_session(rows, session).unwrap();
         scopes.extend(
             guard_path
                 .named()

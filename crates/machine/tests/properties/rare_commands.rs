@@ -4,7 +4,7 @@
 use decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
 use machine::Command;
 use machine::command::{
-    AdvanceChannelCursor, ConsoleUsed, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle,
+    AdvanceChannelCursor, TouchConsoleSession, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle,
     RetireKey, RevokeCredential, SetRevocation,
 };
 
@@ -37,13 +37,13 @@ pub fn rare_command(number: u32) -> Command {
         }),
         2 => Command::SetRevocation(SetRevocation {
             by,
-            mark: person(1).name,
+            revocation_key: person(1).name,
             revoke: random(3, 2) == 0,
             reason: text,
             request,
-            own: Vec::new(),
+            caller_keys: Vec::new(),
             two_person: false,
-            judged_at: None,
+            quorum_checked_at: None,
         }),
         3 => Command::OpenConsole(OpenConsole {
             by: Principal {
@@ -52,14 +52,14 @@ pub fn rare_command(number: u32) -> Command {
             },
             id,
             secret,
-            marks: Vec::new(),
+            revocation_keys: Vec::new(),
             until: None,
             key: Some([7; 32].into()),
         }),
-        4 => Command::ConsoleUsed(ConsoleUsed { id }),
+        4 => Command::TouchConsoleSession(TouchConsoleSession { id }),
         5 => Command::EndConsole(EndConsole {
             by,
-            person: person(1),
+            user: person(1),
             only: None,
             reason: text,
         }),

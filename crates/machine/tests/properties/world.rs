@@ -3,7 +3,7 @@
 
 use audit::Entry;
 use decision::{NanoUsd, SessionId};
-use machine::command::{Release, ResetLatch, SessionAct, SessionAction};
+use machine::command::{Release, ResetLatch, ControlSession, SessionAction};
 use machine::row::{Key, Row, Session};
 use machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
 
@@ -53,10 +53,10 @@ impl World {
         let sessions: Vec<_> = self.rows.iter().filter_map(is_open).collect();
         for session in sessions {
             let request = request(&format!("end-{session}"), "");
-            self.commit(vec![Command::Session(SessionAct {
+            self.commit(vec![Command::Session(ControlSession {
                 by: root(),
                 session,
-                act: SessionAction::Terminate,
+                action: SessionAction::Terminate,
                 justification: String::new(),
                 request,
             })])?;
@@ -82,7 +82,7 @@ impl World {
         }
         // Reset the circuit breaker latches, which never expire either.
         let latched = |(key, row): (&Key, &Row)| match (key, row) {
-            (Key::Tally(scope), Row::ScopeState(_)) => Some(scope.clone()),
+            (Key::ScopeState(scope), Row::ScopeState(_)) => Some(scope.clone()),
             _ => None,
         };
         let latches: Vec<_> = self.rows.iter().filter_map(latched).collect();
@@ -96,7 +96,7 @@ impl World {
         }
         for _ in 0..16 {
             self.now += 25 * 3_600 * 1_000_000_000;
-            self.commit(vec![Command::Due])?;
+            self.commit(vec![Command::FireTimers])?;
         }
         for (key, row) in &self.rows {
             match (key, row) {
@@ -106,9 +106,9 @@ impl World {
                     return Err(format!("{id} still holds {}", account.held));
                 }
                 (Key::Account(AccountId::Session(_)) | Key::Halt(Scope::Session(_)), _)
-                | (Key::Session(_) | Key::SessionOf(..) | Key::Call(..) | Key::Hold(..), _)
-                | (Key::Nonces(..) | Key::Request(..) | Key::Due(..) | Key::Tally(_), _)
-                | (Key::Approval(_) | Key::ApprovalOf(..), _) => {
+                | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
+                | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
+                | (Key::Approval(_) | Key::ApprovalIndex(..), _) => {
                     return Err(format!("row {key:?} was never deleted"));
                 }
                 _ => {}
@@ -141,7 +141,7 @@ impl World {
     }
 
     fn check(&mut self, before: &Rows, batch: &Batch, applied: &Applied) -> Checked {
-        let broken = invariants::broken(&self.rows);
+        let broken = invariants::violations(&self.rows);
         ensure(broken.is_empty(), || broken.join("; "))?;
         ensure(applied.replies.len() == batch.commands.len(), || {
             "the number of replies differs from the number of commands".into()

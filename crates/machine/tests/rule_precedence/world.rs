@@ -8,7 +8,7 @@ use decision::{AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, Organ
 use decision::{GuardId, ToolName};
 use machine::command::{
     AdjustSpend, AgentPattern, ApprovalDecision, Decide, Engage, Init, Limit, Params, PostExec, PreExec,
-    Principal, PutGuard, Register, Request, RuleFacts, SessionAct, SessionAction, SetBudget,
+    Principal, PutGuard, Register, Request, RuleFacts, ControlSession, SessionAction, SetBudget,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{HaltMode, Key, Row, Session};
@@ -77,7 +77,7 @@ impl World {
         self.index += 1;
         let batch = batch(self.index, 1, vec![command]);
         let mut applied = run(&mut self.rows, &[], self.index, &batch);
-        assert_eq!(machine::invariants::broken(&self.rows), Vec::<String>::new());
+        assert_eq!(machine::invariants::violations(&self.rows), Vec::<String>::new());
         let reply = applied.replies.pop().unwrap();
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
         reply
@@ -106,7 +106,7 @@ impl World {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            follows: false,
+            follow_approval: false,
             model: None,
             tokens: None,
         }
@@ -119,7 +119,7 @@ impl World {
             panic!("the session does not exist")
         };
         let session: &Session = session;
-        let guard_path = GuardPath::of(&self.rows, session).unwrap();
+        let guard_path = GuardPath::for_session(&self.rows, session).unwrap();
         RuleFacts {
             policy_digest: guard_path.digest(),
             matched: vec![decision::policy::Matched::default(), matched],
@@ -181,10 +181,10 @@ impl World {
 
     pub fn terminate(&mut self) {
         let request = self.request();
-        self.apply(Command::Session(SessionAct {
+        self.apply(Command::Session(ControlSession {
             by: root(),
             session: self.session.clone(),
-            act: SessionAction::Terminate,
+            action: SessionAction::Terminate,
             justification: "so".into(),
             request,
         }));

@@ -5,7 +5,7 @@ use decision::{ApprovalId, CredentialId, Digest, OrganizationId, RuleId, Session
 use goldenscript::ArgumentConsumer;
 use machine::Command;
 use machine::command::{
-    ApprovalDecision, ConsoleUsed, Decide, EndConsole, OpenConsole, Principal, RuleFacts, Successor,
+    ApprovalDecision, TouchConsoleSession, Decide, EndConsole, OpenConsole, Principal, RuleFacts, Successor,
 };
 use machine::row::{Key, Row};
 
@@ -28,7 +28,7 @@ impl Script {
         let Some(Row::Session(row)) = self.rows.get(&Key::Session(session.clone())) else {
             return Err("`rules` requires an existing session".into());
         };
-        let guard_path = machine::GuardPath::of(&self.rows, row)?;
+        let guard_path = machine::GuardPath::for_session(&self.rows, row)?;
         let policy_digest = match known {
             "current" => guard_path.digest(),
             _ => Digest::sha256(known.as_bytes()),
@@ -137,18 +137,18 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
         Ok(CredentialId::parse(args.next_pos().ok_or("missing console session ID")?)?)
     };
     Ok(match name {
-        "used" => Command::ConsoleUsed(ConsoleUsed { id: id()? }),
+        "used" => Command::TouchConsoleSession(TouchConsoleSession { id: id()? }),
         "leave" => Command::EndConsole(EndConsole {
             only: by.credential.clone(),
             by,
-            person: operator(of)?,
+            user: operator(of)?,
             reason: "left".to_owned(),
         }),
         _ => Command::OpenConsole(OpenConsole {
             by,
             id: id()?,
             secret: Digest::sha256(b"secret"),
-            marks: vec!["serial/1".to_owned()],
+            revocation_keys: vec!["serial/1".to_owned()],
             until: None,
             key: None,
         }),

@@ -32,7 +32,7 @@ impl Script {
                     (call.params == Params::Clear).then_some(&params),
                 );
                 call.rules = evaluate::evaluate_arguments(
-                    &GuardPath::of(&self.rows, &session)?,
+                    &GuardPath::for_session(&self.rows, &session)?,
                     &session,
                     &call,
                     looked_at,
@@ -68,7 +68,7 @@ impl Script {
                     ));
                 }
                 let signature = signer.map_or(Vec::new(), |signer| {
-                    PutBundle::signed(&guards).sign(&signer).to_vec()
+                    PutBundle::signed_data(&guards).sign(&signer).to_vec()
                 });
                 Command::PutBundle(PutBundle {
                     by,

@@ -34,9 +34,9 @@ pub fn format_reply(reply: &Reply) -> String {
             if halt.engaged { "engaged" } else { "released" },
             format!("{:?}", halt.mode).to_lowercase(),
             halt.reason,
-            halt.place.halt_epoch,
+            halt.position.halt_epoch,
             if halt.needs_second_approver {
-                ", a second person has to ask"
+                ", a second user must confirm"
             } else {
                 ""
             }
@@ -48,7 +48,7 @@ pub fn format_reply(reply: &Reply) -> String {
             Some(reason) => format!("not redeemed: {reason}"),
         },
         Reply::Session(status, _) => format!("session {status:?}"),
-        Reply::Due(more) => format!("due, more {more}"),
+        Reply::TimersFired(more) => format!("due, more {more}"),
         Reply::Approval(approval) => {
             let successor = approval.successor.as_ref();
             format!(
@@ -91,11 +91,11 @@ pub fn verdict(answer: &VerdictReply) -> String {
     for warning in &answer.warnings {
         text.push_str(&format!(" near {}", warning.as_str()));
     }
-    if let Some(because) = &answer.because {
+    if let Some(because) = &answer.findings {
         text.push_str(&format!(" | {because}"));
     }
     if answer.replayed {
-        text.push_str(&format!(" replayed from #{}", answer.place.sequence));
+        text.push_str(&format!(" replayed from #{}", answer.position.sequence));
     }
     text
 }
@@ -178,7 +178,7 @@ impl super::Script {
                     let lines = account.meters().iter().map(|state| {
                         let figures = state.at(self.now);
                         let [spent, held] =
-                            [figures.spent, figures.held].map(|value| state.meter.unit.written(value));
+                            [figures.spent, figures.held].map(|value| state.meter.unit.format(value));
                         format!("{id}#{}: spent {spent} held {held}", state.meter.name)
                     });
                     Vec::from_iter(lines).join("\n")
@@ -220,10 +220,10 @@ impl super::Script {
                     halt.epoch,
                     halt.history.len()
                 ),
-                ("channels", Key::Channel(name), Row::Channel(channel)) => {
-                    format!("{name}: told to {}", channel.told_to)
+                ("channels", Key::Channel(name), Row::ChannelCursor(channel)) => {
+                    format!("{name}: told to {}", channel.delivered_to)
                 }
-                ("due", Key::Due(at, work), _) => format!("{}: {work:?}", seconds(*at)),
+                ("due", Key::Timer(at, work), _) => format!("{}: {work:?}", seconds(*at)),
                 ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),
                 _ => continue,
             };

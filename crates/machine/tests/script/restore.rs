@@ -14,9 +14,9 @@ use machine::{Change, Overlay, Position, Refusal};
 pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Result<Vec<Entry>, Refusal> {
     let restore = Restore {
         chain_id: format!("chain-{seed}"),
-        by: Principal::of_cluster("cluster/restore/node-1"),
+        by: Principal::cluster_wide("cluster/restore/node-1"),
         justification: "fire".to_owned(),
-        founder: RegisterKey {
+        node: RegisterKey {
             node: "1".to_owned(),
             public: Signer::from_seed(&[seed; 32]).public(),
         },

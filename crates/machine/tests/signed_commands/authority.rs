@@ -51,7 +51,7 @@ pub fn statement(command: &Command, cluster: &str, at: u64) -> Statement {
         cluster: cluster.into(),
         by: command.by().unwrap().name.clone(),
         at: Timestamp::from_nanos(at),
-        command: machine::signed_command::of(command).unwrap(),
+        command: machine::signed_command::from_command(command).unwrap(),
     }
 }
 

@@ -51,7 +51,7 @@ fn timer() -> impl Strategy<Value = Timer> {
         (requester(), request()).prop_map(|(by, id)| Timer::RequestExpiry(by, id)),
         credential().prop_map(Timer::CredentialExpiry),
         (organization(), agent()).prop_map(|(org, agent)| Timer::LabelsExpiry(org, agent)),
-        Just(Timer::OlderGuards),
+        Just(Timer::RestoredGuards),
         session().prop_map(|id| Timer::PeriodEnd(AccountId::Session(id))),
     ]
 }
@@ -72,17 +72,17 @@ fn key() -> impl Strategy<Value = Key> {
         (organization(), agent()).prop_map(|(org, agent)| Key::Account(AccountId::Agent(org, agent))),
         session().prop_map(|id| Key::Account(AccountId::Session(id))),
         session().prop_map(Key::Session),
-        (organization(), agent(), session()).prop_map(|(org, agent, id)| Key::SessionOf(org, agent, id)),
+        (organization(), agent(), session()).prop_map(|(org, agent, id)| Key::SessionIndex(org, agent, id)),
         (session(), number()).prop_map(|(id, number)| Key::Call(id, number)),
         (session(), number()).prop_map(|(id, number)| Key::Hold(id, number)),
         (session(), number()).prop_map(|(id, block)| Key::Nonces(id, block)),
         (requester(), request()).prop_map(|(by, id)| Key::Request(by, id)),
-        (number(), timer()).prop_map(|(at, timer)| Key::Due(Timestamp::from_nanos(at), timer)),
+        (number(), timer()).prop_map(|(at, timer)| Key::Timer(Timestamp::from_nanos(at), timer)),
         number().prop_map(Key::Seal),
         (organization(), agent(), run()).prop_map(|(org, agent, name)| Key::Run(org, agent, name)),
         credential().prop_map(Key::Credential),
-        (organization(), credential()).prop_map(|(org, id)| Key::CredentialOf(org, id)),
-        ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleOf(name, id)),
+        (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
+        ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),
         "[\u{0}a/]{0,3}".prop_map(Key::Channel),
     ]
 }
@@ -132,7 +132,7 @@ fn encoding_is_stable() {
             "0b0100ff0000720000",
         ),
         (
-            Key::Due(Timestamp::from_nanos(5), Timer::SessionIdle(session)),
+            Key::Timer(Timestamp::from_nanos(5), Timer::SessionIdle(session)),
             "0c000000000000000501730000",
         ),
         (Key::Keys, "0d"),
@@ -147,14 +147,14 @@ fn encoding_is_stable() {
         ),
         (Key::Credential(CredentialId::parse("k").unwrap()), "146b0000"),
         (
-            Key::CredentialOf(
+            Key::CredentialIndex(
                 OrganizationId::parse("o").unwrap(),
                 CredentialId::parse("k").unwrap(),
             ),
             "156f00006b0000",
         ),
         (
-            Key::ConsoleOf("p".to_owned(), CredentialId::parse("k").unwrap()),
+            Key::ConsoleIndex("p".to_owned(), CredentialId::parse("k").unwrap()),
             "167000006b0000",
         ),
         (Key::Channel("c".to_owned()), "17630000"),

@@ -167,7 +167,7 @@ impl StateMachine {
         // contains an admin command, a trip or an approval, that must be visible on this node
         // first.
         let mut replies = responses.iter().map(|(_, response)| response.replies.as_slice());
-        if replies.all(are_call_replies) && !events.iter().any(Event::is_followed) {
+        if replies.all(are_call_replies) && !events.iter().any(Event::is_watched) {
             responses.drain(..).for_each(send);
         }
         let mut changes = overlay.into_changes();

@@ -165,7 +165,7 @@ impl CurrentState {
         }
         self.progress.send_replace(progress);
         // Sending fails only if there are no subscribers.
-        let followed = events.iter().filter(|event| event.is_followed());
+        let followed = events.iter().filter(|event| event.is_watched());
         let followed: Vec<Event> = followed.cloned().collect();
         if !followed.is_empty() {
             let _ = self.followed.send(Arc::new(followed));

@@ -293,7 +293,7 @@ impl Rows for StateView<'_> {
                 // here.
                 let in_new_term = self.applied.filter(|applied| {
                     let term = applied.leader_id.term;
-                    cluster.led.is_some_and(|led| led.term < term)
+                    cluster.leader_term.is_some_and(|led| led.term < term)
                 });
                 let led = in_new_term.map(|applied| LeaderTerm {
                     term: applied.leader_id.term,
@@ -301,7 +301,7 @@ impl Rows for StateView<'_> {
                 });
                 Row::Cluster(Cluster {
                     now,
-                    led: led.or(cluster.led),
+                    leader_term: led.or(cluster.leader_term),
                     ..cluster
                 })
             }

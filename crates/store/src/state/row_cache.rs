@@ -97,8 +97,8 @@ impl StateDb {
                 self.key_filter.lock().put(changed.clone());
             }
             match change {
-                Change::Put(Key::Due(..), row, _) => timers.put(key, Some(row)),
-                Change::Delete(Key::Due(..)) => timers.put(key, None),
+                Change::Put(Key::Timer(..), row, _) => timers.put(key, Some(row)),
+                Change::Delete(Key::Timer(..)) => timers.put(key, None),
                 Change::Put(changed, row, _) => self.partition(&changed).lock().insert(key, CachedRow::new(Some(row), bytes)),
                 Change::Delete(changed) => self.partition(&changed).lock().insert(key, CachedRow::new(None, bytes)),
             }
@@ -109,7 +109,7 @@ impl StateDb {
 impl Rows for StateDb {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         let db = self.db.as_ref();
-        if let Key::Due(..) = key {
+        if let Key::Timer(..) = key {
             return read_row(db, &keys::encode(key));
         }
         #[cfg(feature = "fault-injection")]
@@ -139,7 +139,7 @@ impl Rows for StateDb {
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
         let db = self.db.as_ref();
-        let is_timer_scan = matches!(from, Key::Due(..)) && matches!(until, Key::Due(..));
+        let is_timer_scan = matches!(from, Key::Timer(..)) && matches!(until, Key::Timer(..));
         let (from, until) = (keys::encode(from), keys::encode(until));
         if is_timer_scan {
             self.timers.lock().scan(db, &from, &until, limit)

@@ -38,9 +38,9 @@ fn bytes_of(data: SnapshotData) -> Vec<u8> {
 fn restore(backup: &Backup, into: &Path) -> Result<(), StoreError> {
     let command = Restore {
         chain_id: "cluster-b".to_owned(),
-        by: Principal::of_cluster("cluster/restore/node-b"),
+        by: Principal::cluster_wide("cluster/restore/node-b"),
         justification: "fire".to_owned(),
-        founder: RegisterKey {
+        node: RegisterKey {
             node: "b".to_owned(),
             public: Signer::from_seed(&[8; 32]).public(),
         },
@@ -69,10 +69,10 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
     assert_eq!(store.snapshots.current().unwrap().info().cluster_id, "cluster-b");
     let rows = store
         .reader
-        .at(|view| invariants::rows_of(view))
+        .at(|view| invariants::read_rows(view))
         .unwrap()
         .unwrap();
-    assert_eq!(invariants::broken(&rows), [""; 0]);
+    assert_eq!(invariants::violations(&rows), [""; 0]);
     assert!(rows.halt(&Scope::Global).unwrap().unwrap().engaged);
     let sessions = rows.iter().filter_map(|row| match row {
         (Key::Session(_), Row::Session(session)) => Some(session.status),

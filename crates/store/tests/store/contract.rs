@@ -206,7 +206,7 @@ async fn apply_publishes_progress_and_events() {
         );
         let stream_events = followed.try_recv().unwrap();
         assert!(stream_events.len() < seen.len());
-        assert!(stream_events.iter().all(machine::Event::is_followed));
+        assert!(stream_events.iter().all(machine::Event::is_watched));
 
         let audit = store.reader.entries(1, 1_000).unwrap();
         let sequences: Vec<u64> = audit.iter().map(|entry| entry.sequence).collect();

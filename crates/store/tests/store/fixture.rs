@@ -88,7 +88,7 @@ fn batch(index: u64) -> Batch {
         2 => std::iter::once(init())
             .chain((0..SESSIONS).map(register))
             .collect(),
-        _ => vec![pre_exec(index), post_exec(index), operator(index), Command::Due],
+        _ => vec![pre_exec(index), post_exec(index), operator(index), Command::FireTimers],
     };
     let mut seed = [0; 16];
     seed[..8].copy_from_slice(&index.to_be_bytes());
@@ -219,7 +219,7 @@ fn pre_exec(index: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        follows: false,
+        follow_approval: false,
         model: None,
         tokens: None,
     })

@@ -47,7 +47,7 @@ async fn data_directories_of_earlier_binaries_open_and_replay() {
         assert_eq!(status(&store).await, expected, "the state of {archive:?}");
         let broken = store
             .reader
-            .at(|view| invariants::broken_in(view))
+            .at(|view| invariants::check(view))
             .unwrap()
             .unwrap();
         assert_eq!(broken, [""; 0]);

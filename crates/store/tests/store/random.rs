@@ -80,7 +80,7 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
         generated += batch.commands.len();
         if generated / CHECK_INTERVAL > checks || generated >= count {
             assert_eq!(
-                invariants::broken(&rows),
+                invariants::violations(&rows),
                 Vec::<String>::new(),
                 "after {generated} commands"
             );
@@ -208,14 +208,14 @@ fn next_index(store: &Store) -> usize {
 fn broken_in(store: &Store) -> Vec<String> {
     store
         .reader
-        .at(|view| invariants::broken_in(view))
+        .at(|view| invariants::check(view))
         .unwrap()
         .unwrap()
 }
 
 /// `Command::Refused` records an authorization failure, so it is accepted regardless of its reply.
 fn is_accepted(command: &Command, reply: &Reply) -> bool {
-    matches!(command, Command::Refused(_)) || !matches!(reply, Reply::Refused(_) | Reply::Reevaluate(_))
+    matches!(command, Command::RecordAuthFailure(_)) || !matches!(reply, Reply::Refused(_) | Reply::Reevaluate(_))
 }
 
 const KINDS: [&str; 21] = [
@@ -250,7 +250,7 @@ fn kind(command: &Command) -> &'static str {
         Command::PostExec(_) => "PostExec",
         Command::RecordHeartbeats(_) => "Seen",
         Command::EndSession(_) => "EndSession",
-        Command::Due => "Due",
+        Command::FireTimers => "Due",
         Command::SetBudget(_) => "SetBudget",
         Command::GrantBudget(_) => "GrantBudget",
         Command::PutGuard(_) => "PutGuard",
@@ -261,8 +261,8 @@ fn kind(command: &Command) -> &'static str {
         Command::Session(_) => "Session",
         Command::RegisterKey(_) => "RegisterKey",
         Command::Seal(_) => "Seal",
-        Command::Members(_) => "Members",
-        Command::Refused(_) => "Refused",
+        Command::RecordMembership(_) => "Members",
+        Command::RecordAuthFailure(_) => "Refused",
         Command::Decide(_) => "Decide",
         Command::SetMeter(_) => "SetMeter",
         Command::AllocateBudget(_) => "Allocate",
@@ -276,7 +276,7 @@ fn kind(command: &Command) -> &'static str {
         Command::IssueCredential(_) => "IssueCredential",
         Command::RevokeCredential(_) => "RevokeCredential",
         Command::OpenConsole(_) => "OpenConsole",
-        Command::ConsoleUsed(_) => "ConsoleUsed",
+        Command::TouchConsoleSession(_) => "ConsoleUsed",
         Command::EndConsole(_) => "EndConsole",
         Command::AdvanceChannelCursor(_) => "ChannelTold",
         Command::SetAuthorities(_) => "SetAuthorities",

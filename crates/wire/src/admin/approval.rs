@@ -74,7 +74,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
     let request = required_request(&message.request_id, || {
         let fingerprint = Fingerprint::new("decide")
             .text(approval.as_str())
-            .text(decision.word())
+            .text(decision.as_str())
             .bytes(info_digest.as_bytes())
             .text(&message.note);
         match &decision {
@@ -125,7 +125,7 @@ fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
 /// approvals are listed.
 pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: ApprovalParams) -> admin::Approval {
     let decided = approval.decided.as_ref();
-    let noticed = approval.noticed.clone().unwrap_or_default();
+    let noticed = approval.findings.clone().unwrap_or_default();
     let metering = approval.metering.clone();
     admin::Approval {
         approval_id: approval_id.as_str().to_owned(),
@@ -141,7 +141,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Approv
             .unwrap_or_default(),
         nonce: approval.nonce,
         estimate_nanos: approval.estimate.nanos(),
-        reason: approval.why.code().into_owned(),
+        reason: approval.reason.code().into_owned(),
         policy_digest: approval.policy_digest.as_bytes().to_vec(),
         opened_at_ns: nanoseconds(approval.opened_at),
         expires_at_ns: nanoseconds(approval.expires_at),
@@ -191,7 +191,7 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
         digest,
         nonce: message.nonce,
         estimate: NanoUsd::new(message.estimate_nanos),
-        why: decision::Reason::parse(&message.reason)
+        reason: decision::Reason::parse(&message.reason)
             .ok_or_else(|| ValidationError::new("reason", "is not a known reason"))?,
         policy_digest: Digest::from_slice(&message.policy_digest)
             .ok_or_else(|| ValidationError::new("policy_digest", "must be 32 bytes"))?,
@@ -201,14 +201,14 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-        noticed: labels::parse_findings(&message.signals, &message.labels)?.if_any(),
+        findings: labels::parse_findings(&message.signals, &message.labels)?.if_any(),
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,
             exceeded_meter: message.exceeded_meter.clone(),
         }),
     };
-    Ok(Digest::sha256(&approval.shown(&approval_id(&message.approval_id)?)))
+    Ok(Digest::sha256(&approval.review_bytes(&approval_id(&message.approval_id)?)))
 }
 
 /// Builds the response to an `Approvals.Decide` request.
@@ -220,7 +220,7 @@ pub fn decide_response(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse 
             .successor
             .as_ref()
             .map(|successor| successor_message(successor, Vec::new())),
-        log_index: reply.place.log_index,
+        log_index: reply.position.log_index,
     }
 }
 

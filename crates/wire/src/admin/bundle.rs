@@ -20,7 +20,7 @@ pub fn put_bundle(
     }
     let request = required_request(&message.request_id, || {
         Fingerprint::new("put_bundle")
-            .text(PutBundle::signed(&guards).text())
+            .text(PutBundle::signed_data(&guards).text())
             .text(&message.justification)
             .bytes(&message.signature)
     })?;

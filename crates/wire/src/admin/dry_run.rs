@@ -113,8 +113,8 @@ pub fn check_response(checked: &CheckResult) -> proto::GuardsCheckResponse {
         all_reasons: reasons.map(|reason| reason.code().into_owned()).collect(),
         blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
         hold_nanos: hold.nanos(),
-        signals: weighed.noticed.signals.names(),
-        labels: crate::agent::labels::counts(&weighed.noticed.labels),
+        signals: weighed.findings.signals.names(),
+        labels: crate::agent::labels::counts(&weighed.findings.labels),
         points: weighed.points,
         level: weighed.level,
         guards: leash

@@ -8,7 +8,7 @@ use std::any::Any;
 
 use audit::signed_command::{AdminCommand, TrustStore, browser_key};
 use decision::{DurationNs, Timestamp};
-use machine::command::{Command, Members, Principal, SessionAction, SetAuthorities};
+use machine::command::{Command, RecordMembership, Principal, SessionAction, SetAuthorities};
 use machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
@@ -36,8 +36,8 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         };
     }
     // The caller's identity is not part of the command text, so a placeholder is sufficient.
-    let by = || Principal::of_cluster(String::new());
-    let read = |command: Result<Command, ValidationError>| signed_command::of(&command.ok()?);
+    let by = || Principal::cluster_wide(String::new());
+    let read = |command: Result<Command, ValidationError>| signed_command::from_command(&command.ok()?);
     let act = |act, request_id, session_id, justification| {
         let command = SessionCommand {
             action: act,
@@ -79,10 +79,10 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         ClusterActivateVersionRequest: |request| Some(signed_command::activate_version(request.version));
         ClusterAddLearnerRequest: |request| {
             let member = request.member.as_ref()?;
-            Some(signed_command::change_members(&Members::adding(member.node_id, member.raft_id)))
+            Some(signed_command::change_members(&RecordMembership::adding(member.node_id, member.raft_id)))
         };
-        ClusterPromoteRequest: |request| Some(signed_command::change_members(&Members::promoting(request.raft_id)));
-        ClusterRemoveRequest: |request| Some(signed_command::change_members(&Members::removing(request.raft_id, request.force, &request.justification)));
+        ClusterPromoteRequest: |request| Some(signed_command::change_members(&RecordMembership::promoting(request.raft_id)));
+        ClusterRemoveRequest: |request| Some(signed_command::change_members(&RecordMembership::removing(request.raft_id, request.force, &request.justification)));
     }
     None
 }

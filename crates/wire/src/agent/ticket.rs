@@ -100,8 +100,8 @@ pub fn redeem_response(reply: &Redeemed) -> proto::RedeemResponse {
             .refused
             .as_ref()
             .map_or(String::new(), |reason| reason.code().into_owned()),
-        log_index: reply.place.log_index,
-        halt_epoch: reply.place.halt_epoch,
-        audit_sequence: reply.place.sequence,
+        log_index: reply.position.log_index,
+        halt_epoch: reply.position.halt_epoch,
+        audit_sequence: reply.position.sequence,
     }
 }

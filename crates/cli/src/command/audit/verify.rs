@@ -362,7 +362,7 @@ fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
     lines
 }
 
-fn describe_commands(SignedCommandVerifier { signed, vouched, .. }: &SignedCommandVerifier) -> String {
+fn describe_commands(SignedCommandVerifier { signed, unsigned: vouched, .. }: &SignedCommandVerifier) -> String {
     format!("admin commands (other than stops): {signed} signed by their issuer, {vouched} authenticated only by a node")
 }
 
@@ -398,7 +398,7 @@ fn report_json(
         "not_authenticated": unauthenticated,
         "witnesses": trusted.witnesses,
         "not_witnessed": not_witnessed(verified, trusted),
-        "admin_commands": { "signed": commands.signed, "unsigned": commands.vouched },
+        "admin_commands": { "signed": commands.signed, "unsigned": commands.unsigned },
         "replayed": replayed.map(|replayed| json!({ "verdicts": replayed.verdicts })),
     })
 }

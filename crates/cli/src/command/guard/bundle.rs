@@ -43,7 +43,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
             std::fs::metadata(&with).map_err(file_error(&with))?;
             let guards = wire::admin::bundle::guards(&read(guards)?)
                 .map_err(CliError::usage)?;
-            let bundle = PutBundle::signed(&guards);
+            let bundle = PutBundle::signed_data(&guards);
             let signature = hex(&bundle.sign(&signer(&with)?));
             output::summary(
                 output,

@@ -12,7 +12,7 @@ use std::path::Path;
 use decision::breaker::patterns::{CYCLE_MAX, Cycle, Storm};
 use decision::{Digest, Loops, ToolName};
 use flate2::read::GzDecoder;
-use machine::{Guard, Replay};
+use machine::{Guard, BreakerSimulator};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -330,11 +330,11 @@ fn replay(
     guard: &Guard,
     reported: Reported,
 ) -> Result<(Option<usize>, bool), decision::IdError> {
-    let mut replay = Replay::new(guard)?;
+    let mut replay = BreakerSimulator::new(guard)?;
     let mut stopped = None;
     for (index, call) in session.calls.iter().enumerate() {
         let number = u64::try_from(index).unwrap_or(u64::MAX).saturating_add(1);
-        if !replay.ask(number, call.tool.clone(), call.arguments).is_empty() {
+        if !replay.evaluate(number, call.tool.clone(), call.arguments).is_empty() {
             stopped.get_or_insert(index.saturating_add(1));
             if replay.tripped {
                 break;

@@ -34,7 +34,7 @@ pub async fn register(
 ) -> Result<proto::RegisterResponse, RpcError> {
     state.emergency.check()?;
     let (register, protocol) = wire::agent::register(&message, ctx.principal())?;
-    if !register.by.speaks_for(&register.organization, &register.agent) {
+    if !register.by.may_act_as(&register.organization, &register.agent) {
         let agent_path = format!("org/{}/agent/{}", register.organization, register.agent);
         return Err(state.admission.deny(
             ctx,
@@ -67,7 +67,7 @@ async fn find_existing(
         return Ok(None);
     }
     state.limits.check_identity(ctx)?;
-    state.cluster.read(ctx, |view| query::found_again(view, register, log_index(view)))
+    state.cluster.read(ctx, |view| query::find_by_session_key(view, register, log_index(view)))
         .await
 }
 

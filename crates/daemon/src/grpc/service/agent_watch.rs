@@ -53,7 +53,7 @@ pub async fn wait_approval(
     // Another caller's approval looks like a missing one, which prevents enumeration.
     let found = found.filter(|found| match &session {
         Some(session) => found.session == *session,
-        None => ctx.principal().speaks_for(&found.organization, &found.agent),
+        None => ctx.principal().may_act_as(&found.organization, &found.agent),
     });
     let found =
         found.ok_or_else(|| RpcError::new(Code::NotFound, format!("approval {id} not found")))?;
@@ -370,7 +370,7 @@ fn approvals<R: Rows>(
     let known = sent
         .approvals
         .iter()
-        .filter(|(_, status)| !status.is_over())
+        .filter(|(_, status)| !status.is_final())
         .map(|(id, _)| id.clone());
     let mut approvals = BTreeMap::new();
     for id in open.chain(known) {

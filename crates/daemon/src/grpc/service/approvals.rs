@@ -61,7 +61,7 @@ pub async fn get(
     let by = ctx.principal();
     let absent = || RpcError::new(Code::NotFound, format!("approval {id} not found"));
     let found = found.ok_or_else(absent)?;
-    if !by.reaches(&found.organization) {
+    if !by.may_access(&found.organization) {
         return Err(state
             .admission
             .deny_as_not_found(ctx, &format!("approval/{id}"), absent()));
@@ -80,11 +80,11 @@ pub async fn decide(
 ) -> Result<proto::ApprovalsDecideResponse, RpcError> {
     let decide = approval::decide(&message, ctx.principal())?;
     prepare_params(state, ctx, &decide, &message).await?;
-    let decision = decide.decision.word();
+    let decision = decide.decision.as_str();
     let reply = state.propose(ctx, decide).await?;
     let decided = &state.metrics.approvals_decided_total;
     decided.with_label_values(&[decision]).inc();
-    state.cluster.wait_applied(ctx, reply.place.log_index).await;
+    state.cluster.wait_applied(ctx, reply.position.log_index).await;
     if let Ok(Some(row)) = state.cluster.read_local(|view| view.approval(&reply.id))
         && let Some(decision) = &row.decided
     {
@@ -108,7 +108,7 @@ async fn prepare_params(
     let id = &decide.approval;
     let found = state.cluster.read(ctx, |view| view.approval(id)).await?;
     // The state machine reports approvals that are missing, inaccessible or already decided.
-    let Some(row) = found.filter(|row| row.status.is_open() && ctx.principal().reaches(&row.organization))
+    let Some(row) = found.filter(|row| row.status.is_open() && ctx.principal().may_access(&row.organization))
     else {
         return Ok(());
     };
@@ -223,7 +223,7 @@ async fn stream_changes(
         for id in changed {
             let found = state.cluster.read_local(|view| view.approval(&id));
             let Ok(Some(row)) = found else { continue };
-            if by.reaches(&row.organization)
+            if by.may_access(&row.organization)
                 && sender
                     .send(Ok(response(Some(approval::approval(
                         &id,

@@ -124,7 +124,7 @@ pub async fn get(
                 }
                 None => None,
             };
-            Ok((query::reaches_account(view, &by, &id)?, found))
+            Ok((query::may_access_account(view, &by, &id)?, found))
         })
         .await?;
     if !accessible {

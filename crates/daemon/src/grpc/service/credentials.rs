@@ -39,7 +39,7 @@ pub async fn issue(
         key_id: key.id.as_str().to_owned(),
         key: key.expose(),
         expires_at_ns: wire::agent::nanoseconds(issued.expires_at),
-        log_index: issued.place.log_index,
+        log_index: issued.position.log_index,
     })
 }
 
@@ -102,12 +102,12 @@ pub async fn open_console(
         id: token.id().clone(),
         secret: token.digest(),
         key: Some(browser_key(token.secret()).public().into()),
-        marks: ctx.caller.revocation_keys.clone(),
+        revocation_keys: ctx.caller.revocation_keys.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };
     let opened = state.propose(ctx, command).await?;
     // Wait so that the link works on this node immediately.
-    state.cluster.wait_applied(ctx, opened.place.log_index).await;
+    state.cluster.wait_applied(ctx, opened.position.log_index).await;
     let signing_unavailable = state.cluster.read_local(|view| {
         let proof = view
             .get::<Credential>(token.id())?
@@ -120,7 +120,7 @@ pub async fn open_console(
         url: format!("{url}{}?link={}", console::SIGN_IN_PATH, token.secret()),
         secret: token.secret().to_owned(),
         expires_at_ns: wire::agent::nanoseconds(opened.expires_at),
-        log_index: opened.place.log_index,
+        log_index: opened.position.log_index,
     })
 }
 
@@ -131,7 +131,7 @@ pub async fn leave_console(
 ) -> Result<proto::CredentialsLeaveConsoleResponse, RpcError> {
     let command = EndConsole {
         by: ctx.principal(),
-        person: ctx.identity.principal(),
+        user: ctx.identity.principal(),
         only: ctx.principal().credential,
         reason: "signed out".to_owned(),
     };

@@ -148,7 +148,7 @@ fn evaluate_check(
     let Some(session) = overlay.session(&id)? else {
         return Ok(Err(Refusal::SessionNotFound.into()));
     };
-    if !ctx.principal().reaches(&session.organization) {
+    if !ctx.principal().may_access(&session.organization) {
         let resource = format!("session/{id}");
         return Ok(Err(admission.deny_as_not_found(
             ctx,
@@ -156,7 +156,7 @@ fn evaluate_check(
             Refusal::SessionNotFound,
         )));
     }
-    let leash = GuardPath::of(&overlay, &session)?;
+    let leash = GuardPath::for_session(&overlay, &session)?;
     let call_number = session.highest_call.saturating_add(1);
     let mut call = PreExec {
         by: Principal::agent(&session.organization, &session.agent),
@@ -167,7 +167,7 @@ fn evaluate_check(
     };
     call.rules = evaluate::evaluate_call(&overlay, &call, &request.rule_input, &mut Default::default())?;
     let now = overlay.cluster()?.unwrap_or_default().now;
-    let weighed = RuleEvaluation::of(&overlay, &leash, &session, &call, now)?;
+    let weighed = RuleEvaluation::new(&overlay, &leash, &session, &call, now)?;
     let outcome = evaluate::apply_speculatively(&mut overlay, log_index.saturating_add(2), call)?;
     let answer = match outcome.and_then(evaluate::expect_verdict) {
         Ok(answer) => answer,

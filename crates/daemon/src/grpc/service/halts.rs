@@ -38,20 +38,20 @@ pub async fn engage(
     let engage = admin::engage(&message, ctx.principal())?;
     let scope = engage.scope.clone();
     let reply = state.propose(ctx, engage).await?;
-    let nodes = confirm(&state.node, ctx, ctx.arrived, reply.place.halt_epoch).await;
+    let nodes = confirm(&state.node, ctx, ctx.arrived, reply.position.halt_epoch).await;
     state.metrics
         .halt_confirm_seconds
         .observe(ctx.arrived.elapsed().as_secs_f64());
-    state.cluster.wait_applied(ctx, reply.place.log_index).await;
+    state.cluster.wait_applied(ctx, reply.position.log_index).await;
     let halt = reply.halt.map(|halt| *halt);
     let scope_exists = state.cluster.read_local(|view| query::exists(view, &scope))?;
-    let epoch = reply.place.halt_epoch;
+    let epoch = reply.position.halt_epoch;
     Ok(proto::HaltsEngageResponse {
         halt: halt.as_ref().map(|halt| admin::halt(&scope, halt)),
-        log_index: reply.place.log_index,
+        log_index: reply.position.log_index,
         halt_epoch: epoch,
         nodes: nodes.iter().map(node_epoch).collect(),
-        already_engaged: halt.is_some_and(|halt| halt.stood_before(epoch)),
+        already_engaged: halt.is_some_and(|halt| halt.was_engaged_before(epoch)),
         scope_not_found: !scope_exists,
     })
 }
@@ -63,11 +63,11 @@ pub async fn release(
 ) -> Result<proto::HaltsReleaseResponse, RpcError> {
     let release = admin::release(&message, ctx.principal())?;
     let reply = state.propose(ctx, release).await?;
-    let nodes = confirm(&state.node, ctx, Instant::now(), reply.place.halt_epoch).await;
-    state.cluster.wait_applied(ctx, reply.place.log_index).await;
+    let nodes = confirm(&state.node, ctx, Instant::now(), reply.position.halt_epoch).await;
+    state.cluster.wait_applied(ctx, reply.position.log_index).await;
     Ok(proto::HaltsReleaseResponse {
-        log_index: reply.place.log_index,
-        halt_epoch: reply.place.halt_epoch,
+        log_index: reply.position.log_index,
+        halt_epoch: reply.position.halt_epoch,
         nodes: nodes.iter().map(node_epoch).collect(),
         needs_second_approver: reply.needs_second_approver,
     })

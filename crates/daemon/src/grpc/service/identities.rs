@@ -30,10 +30,10 @@ pub async fn revoke(
     message: proto::IdentitiesRevokeRequest,
 ) -> Result<proto::IdentitiesRevokeResponse, RpcError> {
     let command = SetRevocation {
-        own: ctx.caller.revocation_keys.clone(),
+        caller_keys: ctx.caller.revocation_keys.clone(),
         ..admin::revoke(&message, ctx.principal())?
     };
-    check_revocation_key(&command.mark)?;
+    check_revocation_key(&command.revocation_key)?;
     let (position, _) = commit_revocation(state, ctx, command).await?;
     let nodes = confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await;
     Ok(proto::IdentitiesRevokeResponse {
@@ -73,9 +73,9 @@ async fn commit_revocation(
     let mut tries = REVOKE_ATTEMPTS;
     loop {
         tries -= 1;
-        let judged_at = check_quorum_remains(state, ctx, &command.mark).await?;
+        let judged_at = check_quorum_remains(state, ctx, &command.revocation_key).await?;
         let checked = SetRevocation {
-            judged_at,
+            quorum_checked_at: judged_at,
             ..command.clone()
         };
         match state.propose(ctx, checked).await {
@@ -102,7 +102,7 @@ async fn check_quorum_remains(
     }
     let read = |view: &StateView<'_>| {
         let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
-        Ok((epoch, query::revoked_marks(view)?))
+        Ok((epoch, query::revocation_keys(view)?))
     };
     let (epoch, revoked) = state.cluster.read(ctx, read).await?;
     let keys = |node: &proto::Member| revocation.node_revocation_keys(&node.node_id.to_string());
@@ -129,7 +129,7 @@ pub async fn reinstate(
     message: proto::IdentitiesReinstateRequest,
 ) -> Result<proto::IdentitiesReinstateResponse, RpcError> {
     let command = SetRevocation {
-        own: ctx.caller.revocation_keys.clone(),
+        caller_keys: ctx.caller.revocation_keys.clone(),
         ..admin::reinstate(&message, ctx.principal())?
     };
     let (position, needs_second_approver) = state.propose(ctx, command).await?;

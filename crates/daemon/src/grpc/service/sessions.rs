@@ -21,7 +21,7 @@ pub async fn list(
     message: proto::SessionsListRequest,
 ) -> Result<proto::SessionsListResponse, RpcError> {
     let filter = admin::session_filter(&message)?;
-    if let Some(scope) = &filter.of {
+    if let Some(scope) = &filter.scope {
         state.admission.check_role(ctx, rbac::scope_target(scope))?;
     }
     let by = ctx.principal();
@@ -56,7 +56,7 @@ pub async fn get(
         .read_at(ctx, |view, index| query::session_view(view, &id, index))
         .await?;
     let found = found.ok_or(Refusal::SessionNotFound)?;
-    if !ctx.principal().reaches(&found.session.organization) {
+    if !ctx.principal().may_access(&found.session.organization) {
         let resource = format!("session/{id}");
         return Err(state
             .admission

@@ -27,7 +27,7 @@ pub async fn redeem(
     if reply.refused.is_none() {
         // As for an ALLOW, check for a halt that was engaged after the commit.
         state.emergency.check()?;
-        if pre_exec::halted_since(state, ctx, &ticket.session, reply.place.halt_epoch).await? {
+        if pre_exec::halted_since(state, ctx, &ticket.session, reply.position.halt_epoch).await? {
             return Err(pre_exec::halted_in_flight());
         }
     }

@@ -25,7 +25,7 @@ fn key() -> impl Strategy<Value = Key> {
         (0..3_u8).prop_map(|id| Key::Halt(Scope::Session(session(id)))),
         Just(Key::Guard(GuardScope::Ceiling)),
         (0..4_u8, 0..6_u64).prop_map(|(id, block)| Key::Nonces(session(id), block)),
-        (0..20_u64, 0..3_u8).prop_map(|(at, id)| Key::Due(seconds(at), Timer::SessionIdle(session(id)))),
+        (0..20_u64, 0..3_u8).prop_map(|(at, id)| Key::Timer(seconds(at), Timer::SessionIdle(session(id)))),
     ]
 }
 
@@ -82,7 +82,7 @@ proptest! {
                     prop_assert_eq!(cache.read(&key), expected);
                 }
                 Step::Due { from, until, limit } => {
-                    let at = |at| Key::Due(seconds(at), Timer::HoldExpiry(session(0), 0));
+                    let at = |at| Key::Timer(seconds(at), Timer::HoldExpiry(session(0), 0));
                     assert_scans_match(&cache, db.as_ref(), &model, [at(from), at(until)], limit)?;
                 }
                 Step::Nonces { from, until, limit } => {
@@ -123,7 +123,7 @@ fn assert_scans_match(
 #[test]
 fn timer_scan_spans_multiple_reads() {
     let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
-    let at = |number: u64| Key::Due(Timestamp::from_nanos(5), Timer::HoldExpiry(session(0), number));
+    let at = |number: u64| Key::Timer(Timestamp::from_nanos(5), Timer::HoldExpiry(session(0), number));
     let row = Row::Nonces(Nonces::default());
     let mut changes: Vec<Change> = (0..10_000).map(|number| put(at(number), row.clone())).collect();
     db.write(&StateDb::ops(&mut changes), Durability::Unsynced)
@@ -148,12 +148,12 @@ fn halts_are_found_after_the_key_filter_overflows() {
     let halt = |number| Key::Halt(Scope::Session(SessionId::parse(&format!("s{number}")).unwrap()));
     let running = open();
     assert_eq!(running.read(&halt(0)), Ok(None));
-    let mut changes: Vec<Change> = (0..20_000).map(|number| put(halt(number), Row::Mark)).collect();
+    let mut changes: Vec<Change> = (0..20_000).map(|number| put(halt(number), Row::Empty)).collect();
     let ops = StateDb::ops(&mut changes);
     db.write(&ops, Durability::Unsynced).unwrap();
     running.record_writes(changes, ops);
     for cache in [running, open()] {
-        assert!((0..20_000).all(|number| cache.read(&halt(number)) == Ok(Some(Row::Mark))));
+        assert!((0..20_000).all(|number| cache.read(&halt(number)) == Ok(Some(Row::Empty))));
     }
 }
 
@@ -163,14 +163,14 @@ fn transient_rows_and_cached_reads_do_not_evict_sessions() {
     let cache = StateDb::new(Arc::clone(&db), 64);
     let holds = (0..1_000).map(|number| Key::Hold(session(0), number));
     let keys = [Key::Session(session(0))].into_iter().chain(holds);
-    let mut changes: Vec<Change> = keys.map(|key| put(key, Row::Mark)).collect();
+    let mut changes: Vec<Change> = keys.map(|key| put(key, Row::Empty)).collect();
     let ops = StateDb::ops(&mut changes);
     // These rows were not written to the database, so a successful read must come from the cache.
     cache.record_writes(changes, ops);
     let reader = CachedReader(Arc::clone(&cache));
     assert!((1..200).all(|unknown| reader.read(&Key::Session(session(unknown))) == Ok(None)));
-    assert_eq!(reader.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
-    assert_eq!(cache.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
+    assert_eq!(reader.read(&Key::Session(session(0))), Ok(Some(Row::Empty)));
+    assert_eq!(cache.read(&Key::Session(session(0))), Ok(Some(Row::Empty)));
     assert_eq!(cache.read(&Key::Hold(session(0), 0)), Ok(None));
 }
 
