@@ -165,7 +165,7 @@ impl<'t> ApplyContext<'t> {
         // INVARIANT: log time never moves backwards, even if a new leader's clock is behind.
         self.cluster.now = self.cluster.now.max(batch.proposed);
         let term = self.input.at.term;
-        if self.cluster.leader_term.is_none_or(|led| led.term != term) {
+        if self.cluster.leader_term.is_none_or(|leader| leader.term != term) {
             let since = self.cluster.now;
             self.cluster.leader_term = Some(LeaderTerm { term, since });
         }
@@ -311,7 +311,7 @@ impl<'t> ApplyContext<'t> {
         Err(self.deny_as_not_found(by, &session.organization, error, Refusal::SessionNotFound))
     }
 
-    /// Checks that the caller may access an organization. `None` stands for a cluster-wide
+    /// Checks that the caller may access an organization. `None` denotes a cluster-wide
     /// resource, which requires a cluster-wide role.
     pub fn check_access(
         &mut self,
@@ -393,13 +393,13 @@ impl<'t> ApplyContext<'t> {
         Ok(reply)
     }
 
-    pub fn remember(&mut self, id: (Requester, RequestId), request: &Request, answer: StoredReply) {
+    pub fn remember(&mut self, id: (Requester, RequestId), request: &Request, reply: StoredReply) {
         if let (by @ Requester::Identity(_), id) = &id {
             let until = self.now().plus(REQUEST_RETENTION);
             self.schedule(until, Timer::RequestExpiry(by.clone(), id.clone()));
         }
         let payload = request.payload;
-        self.save(Record::new(id, IdempotencyRecord { payload, reply: answer }));
+        self.save(Record::new(id, IdempotencyRecord { payload, reply }));
     }
 
     // Audit entries and events.

@@ -140,7 +140,7 @@ pub(crate) fn is_evaluated(path: &GuardPath, call: &PreExec) -> bool {
 pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) -> Result<Labels, Fault> {
     let mut labels = session.labels.clone().unwrap_or_default();
     let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
-    if let Some(mut held) = rows.scope_state(&agent)?.and_then(|tally| tally.labels) {
+    if let Some(mut held) = rows.scope_state(&agent)?.and_then(|state| state.labels) {
         held.expire(now);
         labels.merge(&held.labels);
     }

@@ -1,7 +1,7 @@
 //! Fires the timers that are due at the current log time.
 //!
 //! The command has no arguments. Timers are rows that are ordered by time, so every replica finds
-//! the same ones. Each command does a bounded amount of work, and its reply tells the leader
+//! the same ones. Each command does a bounded amount of work, and its reply shows the leader
 //! whether more remains.
 
 use decision::Timestamp;

@@ -218,8 +218,8 @@ impl PendingDecision<'_> {
     /// tool if the call is allowed. Returns whether the rules' labels have now been added for this
     /// request.
     fn label(&self, ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
-        let RuleEvaluation { rule_labels: marks, labels_if_allowed: reads, .. } = self.evaluation;
-        if marks.is_empty() && reads.is_empty() {
+        let RuleEvaluation { rule_labels, labels_if_allowed, .. } = self.evaluation;
+        if rule_labels.is_empty() && labels_if_allowed.is_empty() {
             return Ok(false);
         }
         let reached_policy_rules = !matches!(
@@ -232,13 +232,13 @@ impl PendingDecision<'_> {
         if !reached_policy_rules {
             return Ok(self.had_labels);
         }
-        let mut gained = marks.clone();
+        let mut gained = rule_labels.clone();
         if let Some(own) = session.labels.as_ref().filter(|_| self.had_labels) {
             // Add only the labels of rules that did not match on the earlier attempt.
             gained.retain(|label| own.count(label) == 0);
         }
         if self.decision.verdict == Verdict::Allow {
-            gained.extend(reads.iter().cloned());
+            gained.extend(labels_if_allowed.iter().cloned());
         }
         labels::gain(ctx, session, self.path, gained.iter())?;
         Ok(true)

@@ -41,20 +41,20 @@ pub fn credentials<R: Rows>(
         None => first,
     };
     let mut list = List::new(page.limit);
-    scan(rows, place(from), &place(last), |key, _| {
+    scan(rows, index_key(from), &index_key(last), |key, _| {
         let Key::CredentialIndex(organization, id) = key else {
             return Ok(ControlFlow::Continue(()));
         };
-        let place = (organization, id.clone());
-        let credential = match page.after.as_ref() == Some(&place) {
+        let cursor = (organization, id.clone());
+        let credential = match page.after.as_ref() == Some(&cursor) {
             true => None,
             false => rows.get::<Credential>(&id)?,
         };
-        Ok(list.push(credential.map(|credential| (id, credential)), place))
+        Ok(list.push(credential.map(|credential| (id, credential)), cursor))
     })?;
     Ok(list.listed())
 }
 
-fn place((organization, id): CredentialCursor) -> Key {
+fn index_key((organization, id): CredentialCursor) -> Key {
     Key::CredentialIndex(organization, id)
 }

@@ -162,11 +162,11 @@ impl Session {
     /// an outage does not make all sessions stale.
     #[must_use]
     pub fn at(self, cluster: &Cluster) -> Self {
-        let Some(led) = cluster.leader_term else {
+        let Some(term) = cluster.leader_term else {
             return self;
         };
-        let heard = self.last_activity.max(led.since);
-        let silent = cluster.now >= heard.plus(SESSION_STALE_AFTER) && self.waiting.is_empty();
+        let last_seen = self.last_activity.max(term.since);
+        let silent = cluster.now >= last_seen.plus(SESSION_STALE_AFTER) && self.waiting.is_empty();
         match self.status {
             SessionStatus::Active if silent => Self {
                 status: SessionStatus::Stale,

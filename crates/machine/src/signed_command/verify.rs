@@ -153,7 +153,7 @@ impl SignedCommandVerifier {
             (Some(from_entry), Some(proof)) => self.signed(entry, &from_entry, proof)?,
             (Some(from_entry), None) => self.unsigned(entry, &from_entry)?,
             (None, Some(first)) if entry.kind == Kind::Genesis => {
-                let named = AdminCommand::parse(first).and_then(|order| TrustStore::from_command(&order));
+                let named = AdminCommand::parse(first).and_then(|text| TrustStore::from_command(&text));
                 self.authorities = Some(named.ok_or(SignedCommandError::Malformed)?);
             }
             (None, Some(_)) => return Err(SignedCommandError::Mismatch),
@@ -199,7 +199,7 @@ impl SignedCommandVerifier {
         {
             return Err(SignedCommandError::Revoked);
         }
-        // What has no request id is recorded again where its answer was lost.
+        // A command without a request ID is legitimately recorded again if its reply was lost.
         let digest = Digest::sha256(format!("{last}{from_entry}").as_bytes());
         if !entry.request_id.is_empty() && !self.executed.insert(digest) {
             return Err(SignedCommandError::Replayed);

@@ -99,7 +99,7 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_>, mut approval: Record<Approval>,
 }
 
 /// Removes a call from the session's pending calls, and resumes the session unless something else
-/// pauses it. Its idle time restarts, because the agent was told to wait.
+/// pauses it. Its idle time restarts, because the agent was instructed to wait.
 fn stop_waiting(ctx: &ApplyContext<'_>, session: &mut Session, call_number: u64) {
     session
         .waiting

@@ -11,7 +11,7 @@ use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Record, Timer};
 /// Returns whether the credential that a caller presented is valid for a command.
 ///
 /// INVARIANT: no command runs with a credential that has expired or was revoked earlier in the log,
-/// whatever the receiving node believed. A link can open one console session and do nothing else.
+/// whatever the receiving node had applied. A link can open one console session and do nothing else.
 pub(crate) fn is_valid(
     ctx: &ApplyContext<'_>,
     id: &CredentialId,

@@ -86,7 +86,7 @@ fn verify(
         cluster: ctx.cluster.chain_id.clone(),
         by: by.name.clone(),
         at,
-        command: order: text,
+        command: text,
     };
     proof.signed.push((statement, signature.bytes.clone()));
     for store in trust_stores {
