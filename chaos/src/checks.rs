@@ -35,8 +35,14 @@ pub fn assert_responses_audited(calls: &[CallRecord], chain: &[Line]) -> usize {
                 "request_id": call.request.request_id, "tool_name": call.request.tool_name,
                 "log_index": response.log_index,
             });
-            for (field, value) in expected.as_object().expect("the expected entry should be a JSON object") {
-                assert_eq!(&entry[field], value, "{field} of the audit entry {entry} does not match the response {response:?}");
+            for (field, value) in expected
+                .as_object()
+                .expect("the expected entry should be a JSON object")
+            {
+                assert_eq!(
+                    &entry[field], value,
+                    "{field} of the audit entry {entry} does not match the response {response:?}"
+                );
             }
             checked += 1;
         }
@@ -112,10 +118,15 @@ pub fn assert_within_budget(chain: &[Line], funds_nanos: i64, cost_nanos: i64) {
         };
         let key = (
             entry["session_id"].to_string(),
-            entry["call_number"].as_u64().expect("the entry should have a call number"),
+            entry["call_number"]
+                .as_u64()
+                .expect("the entry should have a call number"),
         );
         used += amount - amount_by_call.insert(key, amount).unwrap_or(0);
-        assert!(used <= limit_nanos, "used {used} nanodollars with a limit of {limit_nanos} at {entry}");
+        assert!(
+            used <= limit_nanos,
+            "used {used} nanodollars with a limit of {limit_nanos} at {entry}"
+        );
     }
 }
 
@@ -131,5 +142,8 @@ fn charged(entry: &Value) -> i64 {
         .skip_while(|word| *word != "charged")
         .nth(1)
         .expect("the detail should contain a charged amount");
-    amount.parse::<decision::NanoUsd>().expect("the charge should be a dollar amount").nanos()
+    amount
+        .parse::<decision::NanoUsd>()
+        .expect("the charge should be a dollar amount")
+        .nanos()
 }

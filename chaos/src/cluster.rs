@@ -98,7 +98,8 @@ impl Cluster {
         for node in 0..nodes {
             let path = cluster.config(node);
             let text = std::fs::read_to_string(&path).expect("the configuration should be readable");
-            std::fs::write(&path, format!("{text}\n{settings}")).expect("the configuration should be writable");
+            std::fs::write(&path, format!("{text}\n{settings}"))
+                .expect("the configuration should be writable");
         }
         cluster
     }
@@ -110,7 +111,12 @@ impl Cluster {
         for listener in ["grpc", "peer", "http", "https"] {
             let address = &mut self.layout["nodes"][node][listener];
             let before = address.to_string();
-            *address = json!(address.as_str().expect("the address should be valid").replace("127.0.0.1", host));
+            *address = json!(
+                address
+                    .as_str()
+                    .expect("the address should be valid")
+                    .replace("127.0.0.1", host)
+            );
             changes.push((before, address.to_string()));
         }
         for path in (0..self.len()).map(|node| self.config(node)) {
@@ -175,7 +181,8 @@ impl Cluster {
     /// Kills a node and deletes its data directory.
     pub fn wipe(&mut self, node: usize) {
         self.kill(node);
-        std::fs::remove_dir_all(self.dir.join(format!("data-{}", node + 1))).expect("the data directory should be removed");
+        std::fs::remove_dir_all(self.dir.join(format!("data-{}", node + 1)))
+            .expect("the data directory should be removed");
     }
 
     /// Returns whether a node has been started and has not been stopped through this struct.
@@ -185,7 +192,9 @@ impl Cluster {
 
     /// Returns whether a node's process has exited.
     pub fn has_exited(&self, node: usize) -> bool {
-        self.nodes.process(node).is_none_or(|child| has_exited(child.id()))
+        self.nodes
+            .process(node)
+            .is_none_or(|child| has_exited(child.id()))
     }
 
     /// Waits for a node to exit and returns its status, or `None` if it was not started.
@@ -339,7 +348,10 @@ impl Cluster {
     /// Exports a node's audit log, checks it with `haltgate audit verify` and returns its entries.
     pub fn chain(&self, node: usize) -> Vec<Line> {
         let file = self.dir.join(format!("export-{}.jsonl", node + 1));
-        let path = file.to_str().expect("the path should be a valid string").to_owned();
+        let path = file
+            .to_str()
+            .expect("the path should be a valid string")
+            .to_owned();
         let exported = self.cli_on(
             node,
             "cluster_auditor",
@@ -376,7 +388,9 @@ impl Cluster {
     ///
     /// Entries that background tasks append afterward are left out.
     pub fn converged_chains(&self) -> Vec<Vec<Line>> {
-        let head = self.wait_converged()["head_sequence"].as_u64().expect("the sequence number should be an integer");
+        let head = self.wait_converged()["head_sequence"]
+            .as_u64()
+            .expect("the sequence number should be an integer");
         let is_included = |line: &Line| line["sequence"].as_u64().is_some_and(|sequence| sequence <= head);
         (0..self.len())
             .filter(|node| self.is_running(*node))
@@ -396,7 +410,8 @@ impl Cluster {
 
     /// Returns a connection pool to one node, for RPCs that [`Client`] has no method for.
     pub fn pool_on(&self, node: usize, caller: &str) -> Pool {
-        Pool::open(&[self.endpoint(node)], &self.credentials(caller)).expect("the connection pool should be created")
+        Pool::open(&[self.endpoint(node)], &self.credentials(caller))
+            .expect("the connection pool should be created")
     }
 
     /// Issues a client certificate for `identity` and makes it available under the name `caller`.
@@ -492,7 +507,11 @@ impl Cluster {
 }
 
 fn config(layout: &Value, node: usize) -> PathBuf {
-    PathBuf::from(layout["nodes"][node]["config"].as_str().expect("the path should be a valid string"))
+    PathBuf::from(
+        layout["nodes"][node]["config"]
+            .as_str()
+            .expect("the path should be a valid string"),
+    )
 }
 
 /// Kills the nodes and deletes the directory. The directory is kept if the test failed.
@@ -516,9 +535,13 @@ pub fn has_exited(pid: u32) -> bool {
 
 /// Returns the resident memory of a process in MiB.
 pub fn memory_mib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process status should be readable");
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))
+        .expect("the process status should be readable");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.expect("the process status should contain VmRSS").trim().trim_end_matches(" kB");
+    let kib = line
+        .expect("the process status should contain VmRSS")
+        .trim()
+        .trim_end_matches(" kB");
     kib.parse::<u64>().expect("the value should be a number") >> 10
 }
 
@@ -551,7 +574,13 @@ fn built_binary(name: &str, build_command: &str) -> PathBuf {
     let current_exe = std::env::current_exe().expect("the path of this executable should be known");
     // Test binaries are in `deps`, one directory below the programs.
     let dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
-    let path = dir.expect("the executable should be in a target directory").join(name);
-    assert!(path.exists(), "{} is not built: run `{build_command}`", path.display());
+    let path = dir
+        .expect("the executable should be in a target directory")
+        .join(name);
+    assert!(
+        path.exists(),
+        "{} is not built: run `{build_command}`",
+        path.display()
+    );
     path
 }

@@ -21,8 +21,8 @@ use rand::rngs::StdRng;
 use crate::load::CallRecord;
 use crate::rig::host::Host;
 use crate::rig::{Rig, wait_until};
+use Resource::{AllNodes, Clock, Everything, Links, Node, Progress};
 use Target::{Any, Follower, Leader};
-use Resource::{AllNodes, Clock, Progress, Everything, Links, Node};
 
 /// A fault, and the constraints on scheduling it.
 #[derive(Debug)]

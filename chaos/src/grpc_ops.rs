@@ -46,13 +46,23 @@ pub async fn engage(cluster: &Cluster, round: usize) -> Duration {
         two_person: false,
     };
     let started = Instant::now();
-    let engaged = halts.engage(request).await.expect("engaging the halt should succeed").into_inner();
+    let engaged = halts
+        .engage(request)
+        .await
+        .expect("engaging the halt should succeed")
+        .into_inner();
     assert!(engaged.halt_epoch > 0);
     started.elapsed()
 }
 
 /// Registers a session of `acme` through the given node and returns its ID.
-pub async fn register(cluster: &Cluster, node: usize, caller: &str, agent: &str, guard: Option<&str>) -> String {
+pub async fn register(
+    cluster: &Cluster,
+    node: usize,
+    caller: &str,
+    agent: &str,
+    guard: Option<&str>,
+) -> String {
     let registration = Registration {
         organization: "acme".to_owned(),
         agent: agent.to_owned(),
@@ -60,7 +70,10 @@ pub async fn register(cluster: &Cluster, node: usize, caller: &str, agent: &str,
         ..Registration::default()
     };
     let client = cluster.client_on(node, caller).timeout(RPC_TIMEOUT);
-    let registered = client.register(&registration).await.expect("the session should be registered");
+    let registered = client
+        .register(&registration)
+        .await
+        .expect("the session should be registered");
     registered.session_id
 }
 

@@ -110,7 +110,11 @@ fn run_all(args: &RunArgs) -> ExitCode {
         (first..first + args.seeds).map(move |seed| (scenario, seed))
     });
     let (runs, failed) = (Mutex::new(runs), Mutex::new(Vec::new()));
-    let next = || runs.lock().expect("the run queue lock should not be poisoned").next();
+    let next = || {
+        runs.lock()
+            .expect("the run queue lock should not be poisoned")
+            .next()
+    };
     let worker = || {
         while let Some((scenario, seed)) = next() {
             let result = run_isolated(args, scenario, seed);
@@ -119,12 +123,17 @@ fn run_all(args: &RunArgs) -> ExitCode {
             }
             if !result.starts_with("ok ") {
                 let failure = format!("chaos run {scenario} --seed {seed}: {result}");
-                failed.lock().expect("the failure list lock should not be poisoned").push(failure);
+                failed
+                    .lock()
+                    .expect("the failure list lock should not be poisoned")
+                    .push(failure);
             }
         }
     };
     std::thread::scope(|scope| (0..args.parallel).for_each(|_| drop(scope.spawn(worker))));
-    let failed = failed.into_inner().expect("the failure list lock should not be poisoned");
+    let failed = failed
+        .into_inner()
+        .expect("the failure list lock should not be poisoned");
     failed.iter().for_each(|failure| eprintln!("{failure}"));
     ExitCode::from(u8::from(!failed.is_empty()))
 }

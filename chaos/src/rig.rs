@@ -55,7 +55,11 @@ pub struct Rig {
 impl Rig {
     /// Creates the hosts, starts a node on each and initializes the cluster.
     pub fn build(nodes: usize) -> Self {
-        assert_eq!(std::process::id(), 1, "a rig must be built in a new PID namespace; use `chaos run`");
+        assert_eq!(
+            std::process::id(),
+            1,
+            "a rig must be built in a new PID namespace; use `chaos run`"
+        );
         let runtime = Runtime::new().expect("the Tokio runtime should start");
         let mut cluster = Cluster::configure(nodes, SETTINGS);
         net::init_router();
@@ -82,7 +86,9 @@ impl Rig {
     /// Returns a node's status, or `None` if the node does not respond.
     pub fn status(&self, node: usize, with_state_hash: bool) -> Option<admin::ClusterStatusResponse> {
         let request = admin::ClusterStatusRequest { with_state_hash };
-        self.runtime.block_on(self.admins[node].call(&request, RPC_TIMEOUT)).ok()
+        self.runtime
+            .block_on(self.admins[node].call(&request, RPC_TIMEOUT))
+            .ok()
     }
 
     /// Waits until a node is the leader, and returns its index.
@@ -91,7 +97,9 @@ impl Rig {
             let status = self.status(*node, false);
             status.is_some_and(|status| status.leader_id == status.raft_id)
         };
-        wait_for("a leader", || self.nodes().find(is_leader).ok_or("no node is the leader"))
+        wait_for("a leader", || {
+            self.nodes().find(is_leader).ok_or("no node is the leader")
+        })
     }
 
     /// Requests a snapshot from a node, ignoring errors.
@@ -99,7 +107,9 @@ impl Rig {
         let request = admin::ClusterSnapshotRequest {
             request_id: request_id(),
         };
-        let _ignored = self.runtime.block_on(self.admins[node].call(&request, RPC_TIMEOUT));
+        let _ignored = self
+            .runtime
+            .block_on(self.admins[node].call(&request, RPC_TIMEOUT));
     }
 
     /// Waits until every node is a ready voter and has the complete audit chain.
@@ -193,7 +203,9 @@ pub fn wait_for<T, E: std::fmt::Display>(description: &str, mut poll: impl FnMut
 
 /// Polls until `condition` is true. On timeout, panics with `description`.
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(description, || condition().then_some(()).ok_or("the condition is still false"));
+    wait_for(description, || {
+        condition().then_some(()).ok_or("the condition is still false")
+    });
 }
 
 /// Runs a command line, which is split at spaces, and returns its standard output or an error
@@ -203,7 +215,8 @@ pub fn try_run_command(line: &str) -> Result<String, String> {
     let output = Command::new(words.next().expect("the command line should not be empty"))
         .args(words)
         .output();
-    let output = output.map_err(|error| format!("{line}: {error} (`make test-chaos` installs the required tools)"))?;
+    let output =
+        output.map_err(|error| format!("{line}: {error} (`make test-chaos` installs the required tools)"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(format!("{line}: {}", String::from_utf8_lossy(&output.stderr))),

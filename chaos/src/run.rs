@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::faults::{Injection, Fault, Observations};
+use crate::faults::{Fault, Injection, Observations};
 use crate::load::CallRecord;
-use crate::rig::{WAIT_TIMEOUT, Rig, call};
+use crate::rig::{Rig, WAIT_TIMEOUT, call};
 use clients::Clients;
 use plan::{Plan, Planned, Scenario};
 
@@ -101,7 +101,9 @@ pub fn execute(run: Run) {
     let checked = invariants::check(&rig, &history, observations);
     let mut figures = report::print(&injected, &baseline_periods, &history, &checked);
     match run.scenario {
-        Scenario::Single(fault) => figures += &report::check_single_fault(fault, &injected, &baseline_periods, &history),
+        Scenario::Single(fault) => {
+            figures += &report::check_single_fault(fault, &injected, &baseline_periods, &history)
+        }
         Scenario::Soak => figures += &soak::assert_no_growth(&samples),
         Scenario::Mixed => {}
     }
@@ -139,9 +141,13 @@ fn inject_round(
             ctx.node + 1
         );
         (planned.fault.inject)(&mut ctx);
-        let mut all_observations = all_observations.lock().expect("the observations lock should not be poisoned");
+        let mut all_observations = all_observations
+            .lock()
+            .expect("the observations lock should not be poisoned");
         all_observations.calls.append(&mut ctx.observations.calls);
-        all_observations.without_quorum.append(&mut ctx.observations.without_quorum);
+        all_observations
+            .without_quorum
+            .append(&mut ctx.observations.without_quorum);
         (planned.fault, from..Instant::now())
     };
     thread::scope(|scope| {

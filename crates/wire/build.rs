@@ -18,8 +18,14 @@ const FILES: [&str; 5] = [
 
 /// The messages that make up a guard, and how each handles keys that a guard file omits.
 const GUARD_MESSAGES: [(&str, MissingKeys); 15] = [
-    ("GuardConfig", MissingKeys::DefaultFrom("crate::guard_config::default_config")),
-    ("Breakers", MissingKeys::DefaultFrom("crate::guard_config::default_breakers")),
+    (
+        "GuardConfig",
+        MissingKeys::DefaultFrom("crate::guard_config::default_config"),
+    ),
+    (
+        "Breakers",
+        MissingKeys::DefaultFrom("crate::guard_config::default_breakers"),
+    ),
     ("ToolPrice", MissingKeys::Rejected),
     ("ModelPrice", MissingKeys::Rejected),
     ("TokenPrice", MissingKeys::Rejected),
@@ -104,7 +110,8 @@ fn attribute(field: &FieldDescriptor, missing_keys: &MissingKeys) -> Option<Stri
         MissingKeys::Rejected => field.field_descriptor_proto().proto3_optional(),
         MissingKeys::Transparent => false,
     };
-    skip_if_empty.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::enum_serde::is_empty\")]".to_owned())
+    skip_if_empty
+        .then(|| "#[serde(skip_serializing_if = \"crate::guard_config::enum_serde::is_empty\")]".to_owned())
 }
 
 fn snake_case(name: &str) -> String {

@@ -50,7 +50,11 @@ impl History {
     /// Returns all events in chronological order. The same seed always produces the same trace.
     pub fn trace(&self) -> Vec<(Duration, String)> {
         let mut lines = self.events.clone();
-        lines.extend(self.attempts.iter().map(|item| (item.returned, format!("{item:?}"))));
+        lines.extend(
+            self.attempts
+                .iter()
+                .map(|item| (item.returned, format!("{item:?}"))),
+        );
         lines.extend(self.reads.iter().map(|item| (item.invoked, format!("{item:?}"))));
         lines.sort_by_key(|(at, _)| *at);
         lines

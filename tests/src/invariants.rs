@@ -21,7 +21,9 @@ pub use audit_chain::{ChainAgreement, chain, chain_verifies, verdicts_follow_fro
 pub use budget::{account_is_within_limit, allows_fit_the_limit};
 pub use durability::verdicts_are_in_the_chain;
 pub use entry_size::entries_fit_in_a_peer_message;
-pub use halts_and_breakers::{no_allow_once_latched, no_allow_while_engaged_in_the_chain, no_allow_while_tripped};
+pub use halts_and_breakers::{
+    no_allow_once_latched, no_allow_while_engaged_in_the_chain, no_allow_while_tripped,
+};
 pub use kill_switch::no_allow_after_engage_returned;
 pub use linearizable::{history_is_linearizable, reads_use_current_time};
 pub use log_time::log_time_is_bounded;

@@ -137,8 +137,9 @@ impl Nemesis {
         // The random delay lets other nodes receive the first half of a membership change.
         let is_late = self.rng.random_bool(0.1);
         let is_triggered = |node: &&String| {
-            sim.status(node)
-                .is_some_and(|status| status.term > term || is_late && status.membership_changing && status.is_leader())
+            sim.status(node).is_some_and(|status| {
+                status.term > term || is_late && status.membership_changing && status.is_leader()
+            })
         };
         self.nodes.iter().find(is_triggered).cloned()
     }
@@ -249,7 +250,10 @@ impl Nemesis {
     }
 
     fn handover(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let to = sim.status(&node).filter(|status| !status.is_leader()).map(|status| status.raft_id);
+        let to = sim
+            .status(&node)
+            .filter(|status| !status.is_leader())
+            .map(|status| status.raft_id);
         run_on_leader(sim, async move |leader| {
             leader.transfer_leader(to, COMMAND_TIMEOUT).await
         })
@@ -262,7 +266,10 @@ impl Nemesis {
             self.ambush(sim, spare.clone());
         }
         run_on_leader(sim, async move |leader| {
-            leader.membership().add_learner(&admin(), id, member(&spare)).await?;
+            leader
+                .membership()
+                .add_learner(&admin(), id, member(&spare))
+                .await?;
             leader.membership().promote(&admin(), id).await
         })
     }
@@ -273,7 +280,10 @@ impl Nemesis {
         let id = sim.status(&node).filter(|status| status.is_voter())?.raft_id;
         (sim.names.len() > 3 && !self.injected.contains_key("remove")).then_some(())?;
         run_on_leader(sim, async move |leader| {
-            leader.membership().remove(&admin(), id, Force::No, "simulated").await
+            leader
+                .membership()
+                .remove(&admin(), id, Force::No, "simulated")
+                .await
         })
     }
 
@@ -290,7 +300,9 @@ impl Nemesis {
     fn upgrade(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let is_outdated = |node: &&String| sim.shared.newest_version(node) < machine::VERSION;
         let activate = |sim: &mut Sim| {
-            run_on_leader(sim, async |leader| leader.membership().activate_version(&admin(), None).await);
+            run_on_leader(sim, async |leader| {
+                leader.membership().activate_version(&admin(), None).await
+            });
         };
         if let Some(node) = self
             .nodes
@@ -339,7 +351,8 @@ impl Nemesis {
             })
         };
         sim.spawn_on(&node, async move |node| {
-            join_all((0..10).map(|sender| node.propose(command(sender), Priority::Call, COMMAND_TIMEOUT))).await;
+            join_all((0..10).map(|sender| node.propose(command(sender), Priority::Call, COMMAND_TIMEOUT)))
+                .await;
         });
         Some(())
     }

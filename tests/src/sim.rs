@@ -189,7 +189,10 @@ impl Sim {
 
     /// Sets a node's clock offset from the true time. A negative value sets the clock back.
     pub fn set_clock(&mut self, name: &str, ahead_ms: i64) {
-        self.shared.clocks.lock().insert(name.to_owned(), ahead_ms * 1_000_000);
+        self.shared
+            .clocks
+            .lock()
+            .insert(name.to_owned(), ahead_ms * 1_000_000);
         self.record_event(&format!("clock {name} {ahead_ms} ms ahead"));
     }
 
@@ -210,7 +213,9 @@ impl Sim {
         Fut: Future<Output = ()> + Send + 'static,
     {
         let job: Job = Box::new(|node| Box::pin(work(node)));
-        self.shared.jobs.lock()
+        self.shared
+            .jobs
+            .lock()
             .entry(name.to_owned())
             .or_default()
             .push(job);
@@ -240,7 +245,10 @@ impl Sim {
 
     /// Replaces the disks of a node that is down.
     pub fn replace_disk(&mut self, name: &str, disk: MemoryNode) {
-        assert!(self.down.contains(name), "{name} must be down before its disks are replaced");
+        assert!(
+            self.down.contains(name),
+            "{name} must be down before its disks are replaced"
+        );
         self.shared.disks.lock().insert(name.to_owned(), disk);
         self.record_event(&format!("replace disks of {name}"));
     }

@@ -64,7 +64,12 @@ fn leader_with_clock_jump_steps_down_and_is_not_reelected() {
                 sim.heal();
             }
             step(&mut sim);
-            assert_ne!(sim.leader().as_ref(), Some(&skewed), "seed {seed}, {:?}", sim.now());
+            assert_ne!(
+                sim.leader().as_ref(),
+                Some(&skewed),
+                "seed {seed}, {:?}",
+                sim.now()
+            );
         }
         sim.heal();
         run_until(&mut sim, TEST_DURATION);
@@ -112,7 +117,10 @@ fn log_time_never_decreases() {
             );
         }
     }
-    assert!(last.since(before).secs() > 60, "log time must keep advancing, but it is {last}");
+    assert!(
+        last.since(before).secs() > 60,
+        "log time must keep advancing, but it is {last}"
+    );
     assert_unaffected(&sim, 31);
 }
 
@@ -203,7 +211,12 @@ fn assert_unaffected(sim: &Sim, seed: u64) {
         let (Command::PreExec(_), Reply::Verdict(response)) = (&attempt.command, reply) else {
             continue;
         };
-        assert_eq!(response.verdict, Verdict::Allow, "seed {seed}: {:?}", response.reason);
+        assert_eq!(
+            response.verdict,
+            Verdict::Allow,
+            "seed {seed}: {:?}",
+            response.reason
+        );
         times.push(attempt.returned);
     }
     assert!(times.len() >= 6, "seed {seed}: {times:?}");
@@ -244,7 +257,10 @@ async fn agent(mut client: Client) -> SimResult {
         request: request("fund")?,
         justification: String::new(),
     });
-    while !matches!(client.send_with_retry(&fund, TEST_DURATION).await, Some(Reply::Account(..)) | None) {
+    while !matches!(
+        client.send_with_retry(&fund, TEST_DURATION).await,
+        Some(Reply::Account(..)) | None
+    ) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let register = Command::Register(Register {

@@ -1,9 +1,6 @@
 //! Tests membership changes, failover and the recovery of lagging nodes in a simulated cluster.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a panic in a helper fails the test"
-)]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -82,7 +79,11 @@ fn leader_process_exit_triggers_fast_failover() {
         while sim.now() < until {
             step(&mut sim);
         }
-        assert_eq!(sim.status(&leader).expect("the node is running").term, term, "seed {seed}");
+        assert_eq!(
+            sim.status(&leader).expect("the node is running").term,
+            term,
+            "seed {seed}"
+        );
         sim.repair_all();
         let until = sim.now() + Duration::from_secs(3);
         while sim.now() < until {
@@ -96,7 +97,10 @@ fn leader_process_exit_triggers_fast_failover() {
         });
         let failover_time = sim.now() - crashed_at;
         println!("seed {seed}: {failover_time:?}");
-        assert!(failover_time < Duration::from_millis(600), "seed {seed}: {failover_time:?}");
+        assert!(
+            failover_time < Duration::from_millis(600),
+            "seed {seed}: {failover_time:?}"
+        );
     }
 }
 
@@ -150,7 +154,9 @@ fn restarted_member_follows_leader_added_while_it_was_offline() {
     });
     sim.spawn_on(&leader, |node| async move {
         // A learner cannot take over, and the leader must not step down for it.
-        node.transfer_leader(Some(SPARE_ID), WAIT_TIMEOUT).await.unwrap_err();
+        node.transfer_leader(Some(SPARE_ID), WAIT_TIMEOUT)
+            .await
+            .unwrap_err();
         assert!(node.status().is_leader());
     });
     wait_for(&mut sim, "a fourth voter", |_| {
@@ -198,12 +204,20 @@ fn rolled_back_follower_catches_up_without_disrupting_leader() {
         sim.restart(&follower);
         wait_for(&mut sim, "the follower to catch up", |sim| {
             let (restarted, leader_status) = (sim.status(&follower)?, sim.status(&leader)?);
-            (restarted.role == Role::Follower && restarted.applied == leader_status.applied && restarted.applied > copied + 50)
+            (restarted.role == Role::Follower
+                && restarted.applied == leader_status.applied
+                && restarted.applied > copied + 50)
                 .then_some(())
         });
         let leader_status = sim.status(&leader).expect("the node is running");
-        assert!(leader_status.is_leader() && leader_status.stopped.is_none(), "seed {seed}");
-        assert_eq!(leader_status.term, term, "seed {seed}: no election should be needed");
+        assert!(
+            leader_status.is_leader() && leader_status.stopped.is_none(),
+            "seed {seed}"
+        );
+        assert_eq!(
+            leader_status.term, term,
+            "seed {seed}: no election should be needed"
+        );
         let readers = sim.shared.readers.lock().clone();
         let mut agreement = ChainAgreement::default();
         for (name, reader) in readers.into_iter().filter(|(name, _)| name != SPARE) {
@@ -231,9 +245,11 @@ fn snapshot_over_unapplied_entries_does_not_stop_any_node() {
         let slow = others.swap_remove(0);
         // The follower's entries wait for its disk and are committed without it.
         sim.disk(&slow).log().stall();
-        wait_for(&mut sim, "the leader to purge entries that the follower lacks", |sim| {
-            (sim.status(&leader)?.purged > sim.status(&slow)?.last_log + 20).then_some(())
-        });
+        wait_for(
+            &mut sim,
+            "the leader to purge entries that the follower lacks",
+            |sim| (sim.status(&leader)?.purged > sim.status(&slow)?.last_log + 20).then_some(()),
+        );
         // The disk recovers during the snapshot transfer, slightly later for each seed.
         for _ in 0..(seed - 40) * 5 {
             step(&mut sim);
@@ -275,9 +291,11 @@ fn wiped_node_rejoins_despite_silently_lost_connections() {
         sim.partition("n3", "n1", false);
         sim.partition("n3", "n2", false);
         sim.repair_all();
-        wait_for(&mut sim, &format!("the wiped node to become a voter after a partition at step {steps}"), |sim| {
-            sim.status("n3")?.is_voter().then_some(())
-        });
+        wait_for(
+            &mut sim,
+            &format!("the wiped node to become a voter after a partition at step {steps}"),
+            |sim| sim.status("n3")?.is_voter().then_some(()),
+        );
     }
 }
 
@@ -297,7 +315,10 @@ fn add_spare(sim: &mut Sim, leader: &str, stage: &Arc<AtomicU8>) {
     let stage = stage.clone();
     sim.spawn_on(leader, move |node| async move {
         let by = principal();
-        node.membership().add_learner(&by, SPARE_ID, member(SPARE)).await.unwrap();
+        node.membership()
+            .add_learner(&by, SPARE_ID, member(SPARE))
+            .await
+            .unwrap();
         stage.store(LEARNER, Ordering::Relaxed);
         node.membership().promote(&by, SPARE_ID).await.unwrap();
         stage.store(VOTER, Ordering::Relaxed);
@@ -314,7 +335,10 @@ fn wait_for<T>(sim: &mut Sim, description: &str, check: impl Fn(&Sim) -> Option<
         if let Some(value) = check(sim) {
             return value;
         }
-        assert!(sim.now() < until, "timed out after {WAIT_TIMEOUT:?} waiting for {description}");
+        assert!(
+            sim.now() < until,
+            "timed out after {WAIT_TIMEOUT:?} waiting for {description}"
+        );
         step(sim);
     }
 }

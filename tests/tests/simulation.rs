@@ -23,10 +23,10 @@ mod random_client;
 mod rare_commands;
 #[path = "simulation/run.rs"]
 mod run;
-#[path = "../../crates/machine/tests/properties/step.rs"]
-mod step;
 #[path = "simulation/scripted_clients.rs"]
 mod scripted_clients;
+#[path = "../../crates/machine/tests/properties/step.rs"]
+mod step;
 
 use std::env::{current_exe, var};
 use std::process::Command;
@@ -79,7 +79,10 @@ fn seed_preserves_invariants() {
 fn same_seed_produces_same_trace() {
     for seed in 5..9 {
         let (first, second) = (trace_of(seed), trace_of(seed));
-        assert!(first.len() > 100, "the trace is too short for a complete test run: {first:?}");
+        assert!(
+            first.len() > 100,
+            "the trace is too short for a complete test run: {first:?}"
+        );
         for (number, (a, b)) in first.iter().zip(&second).enumerate() {
             assert_eq!(a, b, "seed {seed}, line {number}");
         }
@@ -90,7 +93,10 @@ fn same_seed_produces_same_trace() {
 fn trace_of(seed: u64) -> Vec<String> {
     let output = Command::new(current_exe().unwrap())
         .args(["--exact", "seed_preserves_invariants", "--nocapture"])
-        .envs([(SEED_VARIABLE, seed.to_string().as_str()), (TRACE_VARIABLE, "error")])
+        .envs([
+            (SEED_VARIABLE, seed.to_string().as_str()),
+            (TRACE_VARIABLE, "error"),
+        ])
         .output()
         .unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();

@@ -117,7 +117,8 @@ fn queue_accepts_large_command_despite_small_entry_limit() {
                 rpc: "Halts.Engage".to_owned(),
                 reason: "x".repeat(bytes),
             });
-            results_in.send(node.propose(command, priority, LOAD_END).await.is_ok())
+            results_in
+                .send(node.propose(command, priority, LOAD_END).await.is_ok())
                 .unwrap();
         }
     });
@@ -153,7 +154,11 @@ fn log_is_purged_when_it_exceeds_byte_limit() {
         let purged_index = |name: &String| sim.status(name).expect("the node is running").purged;
         sim.names.iter().map(purged_index).collect::<Vec<_>>()
     };
-    assert_eq!(purged(u64::MAX), [0, 0, 0], "the log is far below the limit of 100,000 entries");
+    assert_eq!(
+        purged(u64::MAX),
+        [0, 0, 0],
+        "the log is far below the limit of 100,000 entries"
+    );
     let by_bytes = purged(4 << 20);
     assert!(by_bytes.iter().all(|purged| *purged > 0), "{by_bytes:?}");
 }

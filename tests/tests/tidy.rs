@@ -5,18 +5,19 @@
 
 #![expect(clippy::panic, reason = "a panic in a test helper fails the test")]
 
-#[path = "tidy/source.rs"]
-mod source;
 #[path = "tidy/docs.rs"]
 mod docs;
 #[path = "tidy/markdown.rs"]
 mod markdown;
+#[path = "tidy/source.rs"]
+mod source;
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use source::{
-    KeyByte, strip_comment, dependencies, directories, key_bytes, mentions, root, rust_files_under, relative_path,
+    KeyByte, dependencies, directories, key_bytes, mentions, relative_path, root, rust_files_under,
+    strip_comment,
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
@@ -135,7 +136,10 @@ fn pure_crates_use_no_clock_rng_or_runtime() {
     for name in PURE {
         for file in rust_files_under(&root().join("crates").join(name).join("src")).unwrap() {
             for (number, line) in fs::read_to_string(&file).unwrap().lines().enumerate() {
-                for word in IMPURE.into_iter().filter(|word| mentions(strip_comment(line), word)) {
+                for word in IMPURE
+                    .into_iter()
+                    .filter(|word| mentions(strip_comment(line), word))
+                {
                     problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));
                 }
             }
@@ -187,6 +191,10 @@ fn key_bytes_are_unique() {
             problems.push(format!("{first} and {name} are both {value:#04x}"));
         }
     }
-    assert!(problems.is_empty(), "{}:\n{}", relative_path(&file), problems.join("\n"));
+    assert!(
+        problems.is_empty(),
+        "{}:\n{}",
+        relative_path(&file),
+        problems.join("\n")
+    );
 }
-

@@ -20,10 +20,7 @@ const AGENT: &str = "org/globex/agent/bot-1";
 /// Replaces the target node's certificate and waits for the node to reload it.
 pub fn renew(ctx: &mut Injection<'_>) {
     let rig = ctx.rig;
-    let reloads = || {
-        rig.cluster
-            .metric(ctx.node, "haltgate_certificate_reloads_total")
-    };
+    let reloads = || rig.cluster.metric(ctx.node, "haltgate_certificate_reloads_total");
     let before = wait_for("the node's metrics", || reloads().ok_or("no response"));
     install_node_certificate(rig, ctx.node, rig.cluster.dir());
     wait_until("a certificate reload", || reloads() > Some(before));
@@ -53,12 +50,17 @@ pub fn rotate_ca(ctx: &mut Injection<'_>) {
     trust(read(&original_ca) + &read(&new.join("ca.crt")));
     wait("the nodes to trust both CAs", &new_ca_client, true);
     for (issuer, ca) in [(&*new, new.join("ca.crt")), (original, original_ca.clone())] {
-        rig.nodes().for_each(|node| install_node_certificate(rig, node, issuer));
+        rig.nodes()
+            .for_each(|node| install_node_certificate(rig, node, issuer));
         let trusts_only_issuer = Credentials {
             ca,
             ..rig.cluster.credentials("other")
         };
-        wait("the nodes to present their new certificates", &trusts_only_issuer, true);
+        wait(
+            "the nodes to present their new certificates",
+            &trusts_only_issuer,
+            true,
+        );
     }
     trust(read(&original_ca));
     wait("the nodes to stop trusting the new CA", &new_ca_client, false);
@@ -79,7 +81,8 @@ pub fn expire_during_stream(ctx: &mut Injection<'_>) {
         );
         // Certificate validity has a resolution of one second.
         let expired_at = Instant::now() + CERTIFICATE_TTL + Duration::from_secs(1);
-        let pool = Pool::open(&[rig.cluster.endpoint(ctx.node)], &short_lived).expect("the connection pool should be created");
+        let pool = Pool::open(&[rig.cluster.endpoint(ctx.node)], &short_lived)
+            .expect("the connection pool should be created");
         // Calls have even numbers before the certificate expires, and odd numbers afterward.
         let requests = futures::stream::iter(1..=50).then(move |index| {
             let session = session.clone();
@@ -145,7 +148,8 @@ fn install_node_certificate(rig: &Rig, node: usize, issuer: &Path) {
 
 /// Returns whether a node and a newly connected client accept each other's certificates.
 pub fn accepts_certificate(rig: &Rig, node: usize, credentials: &Credentials) -> bool {
-    let client = Client::open(&[rig.cluster.endpoint(node)], credentials).expect("the client should be created");
+    let client =
+        Client::open(&[rig.cluster.endpoint(node)], credentials).expect("the client should be created");
     let response = rig
         .runtime
         .block_on(client.timeout(RPC_TIMEOUT / 2).session_state("ses_none"));

@@ -16,8 +16,13 @@ pub fn jump_a_year(ctx: &mut Injection<'_>) {
 
 /// Makes the clock drift fast enough to exceed the skew limit within the duration of one fault.
 pub fn drift(ctx: &mut Injection<'_>) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system time should be after the Unix epoch");
-    let now = now.as_millis().try_into().expect("the time in milliseconds should fit in i64");
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("the system time should be after the Unix epoch");
+    let now = now
+        .as_millis()
+        .try_into()
+        .expect("the time in milliseconds should fit in i64");
     ctx.host().controls.set(Control::DriftSinceMs, now);
     skew(ctx, Control::DriftPercent, 80);
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
-use super::{Injection, DURATION_MS, members, process};
+use super::{DURATION_MS, Injection, members, process};
 use crate::load::CallRecord;
 use crate::rig::disk::files;
 use crate::rig::host::Host;
@@ -39,7 +39,10 @@ pub fn fail_syncs(ctx: &mut Injection<'_>) {
         host.controls.get(Control::AffectedSyncs) > before,
         "the node exited before it attempted a sync: {status}"
     );
-    assert!(!status.success(), "the node exited successfully after a failed sync: {status}");
+    assert!(
+        !status.success(),
+        "the node exited successfully after a failed sync: {status}"
+    );
     host.controls.set(Control::SyncFails, 0);
     host.disk.lose_power();
     host.start();
@@ -69,16 +72,20 @@ pub fn all_lose_power(ctx: &mut Injection<'_>) {
 
 /// Truncates a random file.
 pub fn truncate_file(ctx: &mut Injection<'_>) {
-    run_with_corrupted_file(ctx, |file, offset| file.set_len(offset).expect("the file should be truncated"));
+    run_with_corrupted_file(ctx, |file, offset| {
+        file.set_len(offset).expect("the file should be truncated")
+    });
 }
 
 /// Flips one bit in a random file.
 pub fn flip_bit(ctx: &mut Injection<'_>) {
     run_with_corrupted_file(ctx, |file, offset| {
         let mut byte = [0];
-        file.read_exact_at(&mut byte, offset).expect("the byte should be readable");
+        file.read_exact_at(&mut byte, offset)
+            .expect("the byte should be readable");
         byte[0] ^= 1 << (offset % 8);
-        file.write_all_at(&byte, offset).expect("the byte should be writable");
+        file.write_all_at(&byte, offset)
+            .expect("the byte should be writable");
     });
 }
 
@@ -100,7 +107,11 @@ fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
     let (path, bytes) = &candidates[ctx.rng.random_range(0..candidates.len())];
     let offset = ctx.rng.random_range(0..*bytes);
     damage(
-        &File::options().read(true).write(true).open(path).expect("the file should open for writing"),
+        &File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .expect("the file should open for writing"),
         offset,
     );
     let started = host.try_start();
@@ -109,7 +120,10 @@ fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
     } else {
         "does not start"
     };
-    println!("    corrupted {} at byte {offset} of {bytes}: the node {outcome}", path.display());
+    println!(
+        "    corrupted {} at byte {offset} of {bytes}: the node {outcome}",
+        path.display()
+    );
     if let Err(refusal) = started {
         assert_ne!(refusal.kind(), ErrorKind::TimedOut, "{refusal}");
         // The node has not communicated with its peers, so it is safe to restore its data.

@@ -22,7 +22,7 @@ use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::shackle::v1 as sp;
 use wire::rpc::Rpc;
 
-use super::{Injection, DURATION_MS, certificates};
+use super::{DURATION_MS, Injection, certificates};
 use crate::grpc_ops::large_guard;
 use crate::load::CallRecord;
 use crate::rig::{RPC_TIMEOUT, call, net, wait_for, wait_until};
@@ -143,13 +143,21 @@ pub fn idle(ctx: &mut Injection<'_>) {
     const CONNECTIONS: usize = 10_000;
     let rig = ctx.rig;
     let addresses = [rig.cluster.endpoint(ctx.node), rig.cluster.peer(ctx.node)];
-    let addresses = addresses.map(|address| address.parse::<SocketAddr>().expect("the address should be valid"));
+    let addresses = addresses.map(|address| {
+        address
+            .parse::<SocketAddr>()
+            .expect("the address should be valid")
+    });
     let connect = async |network: u8| {
-        let ([a, b], socket) = (net::CLIENT_NETWORK, TcpSocket::new_v4().expect("the socket should be created"));
+        let ([a, b], socket) = (
+            net::CLIENT_NETWORK,
+            TcpSocket::new_v4().expect("the socket should be created"),
+        );
         socket
             .bind(SocketAddr::from(([a, b, network, 1], 0)))
             .expect("the socket should bind to the source address");
-        let connected = tokio::time::timeout(RPC_TIMEOUT, socket.connect(addresses[usize::from(network % 2)])).await;
+        let connected =
+            tokio::time::timeout(RPC_TIMEOUT, socket.connect(addresses[usize::from(network % 2)])).await;
         connected.ok()?.ok()
     };
     let mut connections = Vec::new();
@@ -230,7 +238,10 @@ where
             .into_iter()
             .flatten()
             .collect();
-        assert!(!codes.contains(&Code::Ok), "I6: an invalid request received a verdict: {codes:?}");
+        assert!(
+            !codes.contains(&Code::Ok),
+            "I6: an invalid request received a verdict: {codes:?}"
+        );
         !codes.is_empty()
     });
 }
@@ -240,7 +251,9 @@ where
 async fn send(mut channel: Channel, body: impl Stream<Item = Bytes> + Send + 'static) -> Option<Code> {
     let frames = StreamBody::new(body.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))));
     let request = http::Request::post(Rpc::PreExec.route()).header("content-type", "application/grpc");
-    let request = request.body(Body::new(frames)).expect("the HTTP request should be valid");
+    let request = request
+        .body(Body::new(frames))
+        .expect("the HTTP request should be valid");
     std::future::poll_fn(|context| channel.poll_ready(context))
         .await
         .ok()?;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use rand::RngExt as _;
 
-use super::{Injection, DURATION_MS};
+use super::{DURATION_MS, Injection};
 use crate::rig::net::{self, Link, Rules};
 use crate::rig::{WAIT_TIMEOUT, wait_until};
 
@@ -49,7 +49,11 @@ pub fn loss(ctx: &mut Injection<'_>) {
 
 /// Delays each packet by a random time, which also reorders packets.
 pub fn delay(ctx: &mut Injection<'_>) {
-    let (links, max_delay_ms, duration) = (random_links(ctx), ctx.rng.random_range(20..=600), ctx.millis(DURATION_MS));
+    let (links, max_delay_ms, duration) = (
+        random_links(ctx),
+        ctx.rng.random_range(20..=600),
+        ctx.millis(DURATION_MS),
+    );
     let began = Instant::now();
     let is_over = |has_delayed| {
         assert!(began.elapsed() < WAIT_TIMEOUT, "no packet was delayed");

@@ -1,6 +1,6 @@
 //! Faults that kill, suspend and restart node processes.
 
-use super::{Injection, DURATION_MS};
+use super::{DURATION_MS, Injection};
 use crate::rig::host::Host;
 
 pub fn kill(ctx: &mut Injection<'_>) {
@@ -33,7 +33,10 @@ pub fn restart_all(ctx: &mut Injection<'_>) {
     for host in &ctx.rig.hosts {
         host.signal("TERM");
         let status = host.wait();
-        assert!(status.success(), "the node did not exit cleanly after SIGTERM: {status}");
+        assert!(
+            status.success(),
+            "the node did not exit cleanly after SIGTERM: {status}"
+        );
         host.start();
         ctx.rig.wait_healthy();
     }

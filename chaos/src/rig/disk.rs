@@ -60,7 +60,10 @@ impl Disk {
             });
             self.mount();
             match std::fs::read(&marker).unwrap_or_default().as_slice() {
-                b"lost" => Err(format!("the marker file survived (removing it returned {:?})", std::fs::remove_file(&marker))),
+                b"lost" => Err(format!(
+                    "the marker file survived (removing it returned {:?})",
+                    std::fs::remove_file(&marker)
+                )),
                 _ => Ok(()),
             }
         });
@@ -71,7 +74,10 @@ impl Disk {
         let mut options = File::options();
         let file = options.create(true).append(true).open(self.root.join("filling"));
         let file = file.expect("the filler file should open");
-        let end = file.metadata().expect("the filler file should have metadata").len();
+        let end = file
+            .metadata()
+            .expect("the filler file should have metadata")
+            .len();
         // The call fails with ENOSPC but keeps the blocks that it has allocated.
         let _full = fallocate(&file, FallocateFlags::empty(), end, IMAGE_BYTES);
         statvfs(&self.root).expect("statvfs should succeed").f_bavail == 0

@@ -57,7 +57,10 @@ impl Host {
 
     /// Returns the node's process ID.
     pub fn pid(&self) -> u32 {
-        self.nodes().process(self.node).expect("the node should be running").id()
+        self.nodes()
+            .process(self.node)
+            .expect("the node should be running")
+            .id()
     }
 
     /// Returns whether the node's process has exited.
@@ -74,7 +77,9 @@ impl Host {
     /// Waits for the node to exit and returns its exit status.
     pub fn wait(&self) -> ExitStatus {
         wait_until("the node to exit", || self.has_exited());
-        self.nodes().wait(self.node).expect("the node should have an exit status")
+        self.nodes()
+            .wait(self.node)
+            .expect("the node should have an exit status")
     }
 
     /// Kills the node with SIGKILL. Panics if the node has already exited.

@@ -73,7 +73,8 @@ impl Controls {
     pub fn new(dir: &Path, node: usize) -> Self {
         let path = dir.join(format!("controls-{}", node + 1));
         let file = File::create_new(&path).expect("the control file should be created");
-        file.set_len(Control::AffectedSyncs.offset() + 8).expect("the control file should be resized");
+        file.set_len(Control::AffectedSyncs.offset() + 8)
+            .expect("the control file should be resized");
         let environment = [
             format!("LD_PRELOAD={}", library(dir).display()),
             format!("CHAOS_CONTROL_FILE={}", path.display()),

@@ -17,7 +17,7 @@ use wire::rpc::Unary;
 
 use super::linearizability::{Access, Operation};
 use crate::load::{CallRecord, Load, LoadConfig};
-use crate::rig::{RPC_TIMEOUT, WAIT_TIMEOUT, Rig};
+use crate::rig::{RPC_TIMEOUT, Rig, WAIT_TIMEOUT};
 
 pub const COST_NANOS: i64 = 1_000_000;
 /// The initial budget of `acme`, and the amount of each grant.
@@ -75,10 +75,12 @@ impl Clients {
         let admin = |first| {
             let mut endpoints = cluster.endpoints();
             endpoints.rotate_left(first);
-            Pool::open(&endpoints, &cluster.credentials("admin")).expect("the connection pool should be created")
+            Pool::open(&endpoints, &cluster.credentials("admin"))
+                .expect("the connection pool should be created")
         };
         for (scope, nanos) in [(ACME, FUNDS_NANOS), ("org/globex", 1 << 40), (REGISTER, 1)] {
-            rig.runtime.block_on(send_until_success(&admin(0), &set(scope, nanos)));
+            rig.runtime
+                .block_on(send_until_success(&admin(0), &set(scope, nanos)));
         }
         let config = LoadConfig {
             agents: 3,
@@ -104,14 +106,17 @@ impl Clients {
     pub fn stop(self, rig: &Rig) -> ClientHistory {
         self.stop.0.store(true, Ordering::Relaxed);
         rig.runtime.block_on(async {
-            let (long_deadline, default_deadline) = tokio::join!(self.long_deadline.stop(), self.default_deadline.stop());
+            let (long_deadline, default_deadline) =
+                tokio::join!(self.long_deadline.stop(), self.default_deadline.stop());
             self.grant_task.await.expect("the grant task should not panic");
             let register_tasks = futures::future::try_join_all(self.register_tasks).await;
             ClientHistory {
                 long_deadline,
                 default_deadline,
                 halted: self.halt_task.await.expect("the halt task should not panic"),
-                register: register_tasks.expect("the register tasks should not panic").concat(),
+                register: register_tasks
+                    .expect("the register tasks should not panic")
+                    .concat(),
             }
         })
     }
@@ -131,7 +136,10 @@ async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
     let mut halted = Vec::new();
     // The pauses vary so that the halts do not synchronize with the fault rounds.
     let mut pauses = [300, 2_300, 900, 3_100, 1_700].into_iter().cycle();
-    while stop.continues_after(pauses.next().expect("a cycle never ends")).await {
+    while stop
+        .continues_after(pauses.next().expect("a cycle never ends"))
+        .await
+    {
         let engage = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: ACME.to_owned(),
@@ -175,7 +183,8 @@ async fn grant(pool: Pool, stop: Stop) {
 /// Repeatedly writes a unique value to the register and then reads the register from two nodes.
 async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop: Stop) -> Vec<Operation> {
     let mut history = Vec::new();
-    let mut numbers = (10 + i64::try_from(client_index).expect("the client index should fit in i64")..).step_by(10);
+    let mut numbers =
+        (10 + i64::try_from(client_index).expect("the client index should fit in i64")..).step_by(10);
     let mut nodes = nodes.iter().cycle().skip(client_index);
     while stop.continues_after(500).await {
         let (number, invoked) = (numbers.next().expect("the range is unbounded"), Instant::now());

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
-use super::clients::{COST_NANOS, FUNDS_NANOS, ClientHistory};
+use super::clients::{COST_NANOS, ClientHistory, FUNDS_NANOS};
 use super::{linearizability, spawn_named};
 use crate::audit_export::{Line, at};
 use crate::checks;
 use crate::faults::Observations;
-use crate::load::{ResponseRecord, CallRecord};
+use crate::load::{CallRecord, ResponseRecord};
 use crate::rig::{Rig, call, wait_for};
 
 /// The times of the events that an invariant check covered. The report counts them for each fault.
@@ -54,7 +54,11 @@ impl RunData<'_> {
 }
 
 /// Checks all invariants, and returns the events that each check covered.
-pub fn check(rig: &Rig, history: &ClientHistory, mut observations: Observations) -> Vec<(&'static str, EventTimes)> {
+pub fn check(
+    rig: &Rig,
+    history: &ClientHistory,
+    mut observations: Observations,
+) -> Vec<(&'static str, EventTimes)> {
     let mut calls = std::mem::take(&mut observations.calls);
     calls.extend(history.calls().cloned());
     ticket_expires_on_idle_cluster(rig);
@@ -134,7 +138,9 @@ fn nodes_have_same_chain_and_state(rig: &Rig) -> Vec<Line> {
         }
     });
     assert!(
-        converged.iter().all(|status| status.state_hash == converged[0].state_hash),
+        converged
+            .iter()
+            .all(|status| status.state_hash == converged[0].state_hash),
         "the nodes' states differ: {converged:?}"
     );
     let sealed = usize::try_from(converged[0].sealed_to).expect("the sequence number should fit in usize");
@@ -246,7 +252,10 @@ fn operations_are_linearizable(data: &RunData<'_>) -> EventTimes {
         }
     }
     let violation = linearizability::find_violation(1, &data.history.register);
-    assert!(violation.is_none(), "the register history is not linearizable at {violation:?}");
+    assert!(
+        violation.is_none(),
+        "the register history is not linearizable at {violation:?}"
+    );
     let mut times = data.response_times(|response| !response.replayed);
     times.extend(data.history.register.iter().map(|(span, _)| span.end));
     times
@@ -255,16 +264,24 @@ fn operations_are_linearizable(data: &RunData<'_>) -> EventTimes {
 /// Checks that log time never decreases, and that one skewed clock moves it at most one second
 /// ahead of real time.
 fn log_time_is_bounded(data: &RunData<'_>) -> EventTimes {
-    let time =
-        |entry: &Line| UNIX_EPOCH + Duration::from_nanos(entry["timestamp_ns"].as_u64().expect("the entry should have a timestamp"));
+    let time = |entry: &Line| {
+        UNIX_EPOCH
+            + Duration::from_nanos(
+                entry["timestamp_ns"]
+                    .as_u64()
+                    .expect("the entry should have a timestamp"),
+            )
+    };
     for pair in data.chain.windows(2) {
         assert!(time(&pair[0]) <= time(&pair[1]), "log time decreased: {pair:?}");
     }
     for record in data.responses() {
-        let ahead =
-            time(at(&data.chain, record.response.audit_sequence)).duration_since(record.wall_time);
+        let ahead = time(at(&data.chain, record.response.audit_sequence)).duration_since(record.wall_time);
         let ahead = ahead.unwrap_or_default();
-        assert!(ahead <= Duration::from_secs(1), "log time was {ahead:?} ahead of real time: {record:?}");
+        assert!(
+            ahead <= Duration::from_secs(1),
+            "log time was {ahead:?} ahead of real time: {record:?}"
+        );
     }
     data.response_times(|_| true)
 }

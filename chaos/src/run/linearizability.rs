@@ -89,7 +89,11 @@ mod tests {
                 .iter()
                 .map(|(from, to, access)| (at(*from)..at(*to), *access))
                 .collect();
-            assert_eq!(super::find_violation(0, &history).is_none(), is_linearizable, "{row:?}");
+            assert_eq!(
+                super::find_violation(0, &history).is_none(),
+                is_linearizable,
+                "{row:?}"
+            );
         }
     }
 }

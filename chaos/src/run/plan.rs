@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::faults::{Target, FAULTS, Fault, Resource};
+use crate::faults::{FAULTS, Fault, Resource, Target};
 
 /// The set of faults that a run injects.
 #[derive(Debug, Clone, Copy)]
@@ -122,14 +122,19 @@ impl Plan {
             self.remaining.clone_from(&faults);
             self.remaining.shuffle(&mut self.rng);
         }
-        let first = self.remaining.pop().expect("the scenario should have at least one fault");
+        let first = self
+            .remaining
+            .pop()
+            .expect("the scenario should have at least one fault");
         let mut round = vec![self.schedule(first)];
         if let Scenario::Single(_) = self.scenario {
             round[0].after = Duration::ZERO;
             return round;
         }
         for _ in 0..self.rng.random_range(0..=5) {
-            let fault = faults.choose(&mut self.rng).expect("the scenario should have at least one fault");
+            let fault = faults
+                .choose(&mut self.rng)
+                .expect("the scenario should have at least one fault");
             let another = self.schedule(fault);
             if round.len() < 3 && round.iter().all(|planned| planned.may_overlap(&another)) {
                 round.push(another);

@@ -38,7 +38,8 @@ struct Latencies {
 impl Latencies {
     fn measure(spans: &[Range<Instant>], history: &ClientHistory) -> Self {
         let responses = || {
-            history.calls()
+            history
+                .calls()
                 .flat_map(|call| &call.responses)
                 .map(|record| record.invoked..record.returned)
         };
@@ -51,10 +52,14 @@ impl Latencies {
             gaps.map(|gap| gap[1] - gap[0]).max().unwrap_or_default()
         };
         let default_deadline = history.default_deadline.iter().flat_map(|call| {
-            let answered = call.responses.iter().map(|record| record.invoked..record.returned);
+            let answered = call
+                .responses
+                .iter()
+                .map(|record| record.invoked..record.returned);
             answered.chain(call.failed.iter().cloned())
         });
-        let duration_if_in_spans = |wait: Range<Instant>| contain(spans, wait.start).then(|| wait.end - wait.start);
+        let duration_if_in_spans =
+            |wait: Range<Instant>| contain(spans, wait.start).then(|| wait.end - wait.start);
         Self {
             outage: percentiles(spans.iter().map(outage)),
             wait: percentiles(responses().filter_map(duration_if_in_spans)),
@@ -67,12 +72,19 @@ fn contain(spans: &[Range<Instant>], moment: Instant) -> bool {
     spans.iter().any(|span| span.contains(&moment))
 }
 
-fn injections_of<'s>(fault: &'s Fault, injected: &'s [InjectedFault]) -> impl Iterator<Item = &'s InjectedFault> {
-    injected.iter().filter(|injected| injected.fault.name == fault.name)
+fn injections_of<'s>(
+    fault: &'s Fault,
+    injected: &'s [InjectedFault],
+) -> impl Iterator<Item = &'s InjectedFault> {
+    injected
+        .iter()
+        .filter(|injected| injected.fault.name == fault.name)
 }
 
 fn spans(fault: &Fault, injected: &[InjectedFault]) -> Vec<Range<Instant>> {
-    injections_of(fault, injected).map(|injected| injected.span.clone()).collect()
+    injections_of(fault, injected)
+        .map(|injected| injected.span.clone())
+        .collect()
 }
 
 fn millis(figures: &[Duration]) -> String {
@@ -84,7 +96,12 @@ fn millis(figures: &[Duration]) -> String {
 }
 
 /// Prints the report, and returns the response and fault counts for the results log.
-pub fn print(injected: &[InjectedFault], baseline_periods: &[Range<Instant>], history: &ClientHistory, checked: &[(&str, EventTimes)]) -> String {
+pub fn print(
+    injected: &[InjectedFault],
+    baseline_periods: &[Range<Instant>],
+    history: &ClientHistory,
+    checked: &[(&str, EventTimes)],
+) -> String {
     let names: String = checked.iter().map(|(name, _)| format!("{name:>7}")).collect();
     println!(
         "{:17}{:>6}{names}  ms:  outage p50/p99/max  wait p50/p99   decision  recovery max",
@@ -96,7 +113,11 @@ pub fn print(injected: &[InjectedFault], baseline_periods: &[Range<Instant>], hi
             .iter()
             .map(|(_, times)| format!("{:7}", count(times)))
             .collect();
-        let Latencies { outage, wait, decision_time } = Latencies::measure(spans, history);
+        let Latencies {
+            outage,
+            wait,
+            decision_time,
+        } = Latencies::measure(spans, history);
         let [outage, wait, decision_time, recovery] =
             [&outage[..], &wait[..2], &decision_time[2..], &[recovery]].map(millis);
         println!(
@@ -107,9 +128,18 @@ pub fn print(injected: &[InjectedFault], baseline_periods: &[Range<Instant>], hi
     row("(none)", baseline_periods, Duration::ZERO);
     let mut counts = String::new();
     for fault in &FAULTS {
-        if let Some(recovery) = injections_of(fault, injected).map(|injected| injected.recovery).max() {
+        if let Some(recovery) = injections_of(fault, injected)
+            .map(|injected| injected.recovery)
+            .max()
+        {
             row(fault.name, &spans(fault, injected), recovery);
-            write!(counts, " {}={}", fault.name, injections_of(fault, injected).count()).expect("writing to a String cannot fail");
+            write!(
+                counts,
+                " {}={}",
+                fault.name,
+                injections_of(fault, injected).count()
+            )
+            .expect("writing to a String cannot fail");
         }
     }
     let responses = history.calls().map(|call| call.responses.len()).sum::<usize>();
@@ -122,7 +152,12 @@ pub fn print(injected: &[InjectedFault], baseline_periods: &[Range<Instant>], hi
 
 /// Checks the latency limits of a single-fault scenario, and returns its measurements for the
 /// results log.
-pub fn check_single_fault(fault: &Fault, injected: &[InjectedFault], baseline_periods: &[Range<Instant>], history: &ClientHistory) -> String {
+pub fn check_single_fault(
+    fault: &Fault,
+    injected: &[InjectedFault],
+    baseline_periods: &[Range<Instant>],
+    history: &ClientHistory,
+) -> String {
     let (with_fault, baseline) = (
         Latencies::measure(&spans(fault, injected), history),
         Latencies::measure(baseline_periods, history),

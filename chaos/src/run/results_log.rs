@@ -38,7 +38,8 @@ impl ResultsLog<'_> {
             .runs()
             .into_iter()
             .filter(|fields| fields[1] == scenario.to_string());
-        matching.map(|fields| fields[2].parse().expect("the seed should be a number"))
+        matching
+            .map(|fields| fields[2].parse().expect("the seed should be a number"))
             .max()
             .unwrap_or(0)
             + 1
@@ -46,13 +47,16 @@ impl ResultsLog<'_> {
 
     /// Returns the totals of all runs. Failed runs contribute only to the number of failures.
     pub fn sum(self) -> String {
-        let (passed, failed): (Vec<_>, Vec<_>) = self.runs().into_iter().partition(|fields| fields[4] == "ok");
+        let (passed, failed): (Vec<_>, Vec<_>) =
+            self.runs().into_iter().partition(|fields| fields[4] == "ok");
         let sum = |name: &str| -> u64 {
             let values = passed
                 .iter()
                 .flatten()
                 .filter_map(|field| field.strip_prefix(name)?.strip_prefix('='));
-            values.map(|value| value.parse::<u64>().expect("the value should be a number")).sum()
+            values
+                .map(|value| value.parse::<u64>().expect("the value should be a number"))
+                .sum()
         };
         let per_fault: Vec<String> = FAULTS
             .iter()

@@ -15,10 +15,13 @@ pub struct Sample {
 
 impl Sample {
     pub fn take(rig: &Rig) -> Self {
-        let max_across_nodes = |measure: &dyn Fn(usize) -> u64| rig.nodes().map(measure).max().unwrap_or_default();
+        let max_across_nodes =
+            |measure: &dyn Fn(usize) -> u64| rig.nodes().map(measure).max().unwrap_or_default();
         let descriptors = |node: usize| {
             let open = std::fs::read_dir(format!("/proc/{}/fd", rig.hosts[node].pid()));
-            open.expect("the process's descriptors should be listed").map(|_| 1).sum()
+            open.expect("the process's descriptors should be listed")
+                .map(|_| 1)
+                .sum()
         };
         let disk = |node: usize| {
             let data = rig.hosts[node].disk.data();
@@ -62,7 +65,10 @@ pub fn assert_no_growth(samples: &[Sample]) -> String {
     let check = |(name, value, max_increase): Measurement| {
         let [first, middle, last] =
             [0, 1, 2].map(|number| third(number).iter().map(value).min().unwrap_or_default());
-        assert!(last <= middle + max_increase, "{name} keeps growing: {first}, {middle}, {last}");
+        assert!(
+            last <= middle + max_increase,
+            "{name} keeps growing: {first}, {middle}, {last}"
+        );
         format!(" {name}={first}/{middle}/{last}")
     };
     MEASUREMENTS.map(check).concat()

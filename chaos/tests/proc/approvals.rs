@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::{put_guard, register};
-use client::{Call, Client, ToolOutput, RunError, nonce, request_id};
+use client::{Call, Client, RunError, ToolOutput, nonce, request_id};
 use serde_json::json;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
@@ -45,7 +45,10 @@ fn call(session: &str, number: u64, nonce: u64, params: &str) -> sp::PreExecRequ
 }
 
 async fn pre_exec(client: &Client, request: &sp::PreExecRequest) -> sp::PreExecResponse {
-    client.pre_exec(request.clone()).await.expect("the call should receive a verdict")
+    client
+        .pre_exec(request.clone())
+        .await
+        .expect("the call should receive a verdict")
 }
 
 fn agent_client(cluster: &Cluster, node: usize) -> Client {
@@ -72,7 +75,8 @@ fn approval_allows_one_of_three_concurrent_calls() {
             let shown = cluster.json_on(1, "approver", &["approvals", "show", &approval]);
             assert_eq!(shown["params"], params, "{shown}");
             let decided = cluster.cli_on(1, "approver", &["approvals", "approve", &approval]);
-            let output = [decided.stdout, decided.stderr].map(|text| String::from_utf8(text).expect("the output should be UTF-8"));
+            let output = [decided.stdout, decided.stderr]
+                .map(|text| String::from_utf8(text).expect("the output should be UTF-8"));
             assert!(output[0].contains("is approved"), "{output:?}");
             assert!(
                 output[1].contains(&params),
@@ -264,16 +268,23 @@ fn client_waits_for_approval_and_runs_modified_call() {
                 .guarded(&registration)
                 .await
                 .expect("the session should be registered");
-            let ran = |params: serde_json::Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
+            let ran =
+                |params: serde_json::Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
             let pay = |amount: u64| {
                 Call::new("pay", json!({"amount": amount})).wait_for_approval(Duration::from_secs(30))
             };
             assert_eq!(
-                guarded.run(pay(10), ran).await.expect("the approved call should run"),
+                guarded
+                    .run(pay(10), ran)
+                    .await
+                    .expect("the approved call should run"),
                 json!({"amount": 10})
             );
             assert_eq!(
-                guarded.run(pay(1_000), ran).await.expect("the modified call should run"),
+                guarded
+                    .run(pay(1_000), ran)
+                    .await
+                    .expect("the modified call should run"),
                 json!({"amount": 1})
             );
             let refused = guarded.run(pay(5), ran).await;

@@ -158,7 +158,11 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
         ..Registration::default()
     };
     let agent = cluster.client("agent").deadline(Duration::from_secs(5));
-    let session = agent.register(&registration).await.expect("the session should be registered").session_id;
+    let session = agent
+        .register(&registration)
+        .await
+        .expect("the session should be registered")
+        .session_id;
     let call = sp::PreExecRequest {
         session_id: session.clone(),
         call_number: 1,
@@ -167,7 +171,10 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
         nonce: 1,
         ..sp::PreExecRequest::default()
     };
-    agent.pre_exec(call).await.expect("the call should receive a verdict");
+    agent
+        .pre_exec(call)
+        .await
+        .expect("the call should receive a verdict");
     let victim = || {
         (
             cluster.json("admin", &["session", "show", &session]),
@@ -199,7 +206,11 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
         let status = attempt(case.rpc, without_certificate(&cluster), &session)
             .await
             .expect_err("a client without a certificate should be rejected");
-        assert!(client::error_detail(&status).is_none(), "{}: {status:?}", case.rpc);
+        assert!(
+            client::error_detail(&status).is_none(),
+            "{}: {status:?}",
+            case.rpc
+        );
     }
     assert_eq!(victim(), before);
 }
@@ -233,7 +244,9 @@ async fn revocation_survives_failover_and_restart() {
     let mut streams = Vec::new();
     for node in 0..3 {
         assert!(
-            users.iter().all(|(caller, _)| is_admitted(&cluster, node, caller)),
+            users
+                .iter()
+                .all(|(caller, _)| is_admitted(&cluster, node, caller)),
             "node {node}"
         );
         let session_ids = vec![session.clone()];
@@ -260,7 +273,10 @@ async fn revocation_survives_failover_and_restart() {
 
     let assert_revoked = async |cluster: &Cluster| {
         for node in (0..3).filter(|node| cluster.is_running(*node)) {
-            assert!(is_admitted(cluster, node, "admin"), "node {node} should still admit the admin");
+            assert!(
+                is_admitted(cluster, node, "admin"),
+                "node {node} should still admit the admin"
+            );
             let (caller, _) = users[node % users.len()];
             assert!(!is_admitted(cluster, node, caller), "{caller} on node {node}");
             assert!(try_call(cluster, node, &session).await.is_err(), "node {node}");
@@ -277,7 +293,9 @@ async fn revocation_survives_failover_and_restart() {
         &["identity", "revoke", "org/acme/auditor/aki", "--reason", "stolen"],
     );
     assert_eq!(revoked["confirmed_by_all"], false, "{revoked}");
-    let missing = revoked["not_confirmed_by"].as_array().expect("the response should list the unconfirmed nodes");
+    let missing = revoked["not_confirmed_by"]
+        .as_array()
+        .expect("the response should list the unconfirmed nodes");
     assert_eq!(missing.len(), 1, "{revoked}");
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.start(node));
@@ -299,7 +317,15 @@ async fn a_revoked_node_neither_leads_nor_forwards() {
         cluster.json_on(
             others[0],
             "admin",
-            &["identity", action, &identity, reason, "stolen", "--timeout", "10s"],
+            &[
+                "identity",
+                action,
+                &identity,
+                reason,
+                "stolen",
+                "--timeout",
+                "10s",
+            ],
         )
     };
     identity_command(&cluster, "revoke", "--reason");
@@ -524,7 +550,9 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
     let leader = cluster.leader();
     let compromised = (leader + 1) % 3;
     let session = register(&cluster, compromised, "agent", "bot-1", None).await;
-    try_call(&cluster, compromised, &session).await.expect("the follower should forward the call");
+    try_call(&cluster, compromised, &session)
+        .await
+        .expect("the follower should forward the call");
     let identity = format!("node/{}", compromised + 1);
     let revoke = [
         "identity",
@@ -561,7 +589,10 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
         &["identity", "revoke", &second, "--reason", "stolen"],
     );
     let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && reason.contains("no quorum"), "{reason}");
+    assert!(
+        !refused.status.success() && reason.contains("no quorum"),
+        "{reason}"
+    );
     // The quorum check also counts unreachable nodes, and applies to revocations by serial number.
     cluster.json_on(
         leader,

@@ -43,7 +43,9 @@ async fn renewed_certificate_is_reloaded_and_invalid_one_is_ignored() {
     issue(dir, "half");
     std::fs::rename(dir.join("half.crt"), dir.join("node-1.crt")).unwrap();
     let failed_reloads = || cluster.metric(0, "haltgate_certificate_reloads_total{outcome=\"ignored\"}");
-    cluster.wait_for("a failed reload", || failed_reloads().filter(|failures| *failures >= 1.0));
+    cluster.wait_for("a failed reload", || {
+        failed_reloads().filter(|failures| *failures >= 1.0)
+    });
     std::fs::write(dir.join("node-1.crt"), "not a certificate").unwrap();
     cluster.wait_for("a second failed reload", || {
         failed_reloads().filter(|failures| *failures >= 2.0)
@@ -75,7 +77,9 @@ fn replace_ca_runbook_works() {
             let renewed =
                 std::fs::read_to_string(cluster.dir().join(format!("node-{}.crt", node + 1))).unwrap();
             cluster.wait_for("the new certificate", || {
-                renewed.starts_with(&presented_certificate(cluster, node)).then_some(())
+                renewed
+                    .starts_with(&presented_certificate(cluster, node))
+                    .then_some(())
             });
         }
         let early = "haltgate command-signing set --from new/ca.crt --reason 'with the old pair'";
@@ -115,7 +119,11 @@ fn presented_certificate(cluster: &Cluster, node: usize) -> String {
         .output()
         .expect("openssl should run");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let from = text.find("-----BEGIN CERTIFICATE").expect("the output should contain a certificate");
-    let to = text.find("-----END CERTIFICATE").expect("the certificate should have an end marker");
+    let from = text
+        .find("-----BEGIN CERTIFICATE")
+        .expect("the output should contain a certificate");
+    let to = text
+        .find("-----END CERTIFICATE")
+        .expect("the certificate should have an end marker");
     text[from..to].to_owned()
 }

@@ -37,7 +37,13 @@ fn operator_commands_report_accurately_and_escape_output() {
         (&true.into(), &true.into())
     );
     let engaged = admin(&[
-        "kill", "engage", "org/acme", "--reason", HOSTILE, "--incident", "INC-7",
+        "kill",
+        "engage",
+        "org/acme",
+        "--reason",
+        HOSTILE,
+        "--incident",
+        "INC-7",
     ]);
     assert_eq!(engaged["scope_not_found"], false, "{engaged}");
     // JSON output preserves the reason exactly.
@@ -74,7 +80,11 @@ fn operator_commands_report_accurately_and_escape_output() {
     ] {
         for form in ["table", "json"] {
             let printed = cluster.cli("admin", &[args, &["--output", form]].concat());
-            assert!(printed.status.success(), "{args:?}: {}", combined_output(&printed));
+            assert!(
+                printed.status.success(),
+                "{args:?}: {}",
+                combined_output(&printed)
+            );
             let text = combined_output(&printed);
             let bad = |c: char| {
                 c != '\n' && c.is_control()
@@ -182,7 +192,11 @@ fn operator_commands_report_accurately_and_escape_output() {
     let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &reason].concat());
     assert!(removed.status.success(), "{}", combined_output(&removed));
     let last_but_one = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
-    assert!(combined_output(&last_but_one).contains("one voter would be left"), "{}", combined_output(&last_but_one));
+    assert!(
+        combined_output(&last_but_one).contains("one voter would be left"),
+        "{}",
+        combined_output(&last_but_one)
+    );
     cluster.start(2);
     let config = cluster.config(2);
     let joined = cluster.cli(
@@ -221,17 +235,16 @@ fn verify_without_trust_anchor_exits_with_status_5() {
     };
     let (code, text) = verify(&[]);
     assert_eq!(code, 5, "{text}");
-    assert!(
-        text.contains("the export is not authenticated"),
-        "{text}"
-    );
+    assert!(text.contains("the export is not authenticated"), "{text}");
     let (code, text) = verify(&["--self-signed-ok"]);
     assert_eq!(code, 0, "{text}");
     let (code, text) = verify(&["--checkpoint", checkpoint.to_str().unwrap()]);
     assert_eq!(code, 0, "{text}");
     assert!(text.contains("checkpoint covers entries 1 to "), "{text}");
     let keys = cluster.json("cluster_auditor", &["audit", "key", "list"]);
-    let key = keys[0]["public_key"].as_str().expect("the public key should be a string");
+    let key = keys[0]["public_key"]
+        .as_str()
+        .expect("the public key should be a string");
     let (code, text) = verify(&["--key", key, "--output", "json"]);
     let verified: serde_json::Value = serde_json::from_str(&text).expect("the output should be JSON");
     assert_eq!((code, &verified["verified"]), (0, &true.into()), "{text}");
@@ -318,7 +331,11 @@ fn client_rejects_tenant_certificate_as_server() {
     server.kill().unwrap();
     server.wait().unwrap();
     assert_eq!(refused.status.code(), Some(4), "{}", combined_output(&refused));
-    assert!(combined_output(&refused).contains("certificate"), "{}", combined_output(&refused));
+    assert!(
+        combined_output(&refused).contains("certificate"),
+        "{}",
+        combined_output(&refused)
+    );
 }
 
 #[test]
@@ -367,5 +384,9 @@ fn doctor_prints_only_problems() {
             .then_some(found)
     });
     // Each problem is followed by a line with its fix.
-    assert_eq!((code, output.lines().count()), (Some(1), 2 * expected.len()), "{output}");
+    assert_eq!(
+        (code, output.lines().count()),
+        (Some(1), 2 * expected.len()),
+        "{output}"
+    );
 }

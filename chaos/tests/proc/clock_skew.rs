@@ -67,7 +67,10 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
             request_id: request_id(),
             ..sp::PreExecRequest::default()
         };
-        agent.pre_exec(call).await.expect("the call should receive a verdict")
+        agent
+            .pre_exec(call)
+            .await
+            .expect("the call should receive a verdict")
     };
     let (allowed, pending) = (pre_exec(1, "search").await, pre_exec(2, "pay").await);
     let issued_at = Instant::now();
@@ -80,10 +83,16 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
         if verified.reason == "delegation:ticket_expired" && shown["status"] == "expired" {
             break;
         }
-        assert!(issued_at.elapsed() < Duration::from_secs(8), "{verified:?} {shown}");
+        assert!(
+            issued_at.elapsed() < Duration::from_secs(8),
+            "{verified:?} {shown}"
+        );
     }
     println!("a TTL of 2 s expired after {:?}", issued_at.elapsed());
-    assert!(issued_at.elapsed() > Duration::from_secs(1), "the TTL expired too early");
+    assert!(
+        issued_at.elapsed() > Duration::from_secs(1),
+        "the TTL expired too early"
+    );
 
     // If one node's clock is skewed, the status of another node reports it.
     let skewed = (leader + 1) % 3;
@@ -121,7 +130,13 @@ async fn status_lists_latch_after_session_is_deleted() {
             nonce: nonce(),
             ..sp::PreExecRequest::default()
         };
-        verdicts.push(agent.pre_exec(call).await.expect("the call should receive a verdict").verdict());
+        verdicts.push(
+            agent
+                .pre_exec(call)
+                .await
+                .expect("the call should receive a verdict")
+                .verdict(),
+        );
     }
     assert_eq!(verdicts.last(), Some(&sp::Verdict::Deny));
     agent.end_session(&session).await.expect("the session should end");

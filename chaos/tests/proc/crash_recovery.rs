@@ -254,5 +254,8 @@ fn interrupted_restore_blocks_startup_and_can_be_repeated() {
     cluster.leader();
     let chain = cluster.chain(0);
     let kinds = Vec::from_iter(chain.iter().map(|entry| entry["kind"].as_str().unwrap()));
-    assert_eq!(kinds, ["genesis", "key_registered", "halt_engaged", "guard_recorded"]);
+    assert_eq!(
+        kinds,
+        ["genesis", "key_registered", "halt_engaged", "guard_recorded"]
+    );
 }

@@ -42,7 +42,8 @@ impl<'p> Mounted<'p> {
 
     fn ballast(&self) {
         let file = std::fs::File::create(self.0.join("ballast")).expect("the file should be writable");
-        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES).expect("the ballast should fit on the disk");
+        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES)
+            .expect("the ballast should fit on the disk");
     }
 
     /// Takes all space that is free now, but not the space that the nodes release in response.
@@ -142,7 +143,9 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: i
         (cluster.metric(0, "haltgate_disk_free_bytes")? < 60e6).then_some(())
     });
     for node in 0..3 {
-        let reason = cluster.wait_for("the node to report a full disk", || storage_failure(cluster, node));
+        let reason = cluster.wait_for("the node to report a full disk", || {
+            storage_failure(cluster, node)
+        });
         println!("node {}, after {:?}: {reason}", node + 1, started.elapsed());
     }
     for number in 0..20 {
@@ -152,7 +155,11 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: i
             "cluster_operator",
             &["kill", "engage", &scope, "--reason", "full disks"],
         );
-        assert!(started.elapsed() < Duration::from_secs(2), "too slow: took {:?}", started.elapsed());
+        assert!(
+            started.elapsed() < Duration::from_secs(2),
+            "too slow: took {:?}",
+            started.elapsed()
+        );
     }
     // Another program takes all remaining space. Admin commands still succeed by using the reserve.
     fill_up();
@@ -176,7 +183,10 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: i
     let started = Instant::now();
     loop {
         let refused = registration_error(cluster).await;
-        if refused.as_ref().is_some_and(|message| message.contains("storage")) {
+        if refused
+            .as_ref()
+            .is_some_and(|message| message.contains("storage"))
+        {
             break;
         }
         assert!(started.elapsed() < Duration::from_secs(20), "{refused:?}");
@@ -203,7 +213,10 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: i
             (cluster.status(node, false)?["ready"] == true).then_some(())
         });
     }
-    println!("all nodes were ready {:?} after space was freed", freed_at.elapsed());
+    println!(
+        "all nodes were ready {:?} after space was freed",
+        freed_at.elapsed()
+    );
     let calls = load.stop().await;
     let last = calls
         .iter()

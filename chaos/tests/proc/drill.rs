@@ -30,7 +30,12 @@ async fn drills_pass_under_load_and_during_elections() {
     let rule = "[[rules]]\nid = \"no-wipe\"\neffect = \"deny\"\ntools = [\"wipe\"]";
     let guard = cluster.dir().join("default.toml");
     std::fs::write(&guard, rule).expect("the guard file should be writable");
-    let put = ["guard", "put", "default", guard.to_str().expect("the path should be a valid string")];
+    let put = [
+        "guard",
+        "put",
+        "default",
+        guard.to_str().expect("the path should be a valid string"),
+    ];
     cluster.json("admin", &put);
     let mut times = Vec::new();
     for round in 0..20 {
@@ -46,7 +51,9 @@ async fn drills_pass_under_load_and_during_elections() {
             &["kill", "drill", "--timeout", "20s"],
         );
         assert_eq!(drilled["passed"], true, "round {round}: {drilled}");
-        let nodes = drilled["nodes"].as_array().expect("the result should list the nodes");
+        let nodes = drilled["nodes"]
+            .as_array()
+            .expect("the result should list the nodes");
         assert_eq!(nodes.len(), 3, "{drilled}");
         let denied = nodes
             .iter()
@@ -74,7 +81,12 @@ async fn drills_pass_under_load_and_during_elections() {
         let session = scope
             .and_then(|scope| scope.strip_prefix("session/"))
             .expect("the halt should name the probe's session");
-        let from = usize::try_from(engaged["sequence"].as_u64().expect("the sequence number should be an integer")).expect("the index should fit in usize");
+        let from = usize::try_from(
+            engaged["sequence"]
+                .as_u64()
+                .expect("the sequence number should be an integer"),
+        )
+        .expect("the index should fit in usize");
         let late = checks::verdicts(&chain[from..], "ALLOW").filter(|entry| entry["session_id"] == session);
         assert_eq!(late.count(), 0, "{session}");
         drills += 1;

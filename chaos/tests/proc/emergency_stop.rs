@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chaos::cluster::{Cluster, haltgate};
 use chaos::grpc_ops::register;
-use client::{Call, ToolOutput, RunError, nonce, request_id};
+use client::{Call, RunError, ToolOutput, nonce, request_id};
 use serde_json::json;
 use wire::proto::shackle::v1 as sp;
 
@@ -43,7 +43,9 @@ async fn emergency_stop_survives_restart_and_works_without_leader() {
     // Every node allows calls before the stop.
     for node in 0..3_usize {
         let number = u64::try_from(node).expect("the value should be a number") + 1;
-        let response = pre_exec(&cluster, node, number).await.expect("the call should receive a verdict");
+        let response = pre_exec(&cluster, node, number)
+            .await
+            .expect("the call should receive a verdict");
         assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
     let follower = (cluster.leader() + 1) % 3;
@@ -52,10 +54,14 @@ async fn emergency_stop_survives_restart_and_works_without_leader() {
         (&result["stopped"], &result["confirmed_by_node"]),
         (&json!(true), &json!(true))
     );
-    let refused = pre_exec(&cluster, follower, 10).await.expect_err("the stopped node should reject the call");
+    let refused = pre_exec(&cluster, follower, 10)
+        .await
+        .expect_err("the stopped node should reject the call");
     assert!(refused.message().contains("emergency stop"), "{refused:?}");
     let other = (follower + 1) % 3;
-    let response = pre_exec(&cluster, other, 11).await.expect("the call should receive a verdict");
+    let response = pre_exec(&cluster, other, 11)
+        .await
+        .expect("the call should receive a verdict");
     assert_eq!(
         response.verdict(),
         sp::Verdict::Allow,
@@ -71,7 +77,9 @@ async fn emergency_stop_survives_restart_and_works_without_leader() {
     );
     let result = emergency_stop(&cluster, follower, &["--lift"]);
     assert_eq!(result["stopped"], false);
-    let response = pre_exec(&cluster, follower, 13).await.expect("the call should receive a verdict");
+    let response = pre_exec(&cluster, follower, 13)
+        .await
+        .expect("the call should receive a verdict");
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
 
     // SIGUSR1 engages the stop, even without a quorum.

@@ -64,8 +64,14 @@ async fn repeated_leader_kills_lose_no_verdicts() {
     // Followers normally detect the leader's exit immediately. Otherwise, the election timeout
     // applies.
     let median = outages[outages.len() / 2];
-    assert!(median <= MIN_ELECTION_TIMEOUT / 2, "the median outage is too long: {outages:?}");
-    assert!(outages[outages.len() - 1] <= 2 * MIN_ELECTION_TIMEOUT, "an outage is too long: {outages:?}");
+    assert!(
+        median <= MIN_ELECTION_TIMEOUT / 2,
+        "the median outage is too long: {outages:?}"
+    );
+    assert!(
+        outages[outages.len() - 1] <= 2 * MIN_ELECTION_TIMEOUT,
+        "an outage is too long: {outages:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,7 +92,10 @@ async fn leadership_transfer_fails_no_calls() {
             .pool_on(leader, "admin")
             .call(&request, MIN_ELECTION_TIMEOUT * 5)
             .await;
-        let (moved, next) = (moved.expect("the leadership transfer should succeed"), cluster.leader());
+        let (moved, next) = (
+            moved.expect("the leadership transfer should succeed"),
+            cluster.leader(),
+        );
         assert_ne!(next, leader);
         let again = admin::ClusterTransferLeaderRequest {
             to_raft_id: moved.leader_id,
@@ -96,12 +105,19 @@ async fn leadership_transfer_fails_no_calls() {
             .pool_on(next, "admin")
             .call(&again, MIN_ELECTION_TIMEOUT * 5)
             .await;
-        assert_eq!(stayed.expect("a transfer to the current leader should succeed"), moved, "the leader should not change");
+        assert_eq!(
+            stayed.expect("a transfer to the current leader should succeed"),
+            moved,
+            "the leader should not change"
+        );
     }
     wait_for_verdicts(&cluster);
     let ended = Instant::now();
     let calls = load.stop().await;
-    let mut outages: Vec<Duration> = transfers.iter().map(|moved| outage(&calls, *moved, ended)).collect();
+    let mut outages: Vec<Duration> = transfers
+        .iter()
+        .map(|moved| outage(&calls, *moved, ended))
+        .collect();
     outages.sort();
     println!(
         "outage during a leadership transfer: median {:?}, all {outages:?}",
@@ -110,7 +126,10 @@ async fn leadership_transfer_fails_no_calls() {
     assert_invariants(&cluster, &calls);
     assert_eq!(calls.iter().map(|call| call.failed.len()).sum::<usize>(), 0);
     // On an idle machine, the outage is a tenth of this limit.
-    assert!(outages[2] < MIN_ELECTION_TIMEOUT / 2, "the median outage is too long: {outages:?}");
+    assert!(
+        outages[2] < MIN_ELECTION_TIMEOUT / 2,
+        "the median outage is too long: {outages:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -149,7 +168,12 @@ fn leadership_moves_to_only_node_with_signing_key() {
         .min_by_key(|node| cluster.status(*node, false).unwrap()["raft_id"].as_u64())
         .unwrap();
     if cluster.leader() == signer {
-        assert!(cluster.cli_on(signer, "admin", &["transfer-leader"]).status.success());
+        assert!(
+            cluster
+                .cli_on(signer, "admin", &["transfer-leader"])
+                .status
+                .success()
+        );
     }
     for key in cluster
         .json("admin", &["audit", "key", "list"])
@@ -166,7 +190,9 @@ fn leadership_moves_to_only_node_with_signing_key() {
             );
         }
     }
-    cluster.wait_for("the node with a signing key to become leader", || (cluster.leader() == signer).then_some(()));
+    cluster.wait_for("the node with a signing key to become leader", || {
+        (cluster.leader() == signer).then_some(())
+    });
 }
 
 /// The transfer must select the live follower, regardless of which one is dead, without waiting for
@@ -193,7 +219,9 @@ async fn leadership_transfer_skips_dead_voter() {
             cluster.terminate(leader);
             cluster.start(leader);
         }
-        cluster.wait_for("the live follower to become leader", || cluster.find_leader(&[living]));
+        cluster.wait_for("the live follower to become leader", || {
+            cluster.find_leader(&[living])
+        });
         wait_for_verdicts(&cluster);
         cluster.start(dead);
         cluster.wait_for("the restarted node to become ready", || {
@@ -202,7 +230,10 @@ async fn leadership_transfer_skips_dead_voter() {
     }
     let ended = Instant::now();
     let calls = load.stop().await;
-    let outages: Vec<Duration> = transfers.iter().map(|moved| outage(&calls, *moved, ended)).collect();
+    let outages: Vec<Duration> = transfers
+        .iter()
+        .map(|moved| outage(&calls, *moved, ended))
+        .collect();
     println!("outage during a transfer with a dead voter: {outages:?}");
     assert_invariants(&cluster, &calls);
     assert!(
@@ -232,7 +263,9 @@ fn outage(calls: &[CallRecord], kill: Instant, ended: Instant) -> Duration {
 fn wait_for_verdicts(cluster: &Cluster) {
     let head = || cluster.status(0, false)?["head_sequence"].as_u64();
     let before = cluster.wait_for("the head sequence number", head);
-    cluster.wait_for("the load to produce verdicts", || (head()? > before + 300).then_some(()));
+    cluster.wait_for("the load to produce verdicts", || {
+        (head()? > before + 300).then_some(())
+    });
 }
 
 fn assert_invariants(cluster: &Cluster, calls: &[CallRecord]) {

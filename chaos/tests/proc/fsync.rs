@@ -47,13 +47,12 @@ impl Strace {
         let wal = files
             .filter(|file| file.extension().is_some_and(|extension| extension == "log"))
             .max();
-        let wal = wal.expect("RocksDB should have a write-ahead log").display().to_string();
+        let wal = wal
+            .expect("RocksDB should have a write-ahead log")
+            .display()
+            .to_string();
         let delay = format!("inject=write:delay_enter={}", by.as_micros());
-        Self::attach(
-            cluster,
-            node,
-            &["-e", "trace=write", "-P", &wal, "-e", &delay],
-        )
+        Self::attach(cluster, node, &["-e", "trace=write", "-P", &wal, "-e", &delay])
     }
 
     fn attach(cluster: &Cluster, node: usize, inject: &[&str]) -> Self {
@@ -123,7 +122,10 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
             ..search(&session, number)
         };
         let started = Instant::now();
-        client.pre_exec(request).await.expect("the call should receive a verdict");
+        client
+            .pre_exec(request)
+            .await
+            .expect("the call should receive a verdict");
         started.elapsed()
     };
 
@@ -152,7 +154,10 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
             overlapping = overlapping.min(timed_call(number).await);
         }
         println!("verdict latency with slow syncs on all nodes: {overlapping:?}");
-        assert!(overlapping < DELAY * 2, "the syncs did not overlap: a verdict took {overlapping:?}");
+        assert!(
+            overlapping < DELAY * 2,
+            "the syncs did not overlap: a verdict took {overlapping:?}"
+        );
     }
     // Without the delay, verdicts are fast again, which confirms that the syncs were the cause.
     let mut quick = Duration::MAX;
@@ -193,15 +198,21 @@ async fn verdict_survives_crash_of_all_nodes_before_state_write() {
         .pre_exec(call.clone())
         .await
         .expect("the verdict should arrive before the state is written");
-    let unwritten = cluster.status(leader, false).expect("the node should return its status");
+    let unwritten = cluster
+        .status(leader, false)
+        .expect("the node should return its status");
     assert_eq!(unwritten.get("head_sequence"), before.get("head_sequence"));
     // Kill the tracers too. A traced process cannot be reaped while its tracer is delaying it.
     (0..3).for_each(|node| signal(cluster.pid(node), "KILL"));
-    tracers.into_iter()
+    tracers
+        .into_iter()
         .for_each(|mut strace| strace.child.kill().expect("strace should exit"));
     (0..3).for_each(|node| cluster.kill(node));
     start_all(&mut cluster);
-    let again = agent.pre_exec(call).await.expect("the retry should return the same verdict");
+    let again = agent
+        .pre_exec(call)
+        .await
+        .expect("the retry should return the same verdict");
     assert!(
         again.replayed && again.verdict() == sp::Verdict::Allow,
         "{again:?}"
@@ -226,14 +237,23 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
             estimated_cost_nanos: Some(1_000),
             ..search(&session, number)
         };
-        let verdict = agent.pre_exec(call).await.expect("the call should receive a verdict");
+        let verdict = agent
+            .pre_exec(call)
+            .await
+            .expect("the call should receive a verdict");
         assert_eq!(verdict.verdict(), sp::Verdict::Allow, "{verdict:?}");
         let heartbeat = sp::Heartbeat {
             session_id: session.clone(),
             last_call_number: number,
             local_budget_remaining: verdict.budget_remaining_usd,
         };
-        agreed += u32::from(!agent.heartbeat(&heartbeat).await.expect("the request should succeed").drift_detected);
+        agreed += u32::from(
+            !agent
+                .heartbeat(&heartbeat)
+                .await
+                .expect("the request should succeed")
+                .drift_detected,
+        );
     }
     // A heartbeat waits only briefly for the state write, which is sometimes too short on a busy
     // machine. Without that wait, every heartbeat would report drift.

@@ -79,7 +79,12 @@ async fn guard_tree_shares_root_budget_and_halt() {
     let call = |index: usize, node: usize, number: u64| {
         let client = cluster.client_on(node, "agent").timeout(Duration::from_secs(10));
         let request = one_cent_call(&sessions[index], number);
-        async move { client.pre_exec(request).await.expect("the call should receive a verdict") }
+        async move {
+            client
+                .pre_exec(request)
+                .await
+                .expect("the call should receive a verdict")
+        }
     };
     for (index, name) in names.iter().enumerate() {
         let response = call(index, index % 3, 1_000).await;

@@ -138,7 +138,8 @@ async fn engage_retries_rejected_handshakes_but_list_does_not() {
             let mut to = TcpStream::connect(node).await.unwrap();
             tokio::io::copy_bidirectional(&mut from, &mut to).await
         });
-        let output = cluster.cli_with_endpoints("operator", &endpoints, &[command, &["--timeout", "3s"]].concat());
+        let output =
+            cluster.cli_with_endpoints("operator", &endpoints, &[command, &["--timeout", "3s"]].concat());
         proxy_task.abort();
         let text = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.success(), gets_through, "{text}");
@@ -264,9 +265,14 @@ async fn cli_escapes_untrusted_text() {
         ("auditor", &["audit", "tail", "--no-follow", "--from", "1"]),
     ];
     for (caller, query) in queries {
-        shown += assert_output_is_escaped(&cluster, caller, query).matches("evil").count();
+        shown += assert_output_is_escaped(&cluster, caller, query)
+            .matches("evil")
+            .count();
     }
-    assert!(shown >= 10, "the escaped text should still be readable, but it appeared only {shown} times");
+    assert!(
+        shown >= 10,
+        "the escaped text should still be readable, but it appeared only {shown} times"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -334,7 +340,10 @@ async fn non_member_node_certificate_is_rejected() {
                 urgent: true,
                 traceparent: String::new(),
             };
-            let status = client.forward(request).await.expect_err("a non-member's command should be rejected");
+            let status = client
+                .forward(request)
+                .await
+                .expect_err("a non-member's command should be rejected");
             assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
         }
         assert_raft_messages_rejected(&mut client, &hello).await;
@@ -434,7 +443,10 @@ async fn follower_does_not_relay_forwarded_command() {
         sender.to_raft_id = raft_id(leader);
     }
     let mut client = PeerClient::new(channel(&cluster.peer(leader), &certificate));
-    let status = client.forward(as_another).await.expect_err("a false sender should be rejected");
+    let status = client
+        .forward(as_another)
+        .await
+        .expect_err("a false sender should be rejected");
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     // The audit entry records the node that authenticated the command.
     cluster.json_on(
@@ -447,7 +459,11 @@ async fn follower_does_not_relay_forwarded_command() {
         .iter()
         .find(|entry| entry["kind"] == "halt_engaged")
         .unwrap();
-    assert_eq!(engaged["authenticated_by_node"], (member + 1).to_string(), "{engaged}");
+    assert_eq!(
+        engaged["authenticated_by_node"],
+        (member + 1).to_string(),
+        "{engaged}"
+    );
 
     let mut client = PeerClient::new(channel(&cluster.peer(follower), &certificate));
     let response = client.forward(request).await.unwrap().into_inner();

@@ -59,7 +59,9 @@ async fn halt_survives_failover_restart_and_wipe() {
     let wiped = (cluster.leader() + 1) % 3;
     cluster.wipe(wiped);
     cluster.start(wiped);
-    cluster.wait_for("the wiped node to become a voter", || check_voter(&cluster, wiped));
+    cluster.wait_for("the wiped node to become a voter", || {
+        check_voter(&cluster, wiped)
+    });
     assert_still_halted(&cluster).await;
 
     // Wait for more denials, to confirm that the load is still running.
@@ -153,7 +155,12 @@ async fn resumed_node_delivers_no_stale_allow() {
         let stop = Arc::new(AtomicBool::new(false));
         let spawn_agent = |session: &String| {
             let client = cluster.client_on(hung, "agent");
-            tokio::spawn(call_until_stopped(client, session.clone(), round * 10_000, Arc::clone(&stop)))
+            tokio::spawn(call_until_stopped(
+                client,
+                session.clone(),
+                round * 10_000,
+                Arc::clone(&stop),
+            ))
         };
         let agents: Vec<_> = sessions.iter().map(spawn_agent).collect();
         // Suspend the node at a different stage of the calls in each round.
@@ -178,12 +185,20 @@ async fn resumed_node_delivers_no_stale_allow() {
             &["kill", "release", "org/acme", "--justification", "next round"],
         );
     }
-    assert!(interrupted >= ROUNDS, "too few calls were in flight: {interrupted}");
+    assert!(
+        interrupted >= ROUNDS,
+        "too few calls were in flight: {interrupted}"
+    );
 }
 
 /// Makes calls until `stop` is set. Returns the time at which each call returned, and whether it
 /// was allowed.
-async fn call_until_stopped(client: Client, session: String, after: u64, stop: Arc<AtomicBool>) -> Vec<(Instant, bool)> {
+async fn call_until_stopped(
+    client: Client,
+    session: String,
+    after: u64,
+    stop: Arc<AtomicBool>,
+) -> Vec<(Instant, bool)> {
     let mut responses = Vec::new();
     for number in after + 1.. {
         if stop.load(Ordering::Relaxed) {
@@ -219,7 +234,10 @@ async fn one_call(cluster: &Cluster, node: usize) -> sp::PreExecResponse {
         .expect("the session should be registered")
         .session_id;
     let request = search(&session, 1);
-    client.pre_exec(request).await.expect("the call should receive a verdict")
+    client
+        .pre_exec(request)
+        .await
+        .expect("the call should receive a verdict")
 }
 
 fn check_voter(cluster: &Cluster, node: usize) -> Option<()> {

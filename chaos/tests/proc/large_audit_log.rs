@@ -12,7 +12,8 @@ use machine::row::{Row, bytes};
 use rocksdb::{IteratorMode, WriteBatch};
 
 use crate::mass_expiry::{
-    MANUAL_SNAPSHOTS, session_with_one_call, database, copy_database_to_others, measure_snapshots_and_rejoin, start_all,
+    MANUAL_SNAPSHOTS, copy_database_to_others, database, measure_snapshots_and_rejoin, session_with_one_call,
+    start_all,
 };
 
 /// The key of the chain row, and the key prefix of seals (see `crates/store/src/keys.rs`).
@@ -26,7 +27,9 @@ const RECENT_SEALS: u64 = 64;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement that takes ten minutes and about 10 GB; set ENTRIES to change its size"]
 async fn measure_ten_million_audit_entries() {
-    let entries = std::env::var("ENTRIES").map_or(10_000_000, |entries| entries.parse().expect("the value should be a number"));
+    let entries = std::env::var("ENTRIES").map_or(10_000_000, |entries| {
+        entries.parse().expect("the value should be a number")
+    });
     let mut cluster = Cluster::form(3, MANUAL_SNAPSHOTS);
     cluster.fund("org/acme", "1000.00");
     session_with_one_call(&cluster).await;
@@ -48,31 +51,44 @@ async fn measure_ten_million_audit_entries() {
 /// The entries are linked and signed as the node would do it. All except the last `recent` seals
 /// are written to the archive.
 pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
-    let seed = std::fs::read_to_string(cluster.dir().join("data-1/audit.key")).expect("the signing key should be readable");
-    let signer = Signer::from_seed(Digest::from_hex(seed.trim()).expect("the signing key should be hexadecimal").as_bytes());
+    let seed = std::fs::read_to_string(cluster.dir().join("data-1/audit.key"))
+        .expect("the signing key should be readable");
+    let signer = Signer::from_seed(
+        Digest::from_hex(seed.trim())
+            .expect("the signing key should be hexadecimal")
+            .as_bytes(),
+    );
     let (state, archive) = (database(cluster, "state-1"), database(cluster, "archive"));
     let mut verdict = None;
     for name in ["audit", "rows"] {
-        let [from, to] = [&state, &archive].map(|db| db.cf_handle(name).expect("the column family should exist"));
+        let [from, to] =
+            [&state, &archive].map(|db| db.cf_handle(name).expect("the column family should exist"));
         let records = state
             .iterator_cf(from, IteratorMode::Start)
             .map(|record| record.expect("the record should be readable"));
         for (key, value) in records.filter(|(key, _)| name == "audit" || key.starts_with(&[SEAL])) {
             let entry = minicbor::decode::<Entry>(&value).ok();
             verdict = verdict.or(entry.filter(|entry| entry.kind == Kind::Verdict));
-            archive.put_cf(to, &key, value).expect("the record should be archived");
+            archive
+                .put_cf(to, &key, value)
+                .expect("the record should be archived");
             state.delete_cf(from, key).expect("the record should be deleted");
         }
     }
     let rows = state.cf_handle("rows").expect("the column family should exist");
-    let chain = state.get_cf(rows, CHAIN).ok().flatten().expect("the chain row should exist");
+    let chain = state
+        .get_cf(rows, CHAIN)
+        .ok()
+        .flatten()
+        .expect("the chain row should exist");
     let (Ok(Row::Chain(mut chain)), Some(verdict)) = (minicbor::decode(&chain), verdict) else {
         unreachable!("a cluster that has decided a call has a chain row and a verdict entry")
     };
     assert_eq!(chain.sealed_to, chain.head.sequence);
     for remaining in (0..seals).rev() {
         let db = if remaining < recent { &state } else { &archive };
-        let [entries, rows] = ["audit", "rows"].map(|name| db.cf_handle(name).expect("the column family should exist"));
+        let [entries, rows] =
+            ["audit", "rows"].map(|name| db.cf_handle(name).expect("the column family should exist"));
         let (mut batch, mut appended) = (WriteBatch::default(), Vec::new());
         for _ in 0..ENTRIES_PER_SEAL {
             let linked = audit::link(&chain.head, verdict.clone());

@@ -73,10 +73,16 @@ async fn large_calls_and_guards_do_not_block_cluster() {
     let started = Instant::now();
     let response = normal_call(&client, &normal_session, 1).await;
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
-    assert!(started.elapsed() < Duration::from_secs(2), "too slow: took {:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(2),
+        "too slow: took {:?}",
+        started.elapsed()
+    );
     cluster.wait_converged();
     for node in 0..3 {
-        let status = cluster.status(node, false).expect("the node should return its status");
+        let status = cluster
+            .status(node, false)
+            .expect("the node should return its status");
         assert_eq!(status["ready"], true, "{status}");
     }
     // The guard is replicated, but is rejected when it is applied, because every call would have to
@@ -102,7 +108,11 @@ fn large_opaque_call(session: &str) -> sp::PreExecRequest {
         session_id: session.to_owned(),
         call_number: 1,
         tool_name: "pay".to_owned(),
-        params_json: format!("{{\"context\":\"opaque\",\"pad\":\"{}\"}}", "x".repeat(PADDING_BYTES)).into_bytes(),
+        params_json: format!(
+            "{{\"context\":\"opaque\",\"pad\":\"{}\"}}",
+            "x".repeat(PADDING_BYTES)
+        )
+        .into_bytes(),
         estimated_cost_nanos: Some(1),
         nonce: nonce(),
         request_id: request_id(),
@@ -115,5 +125,8 @@ async fn normal_call(client: &Client, session: &str, number: u64) -> sp::PreExec
         request_id: request_id(),
         ..search(session, number)
     };
-    client.pre_exec(request).await.expect("the call should receive a verdict")
+    client
+        .pre_exec(request)
+        .await
+        .expect("the call should receive a verdict")
 }

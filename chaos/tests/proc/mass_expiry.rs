@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_ops::{register, search};
-use chaos::load::{ResponseRecord, Load, LoadConfig, percentiles};
+use chaos::load::{Load, LoadConfig, ResponseRecord, percentiles};
 use client::request_id;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteOptions};
 use wire::proto::haltgate::admin::v1 as admin;
@@ -56,7 +56,10 @@ async fn run_mass_expiry(sessions: u64) {
         cluster.start(node);
     }
     let leader = cluster.leader();
-    let term = cluster.status(leader, false).expect("the node should return its status")["term"].clone();
+    let term = cluster
+        .status(leader, false)
+        .expect("the node should return its status")["term"]
+        .clone();
     let stopped = (leader + 1) % 3;
     cluster.wait_for("the follower to become ready", || is_ready(&cluster, stopped));
     signal(cluster.pid(stopped), "STOP");
@@ -81,8 +84,14 @@ async fn run_mass_expiry(sessions: u64) {
     // Timers must still be expiring. Otherwise, the test did not exercise anything.
     let entries = entries_in_a_second(&cluster, leader);
     println!("{entries} timer entries per second");
-    assert!(entries > 0, "all timers had expired before the follower caught up");
-    assert!(catch_up_time < Duration::from_secs(3), "catching up took {catch_up_time:?}");
+    assert!(
+        entries > 0,
+        "all timers had expired before the follower caught up"
+    );
+    assert!(
+        catch_up_time < Duration::from_secs(3),
+        "catching up took {catch_up_time:?}"
+    );
     for node in 0..3 {
         let status = cluster.wait_for("the node's status", || cluster.status(node, false));
         assert_eq!(status["term"], term, "the leader changed: {status}");
@@ -141,14 +150,20 @@ pub async fn measure_snapshots_and_rejoin(cluster: &mut Cluster) {
             request_id: request_id(),
         };
         let (started, admin) = (Instant::now(), cluster.pool_on(node, "admin"));
-        admin.call(&request, MEASUREMENT_TIMEOUT).await.expect("the snapshot should be built");
+        admin
+            .call(&request, MEASUREMENT_TIMEOUT)
+            .await
+            .expect("the snapshot should be built");
         println!("node {}: a snapshot in {:?}", node + 1, started.elapsed());
     }
     let calls = load.stop().await;
     let responses = calls.iter().flat_map(|call| &call.responses);
-    let (before, during): (Vec<&ResponseRecord>, Vec<&ResponseRecord>) = responses.partition(|response| response.invoked < started);
+    let (before, during): (Vec<&ResponseRecord>, Vec<&ResponseRecord>) =
+        responses.partition(|response| response.invoked < started);
     for (when, responses) in [("before the snapshots", before), ("during the snapshots", during)] {
-        let waits = responses.iter().map(|response| response.returned - response.invoked);
+        let waits = responses
+            .iter()
+            .map(|response| response.returned - response.invoked);
         println!(
             "{} verdicts {when}: p50, p99, longest {:?}",
             responses.len(),
@@ -186,7 +201,11 @@ pub fn start_all(cluster: &mut Cluster) -> Duration {
 fn wait_until_ready(cluster: &Cluster, node: usize) {
     let started = Instant::now();
     while is_ready(cluster, node).is_none() {
-        assert!(started.elapsed() < MEASUREMENT_TIMEOUT, "{}", cluster.log_tail(node));
+        assert!(
+            started.elapsed() < MEASUREMENT_TIMEOUT,
+            "{}",
+            cluster.log_tail(node)
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -217,7 +236,10 @@ pub async fn session_with_one_call(cluster: &Cluster) -> String {
         request_id: request_id(),
         ..search(&session, 1)
     };
-    agent.pre_exec(call).await.expect("the call should receive a verdict");
+    agent
+        .pre_exec(call)
+        .await
+        .expect("the call should receive a verdict");
     session
 }
 
@@ -249,7 +271,8 @@ pub fn database(cluster: &Cluster, name: &str) -> DB {
     options.set_block_based_table_factory(&blocks);
     options.set_compression_type(DBCompressionType::Lz4);
     let families = FAMILIES.map(|family| (family, options.clone()));
-    DB::open_cf_with_opts(&options, cluster.dir().join("data-1").join(name), families).expect("the database should open")
+    DB::open_cf_with_opts(&options, cluster.dir().join("data-1").join(name), families)
+        .expect("the database should open")
 }
 
 /// Copies a database from the first node to the other two.
@@ -279,7 +302,9 @@ fn copy_session(db: &DB, session: &str, copies: &Copies) {
         .map(|row| row.expect("the row should be readable"))
         .filter_map(|(key, value)| Some((key.to_vec(), find(&key)?, value)))
         .collect();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system time should be after the Unix epoch");
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("the system time should be after the Unix epoch");
     let due = u64::try_from((now + copies.due_in).as_nanos())
         .expect("the expiry time should fit in u64")
         .to_be_bytes();

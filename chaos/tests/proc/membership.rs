@@ -55,7 +55,9 @@ async fn learner_becomes_voter_when_promoted() {
     use wire::proto::haltgate::admin::v1 as admin;
     let mut cluster = three_of_four();
     cluster.start(3);
-    let raft_id = cluster.wait_for("the node's status", || cluster.status(3, false)?["raft_id"].as_u64());
+    let raft_id = cluster.wait_for("the node's status", || {
+        cluster.status(3, false)?["raft_id"].as_u64()
+    });
     let add = admin::ClusterAddLearnerRequest {
         request_id: client::request_id(),
         member: Some(admin::Member {
@@ -104,7 +106,11 @@ async fn node_joins_and_leader_leaves_under_load() {
     let raft_id = cluster.status(leader, false).unwrap()["raft_id"]
         .as_u64()
         .unwrap();
-    let transferred = cluster.cli_on(leader, "cluster_operator", &["transfer-leader", "--output", "json"]);
+    let transferred = cluster.cli_on(
+        leader,
+        "cluster_operator",
+        &["transfer-leader", "--output", "json"],
+    );
     assert!(
         transferred.status.success(),
         "{}",
@@ -141,7 +147,11 @@ async fn leader_transfers_leadership_on_sigterm() {
         assert!(status.success(), "{status}");
         cluster.leader();
         // Waiting for the shutdown and an election timeout would take longer than this.
-        assert!(started.elapsed() < Duration::from_secs(8), "too slow: took {:?}", started.elapsed());
+        assert!(
+            started.elapsed() < Duration::from_secs(8),
+            "too slow: took {:?}",
+            started.elapsed()
+        );
         cluster.start(leader);
         cluster.wait_for("the restarted node to respond", || cluster.status(leader, false));
     }

@@ -214,7 +214,10 @@ async fn budget_alert_is_raised_once_across_failovers() {
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     for number in 1..=10 {
         let leader = cluster.leader();
-        let in_flight = tokio::spawn(send_concurrently([(agent(&cluster), call(&session, number, 8 * DIME))]));
+        let in_flight = tokio::spawn(send_concurrently([(
+            agent(&cluster),
+            call(&session, number, 8 * DIME),
+        )]));
         cluster.kill(leader);
         cluster.start(leader);
         settle(&agent(&cluster), &in_flight.await.unwrap().0[0], 0).await;
@@ -259,7 +262,8 @@ async fn allocations_are_spent_exactly_and_add_up() {
     cluster.fund("org/acme", "1.00");
     let (allowed, _) = call_all(2, QUARTER).await;
     assert_eq!((allowed.len(), call_all(3, 1).await.0.len()), (64, 0));
-    let return_allocation = |allocation| run_as_admin(&cluster, &format!("budget return org/acme/guard/g{allocation}"));
+    let return_allocation =
+        |allocation| run_as_admin(&cluster, &format!("budget return org/acme/guard/g{allocation}"));
     // Return three allocations while their calls are in flight, and overspend the last allocation.
     (0..3).for_each(|allocation| drop(return_allocation(allocation)));
     for call in &allowed {

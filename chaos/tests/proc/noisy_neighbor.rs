@@ -61,7 +61,8 @@ attack_tests! {
 }
 
 fn assert_attack_is_tolerated(name: &str, attack: Attack) {
-    let lower_priority = || rustix::process::setpriority_process(None, NICE).expect("the thread's priority should be lowered");
+    let lower_priority =
+        || rustix::process::setpriority_process(None, NICE).expect("the thread's priority should be lowered");
     let attacker = tokio::runtime::Builder::new_multi_thread()
         .on_thread_start(lower_priority)
         .enable_all()
@@ -71,7 +72,8 @@ fn assert_attack_is_tolerated(name: &str, attack: Attack) {
     let (victim, other) = (start_cluster(), start_cluster());
     // The warm-up round is not timed, but it must not have rejections either.
     let warm_up = measure(&legitimate, &attacker, &victim, &victim, attack);
-    let (mut attacked, mut baseline, mut memory_mib_by_round) = (Vec::new(), Vec::new(), vec![memory(&victim)]);
+    let (mut attacked, mut baseline, mut memory_mib_by_round) =
+        (Vec::new(), Vec::new(), vec![memory(&victim)]);
     for _ in 0..ROUNDS {
         attacked.push(measure(&legitimate, &attacker, &victim, &victim, attack));
         memory_mib_by_round.push(memory(&victim));
@@ -83,7 +85,9 @@ fn assert_attack_is_tolerated(name: &str, attack: Attack) {
         attacked.p99, baseline.p99, attacked.engage, baseline.engage, attacked.refused,
     );
     assert_eq!((warm_up.refused, attacked.refused), (0, 0));
-    assert!(attacked.p99 <= NEGLIGIBLE_LATENCY.max(baseline.p99 * 2) && attacked.engage <= Duration::from_secs(1));
+    assert!(
+        attacked.p99 <= NEGLIGIBLE_LATENCY.max(baseline.p99 * 2) && attacked.engage <= Duration::from_secs(1)
+    );
     assert!(memory_mib_by_round[ROUNDS] <= memory_mib_by_round[1] + GROWTH_MIB);
 }
 
@@ -142,7 +146,10 @@ fn measure(
         Measurement { p99, engage, refused }
     });
     let attacker_stopped = attacking.iter().any(tokio::task::JoinHandle::is_finished);
-    assert!(!attacker_stopped, "the attack stopped early, so the measurement is invalid");
+    assert!(
+        !attacker_stopped,
+        "the attack stopped early, so the measurement is invalid"
+    );
     attacking.iter().for_each(tokio::task::JoinHandle::abort);
     measured
 }

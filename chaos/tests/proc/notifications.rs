@@ -73,7 +73,11 @@ fn new_leader_resends_unrecorded_notification() {
         let requests = deliveries("approval.requested");
         requests.values().any(|count| *count > 1).then_some(requests)
     });
-    assert_eq!(redelivered.len(), 1, "both deliveries should have the same ID: {redelivered:?}");
+    assert_eq!(
+        redelivered.len(),
+        1,
+        "both deliveries should have the same ID: {redelivered:?}"
+    );
     let before = deliveries("halt.engaged").len();
     let stop = ["kill", "engage", "org/acme", "--reason", "runaway"];
     let stopped = cluster.cli_on(other, "admin", &stop);

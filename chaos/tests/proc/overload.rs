@@ -53,7 +53,10 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
     let slowest = observer.block_on(async {
         let session = register(&cluster, 0, "agent", "bot-1", None).await;
         let started = Instant::now();
-        let baseline = measure_latencies(&cluster, &session, 1, || started.elapsed() > Duration::from_secs(3)).await;
+        let baseline = measure_latencies(&cluster, &session, 1, || {
+            started.elapsed() > Duration::from_secs(3)
+        })
+        .await;
         let (flooded, full) = (Arc::clone(&cluster), Arc::clone(&is_full));
         let load = callers.spawn(async move { under_load(&flooded, &full).await });
         while !is_full.load(Ordering::Relaxed) && !load.is_finished() {
@@ -68,7 +71,11 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
             ("verdicts during the overload", &overloaded.decided),
             ("rejections during the overload", &overloaded.refused),
         ] {
-            println!("  {} {label}: {:?}", waits.len(), percentiles(waits.iter().copied()));
+            println!(
+                "  {} {label}: {:?}",
+                waits.len(),
+                percentiles(waits.iter().copied())
+            );
         }
         // A rejection must be fast, so that the client can try another node or give up.
         let [median, ..] = percentiles(overloaded.refused);
@@ -117,7 +124,8 @@ async fn on_slow_disks(rate: u32, limits: &str) -> f64 {
     cluster.fund("org/acme", "1000.00");
     cluster.fund("org/globex", "1000.00");
     let leader = cluster.leader();
-    let _slow = [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, Duration::from_millis(120)));
+    let _slow =
+        [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, Duration::from_millis(120)));
     let others = async {
         loop {
             call_as_other_organization(&cluster, leader).await;
@@ -180,7 +188,12 @@ struct Latencies {
 
 /// Calls each node in turn, with call numbers from `first`. It does not retry, because retries
 /// would hide the rejections.
-async fn measure_latencies(cluster: &Cluster, session: &str, first: u64, is_over: impl Fn() -> bool) -> Latencies {
+async fn measure_latencies(
+    cluster: &Cluster,
+    session: &str,
+    first: u64,
+    is_over: impl Fn() -> bool,
+) -> Latencies {
     let nodes = [0, 1, 2].map(|node| ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel()));
     let mut latencies = Latencies::default();
     for (number, client) in (first..).zip(nodes.iter().cycle()) {
@@ -252,7 +265,12 @@ async fn under_load(cluster: &Cluster, is_full: &AtomicBool) -> Duration {
     is_full.store(true, Ordering::Relaxed);
     // Run the operator on a separate thread, so that this test's 3,000 tasks do not affect its
     // latency.
-    let slowest = std::thread::scope(|scope| scope.spawn(|| engage_halts(cluster)).join().expect("the operator thread should not panic"));
+    let slowest = std::thread::scope(|scope| {
+        scope
+            .spawn(|| engage_halts(cluster))
+            .join()
+            .expect("the operator thread should not panic")
+    });
     is_full.store(false, Ordering::Relaxed);
     stop.store(true, Ordering::Relaxed);
     for caller in callers {
@@ -293,7 +311,11 @@ async fn call_as_other_organization(cluster: &Cluster, node: usize) -> Duration 
         agent: "bot-1".to_owned(),
         ..Registration::default()
     };
-    let session = agent.register(&registration).await.expect("the session should be registered").session_id;
+    let session = agent
+        .register(&registration)
+        .await
+        .expect("the session should be registered")
+        .session_id;
     let mut slowest = Duration::ZERO;
     for number in 1..=5 {
         let request = search(&session, number);

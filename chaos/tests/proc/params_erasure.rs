@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::put_guard;
-use client::{Call, ToolOutput, RunError, Registration, request_id};
+use client::{Call, Registration, RunError, ToolOutput, request_id};
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
@@ -54,7 +54,9 @@ async fn snapshot(cluster: &Cluster, node: usize) {
         request_id: request_id(),
     };
     let pool = cluster.pool_on(node, "admin");
-    pool.call(&request, WAIT_TIMEOUT).await.expect("the snapshot should be built");
+    pool.call(&request, WAIT_TIMEOUT)
+        .await
+        .expect("the snapshot should be built");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,7 +75,10 @@ async fn pending_params_are_erased_after_decision() {
     for (round, action) in ["approve", "reject", "modify"].into_iter().enumerate() {
         let (original, successor) = (unique_marker(), unique_marker());
         let agent = cluster.client_on(round, "agent").timeout(WAIT_TIMEOUT);
-        let guarded = agent.guarded(&registration()).await.expect("the session should be registered");
+        let guarded = agent
+            .guarded(&registration())
+            .await
+            .expect("the session should be registered");
         let call = Call::new(&tool, json!({ "iban": original })).wait_for_approval(WAIT_TIMEOUT);
         let running = tokio::spawn(async move {
             let ran = |params: Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
@@ -103,8 +108,14 @@ async fn pending_params_are_erased_after_decision() {
         cluster.json_on(round, "approver", &decide);
         let ran = running.await.expect("the agent task should not panic");
         match action {
-            "approve" => assert_eq!(ran.expect("the approved call should run"), json!({ "iban": original })),
-            "modify" => assert_eq!(ran.expect("the modified call should run"), json!({ "iban": successor })),
+            "approve" => assert_eq!(
+                ran.expect("the approved call should run"),
+                json!({ "iban": original })
+            ),
+            "modify" => assert_eq!(
+                ran.expect("the modified call should run"),
+                json!({ "iban": successor })
+            ),
             _ => assert!(matches!(&ran, Err(RunError::Denied { .. })), "{ran:?}"),
         }
         cluster.start(offline);
@@ -122,7 +133,11 @@ async fn pending_params_are_erased_after_decision() {
             cluster.kill(node);
         }
         for marker in [&original, &successor] {
-            assert_eq!(files_with(&cluster, marker), Vec::<String>::new(), "after {action}");
+            assert_eq!(
+                files_with(&cluster, marker),
+                Vec::<String>::new(),
+                "after {action}"
+            );
         }
         let with_tool = files_with(&cluster, &tool);
         for node in 1..=3 {

@@ -25,7 +25,11 @@ async fn calls_never_use_replaced_policy_rules() {
         ..Registration::default()
     };
     let first = cluster.client_on(0, "agent");
-    let session = first.register(&registration).await.expect("the session should be registered").session_id;
+    let session = first
+        .register(&registration)
+        .await
+        .expect("the session should be registered")
+        .session_id;
     let agents: Vec<_> = (0..3)
         .map(|node| cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT))
         .collect();
@@ -41,7 +45,10 @@ async fn calls_never_use_replaced_policy_rules() {
             justification: "test".to_owned(),
             signature: Vec::new(),
         };
-        operators[put_node].call(&put, WAIT_TIMEOUT).await.expect("the guard should be stored");
+        operators[put_node]
+            .call(&put, WAIT_TIMEOUT)
+            .await
+            .expect("the guard should be stored");
         for (offset, number) in [(1, round * 2 - 1), (2, round * 2)] {
             let call = sp::PreExecRequest {
                 session_id: session.clone(),
@@ -52,7 +59,10 @@ async fn calls_never_use_replaced_policy_rules() {
                 ..sp::PreExecRequest::default()
             };
             let call_node = (put_node + offset) % 3;
-            let response = agents[call_node].pre_exec(call).await.expect("the call should receive a verdict");
+            let response = agents[call_node]
+                .pre_exec(call)
+                .await
+                .expect("the call should receive a verdict");
             assert_eq!(
                 response.reason,
                 format!("policy:round-{round}"),

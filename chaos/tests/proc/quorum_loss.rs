@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::search;
-use client::{Call, ToolOutput, RunError, Registration, UNAVAILABLE};
+use client::{Call, Registration, RunError, ToolOutput, UNAVAILABLE};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
@@ -48,7 +48,11 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
             assert_eq!(status.code(), Code::Unavailable, "{status:?}");
             let detail = client::error_detail(&status).expect("the status should have an error detail");
             assert_eq!(detail.code, "DAEMON_UNAVAILABLE");
-            assert!(started.elapsed() < Duration::from_secs(5), "too slow: took {:?}", started.elapsed());
+            assert!(
+                started.elapsed() < Duration::from_secs(5),
+                "too slow: took {:?}",
+                started.elapsed()
+            );
             quick = if started.elapsed() < Duration::from_millis(500) {
                 quick + 1
             } else {
@@ -88,7 +92,12 @@ async fn wait_for_end<T>(mut stream: tonic::Streaming<T>) -> (tonic::Status, Ins
     loop {
         match stream.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => return (tonic::Status::ok("the stream ended without an error"), Instant::now()),
+            Ok(None) => {
+                return (
+                    tonic::Status::ok("the stream ended without an error"),
+                    Instant::now(),
+                );
+            }
             Err(status) => return (status, Instant::now()),
         }
     }
@@ -124,7 +133,9 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
     let streams = [
         (
             "Audit.Stream",
-            tokio::spawn(wait_for_end(entries.expect("the stream should open").into_inner())),
+            tokio::spawn(wait_for_end(
+                entries.expect("the stream should open").into_inner(),
+            )),
         ),
         (
             "PreExecStream",
@@ -176,7 +187,9 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
         killed.elapsed()
     );
     assert!(
-        responses.iter().all(|(_, codes)| *codes == [Code::Unavailable; 2]),
+        responses
+            .iter()
+            .all(|(_, codes)| *codes == [Code::Unavailable; 2]),
         "{responses:?}"
     );
     assert!(slowest < Duration::from_secs(3), "{slowest:?}");

@@ -41,7 +41,11 @@ async fn flood(cluster: &Cluster, session: &str, numbers: RangeInclusive<u64>) {
         .expect("the stream should open")
         .into_inner();
     for _ in numbers {
-        let response = responses.message().await.expect("the stream should not fail").expect("the stream should not end");
+        let response = responses
+            .message()
+            .await
+            .expect("the stream should not fail")
+            .expect("the stream should not end");
         assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
 }
@@ -49,9 +53,13 @@ async fn flood(cluster: &Cluster, session: &str, numbers: RangeInclusive<u64>) {
 fn get(cluster: &Cluster, path: &str) -> String {
     let mut stream = TcpStream::connect(cluster.http(0)).expect("the connection should open");
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("the request should be sent");
+    stream
+        .write_all(request.as_bytes())
+        .expect("the request should be sent");
     let mut text = String::new();
-    stream.read_to_string(&mut text).expect("the request should succeed");
+    stream
+        .read_to_string(&mut text)
+        .expect("the request should succeed");
     text
 }
 
@@ -61,7 +69,10 @@ fn get(cluster: &Cluster, path: &str) -> String {
 async fn nonce_flood_does_not_evict_used_nonces() {
     let (cluster, session) = start_node().await;
     let (agent, first) = (cluster.client("agent").timeout(WAIT_TIMEOUT), call(&session, 1));
-    let response = agent.pre_exec(first.clone()).await.expect("the call should receive a verdict");
+    let response = agent
+        .pre_exec(first.clone())
+        .await
+        .expect("the call should receive a verdict");
     assert_eq!(response.verdict(), sp::Verdict::Allow);
     let mut mib = Vec::new();
     for part in 0..4 {
@@ -74,7 +85,10 @@ async fn nonce_flood_does_not_evict_used_nonces() {
         nonce: first.nonce,
         ..call(&session, 100_002)
     };
-    let response = agent.pre_exec(reused_nonce).await.expect("the call should receive a verdict");
+    let response = agent
+        .pre_exec(reused_nonce)
+        .await
+        .expect("the call should receive a verdict");
     assert_eq!(response.reason, "policy_violation:duplicate_nonce");
 }
 
@@ -112,7 +126,10 @@ async fn stalled_audit_or_metrics_reader_does_not_block_calls() {
         ..audit::AuditStreamRequest::default()
     };
     let auditor = cluster.pool_on(0, "cluster_auditor");
-    let _unread = auditor.subscribe(&everything, WAIT_TIMEOUT).await.expect("the stream should open");
+    let _unread = auditor
+        .subscribe(&everything, WAIT_TIMEOUT)
+        .await
+        .expect("the stream should open");
     let mut scraper = TcpStream::connect(cluster.http(0)).expect("the connection should open");
     let requests = b"GET /metrics HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
     scraper.write_all(&requests).expect("the requests should be sent");
@@ -144,16 +161,32 @@ async fn stalled_watcher_does_not_block_other_watchers() {
             reason: format!("{round:01000}"),
             ..admin::HaltsEngageRequest::default()
         };
-        admin.call(&halt, WAIT_TIMEOUT).await.expect("the halt should be engaged");
-        let received =
-            async { while updates.message().await.expect("the stream should not fail").expect("the stream should not end").note != halt.reason {} };
-        tokio::time::timeout(WAIT_TIMEOUT, received).await.expect("the active watcher should receive the halt");
+        admin
+            .call(&halt, WAIT_TIMEOUT)
+            .await
+            .expect("the halt should be engaged");
+        let received = async {
+            while updates
+                .message()
+                .await
+                .expect("the stream should not fail")
+                .expect("the stream should not end")
+                .note
+                != halt.reason
+            {}
+        };
+        tokio::time::timeout(WAIT_TIMEOUT, received)
+            .await
+            .expect("the active watcher should receive the halt");
         let release = admin::HaltsReleaseRequest {
             request_id: request_id(),
             scope: halt.scope,
             justification: "next".to_owned(),
             ..admin::HaltsReleaseRequest::default()
         };
-        admin.call(&release, WAIT_TIMEOUT).await.expect("the halt should be released");
+        admin
+            .call(&release, WAIT_TIMEOUT)
+            .await
+            .expect("the halt should be released");
     }
 }

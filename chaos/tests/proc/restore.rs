@@ -48,7 +48,10 @@ async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
         request_id: request_id(),
         ..search(&register(cluster, 0, "agent", "bot-1", None).await, 1)
     };
-    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).timeout(WAIT_TIMEOUT);
+    let agent = cluster
+        .client("agent")
+        .deadline(WAIT_TIMEOUT)
+        .timeout(WAIT_TIMEOUT);
     let response = agent.pre_exec(request.clone()).await.unwrap();
     (request, response)
 }
@@ -90,11 +93,17 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     let age = |node| cluster.metric(node, "haltgate_backup_age_seconds").unwrap();
     assert!((0..3).map(age).all(f64::is_nan));
     run_expecting(&cluster, "haltgate backup /backups/last", 0);
-    cluster.wait_for("the backup age metric", || (0..3).map(age).find(|age| *age >= 0.0));
-    assert!(run_expecting(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup"));
+    cluster.wait_for("the backup age metric", || {
+        (0..3).map(age).find(|age| *age >= 0.0)
+    });
+    assert!(
+        run_expecting(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup")
+    );
     let restore = "haltgate restore /backups/last --config /etc/haltgate/node.toml --justification why";
     assert!(run_expecting(&cluster, restore, 1).contains("stop every node"));
-    assert!(run_expecting(&cluster, &format!("{restore} --digest 00"), 1).contains("does not match --digest"));
+    assert!(
+        run_expecting(&cluster, &format!("{restore} --digest 00"), 1).contains("does not match --digest")
+    );
 
     // These changes happen after the backup.
     call(&cluster).await;
@@ -108,14 +117,21 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     let mut was_halted = false;
     follow(&mut cluster, "docs/runbooks/restore.md", |cluster, line| {
         if line.starts_with("haltgate budget show") {
-            assert_eq!(spent_and_held(cluster), [1_000_000_000, 0], "the open hold should be charged");
+            assert_eq!(
+                spent_and_held(cluster),
+                [1_000_000_000, 0],
+                "the open hold should be charged"
+            );
             let (_, denied) =
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(call(cluster)));
             assert_eq!(denied.reason, "run_halted:global");
             assert!(run_expecting(cluster, "haltgate identity list", 0).contains("cluster/admin/eve"));
             let release = ["kill", "release", "global", "--reason", "mine", "--timeout", "2s"];
             let revoked_admin = cluster.cli("eve", &release);
-            assert!(matches!(revoked_admin.status.code(), Some(1 | 4)), "{revoked_admin:?}");
+            assert!(
+                matches!(revoked_admin.status.code(), Some(1 | 4)),
+                "{revoked_admin:?}"
+            );
             was_halted = true;
         }
     });
@@ -123,7 +139,10 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
 
     // After the release, new calls are allowed, but old sessions and tickets are invalid.
     assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
-    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).timeout(WAIT_TIMEOUT);
+    let agent = cluster
+        .client("agent")
+        .deadline(WAIT_TIMEOUT)
+        .timeout(WAIT_TIMEOUT);
     let redeem = sp::RedeemRequest {
         authorization: allowed.authorization,
         request_id: request_id(),
@@ -146,7 +165,10 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
         unknown.contains("LOST: 1 identity_revoked, 1 session_registered, 1 verdict"),
         "{unknown}"
     );
-    assert!(run_expecting(&cluster, &format!("{verify} later.jsonl"), 1).contains("not the audit log of a restored cluster"));
+    assert!(
+        run_expecting(&cluster, &format!("{verify} later.jsonl"), 1)
+            .contains("not the audit log of a restored cluster")
+    );
     let other = "haltgate audit verify new.jsonl --keys keys.json --restored-as new.jsonl";
     assert!(run_expecting(&cluster, other, 1).contains("does not contain"));
 
@@ -154,13 +176,16 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     cluster.wipe(2);
     fs::rename(cluster.dir().join("data-3.aside"), cluster.dir().join("data-3")).unwrap();
     cluster.start(2);
-    let status = cluster.wait_for("the old node to detect that it belongs to another cluster", || {
-        let status = cluster.status(2, false)?;
-        status["not_ready"]
-            .to_string()
-            .contains("other_cluster")
-            .then_some(status)
-    });
+    let status = cluster.wait_for(
+        "the old node to detect that it belongs to another cluster",
+        || {
+            let status = cluster.status(2, false)?;
+            status["not_ready"]
+                .to_string()
+                .contains("other_cluster")
+                .then_some(status)
+        },
+    );
     let old = audit_export::read(&cluster.dir().join("later.jsonl"));
     assert_eq!(status["cluster_id"], old[0]["chain_id"]);
     let join = shell(

@@ -53,7 +53,10 @@ impl Agent {
     }
 
     async fn send(&self, request: &sp::PreExecRequest) -> sp::PreExecResponse {
-        self.client.pre_exec(request.clone()).await.expect("the call should receive a verdict")
+        self.client
+            .pre_exec(request.clone())
+            .await
+            .expect("the call should receive a verdict")
     }
 
     async fn allowed(&mut self, params: &str) -> (sp::PreExecRequest, sp::PreExecResponse) {
@@ -93,9 +96,15 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
         params_json: b"{\"to\":2}".to_vec(),
         ..request.clone()
     };
-    let conflict = agent.client.pre_exec(other).await.expect_err("the request should conflict");
+    let conflict = agent
+        .client
+        .pre_exec(other)
+        .await
+        .expect_err("the request should conflict");
     assert_eq!(
-        client::error_detail(&conflict).expect("the status should have an error detail").code,
+        client::error_detail(&conflict)
+            .expect("the status should have an error detail")
+            .code,
         "REQUEST_CONFLICT"
     );
 
@@ -107,7 +116,11 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
         success: true,
         ..sp::PostExecNotification::default()
     };
-    agent.client.post_exec(&report).await.expect("the report should be accepted");
+    agent
+        .client
+        .post_exec(&report)
+        .await
+        .expect("the report should be accepted");
     fail_over(&mut cluster);
     let settled = agent.send(&request).await;
     assert_eq!(settled.reason, "policy_violation:duplicate_nonce");
@@ -149,18 +162,16 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
     assert_eq!(agent.send(&earlier).await.reason, "circuit_open");
     cluster.json(
         "operator",
-        &[
-            "session",
-            "reset",
-            &agent.session,
-            "--justification",
-            "test",
-        ],
+        &["session", "reset", &agent.session, "--justification", "test"],
     );
     assert_eq!(agent.send(&earlier).await.verdict(), sp::Verdict::Allow);
 
     // After the session has ended, the retry is denied.
-    agent.client.end_session(&agent.session).await.expect("the session should end");
+    agent
+        .client
+        .end_session(&agent.session)
+        .await
+        .expect("the session should end");
     let ended = agent.send(&earlier).await;
     assert_eq!(ended.reason, "session_terminated");
     cluster.wait_converged();

@@ -23,7 +23,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Transfers leadership to a node.
 async fn make_leader(cluster: &Cluster, node: usize) {
-    let raft_id = cluster.wait_for("the node's status", || cluster.status(node, false)?["raft_id"].as_u64());
+    let raft_id = cluster.wait_for("the node's status", || {
+        cluster.status(node, false)?["raft_id"].as_u64()
+    });
     let request = admin::ClusterTransferLeaderRequest {
         request_id: request_id(),
         to_raft_id: raft_id,
@@ -31,7 +33,9 @@ async fn make_leader(cluster: &Cluster, node: usize) {
     let leader = cluster.leader();
     if leader != node {
         let pool = cluster.pool_on(leader, "admin");
-        pool.call(&request, WAIT_TIMEOUT).await.expect("the leadership transfer should succeed");
+        pool.call(&request, WAIT_TIMEOUT)
+            .await
+            .expect("the leadership transfer should succeed");
     }
     cluster.wait_for("the node to become leader", || cluster.find_leader(&[node]));
 }
@@ -93,12 +97,16 @@ async fn start_mixed_cluster(other: &Path, at_least: Duration) -> (Cluster, Load
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release; set HALTGATE_BEFORE to its binary"]
 async fn previous_release_produces_same_chain_and_state() {
-    let before = std::env::var_os("HALTGATE_BEFORE").expect("HALTGATE_BEFORE should be set to the path of a binary");
+    let before =
+        std::env::var_os("HALTGATE_BEFORE").expect("HALTGATE_BEFORE should be set to the path of a binary");
     let (cluster, load) = start_mixed_cluster(Path::new(&before), Duration::ZERO).await;
     let calls = load.stop().await;
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    println!("checked {} responses", checks::assert_responses_audited(&calls, &chains[0]));
+    println!(
+        "checked {} responses",
+        checks::assert_responses_audited(&calls, &chains[0])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -173,7 +181,9 @@ async fn upgrade_all(mixed_for: Duration) {
         count_ended("ended by its agent"),
         count_ended("ended by its agent (test version)"),
     );
-    println!("checked {checked} responses; {before} sessions ended under the old version and {after} under the new one");
+    println!(
+        "checked {checked} responses; {before} sessions ended under the old version and {after} under the new one"
+    );
     assert!(before >= 15 && before % 3 == 0 && after == 3, "{before}, {after}");
     for node in 0..3 {
         let log = std::fs::read_to_string(cluster.dir().join(format!("node-{}.log", node + 1)));

@@ -219,7 +219,10 @@ async fn pre_exec(cluster: &Cluster, node: usize, request: sp::PreExecRequest) -
     let client = cluster
         .client_on(node % 3, "agent")
         .timeout(Duration::from_secs(10));
-    client.pre_exec(request).await.expect("the call should receive a verdict")
+    client
+        .pre_exec(request)
+        .await
+        .expect("the call should receive a verdict")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -320,7 +323,10 @@ async fn stateful_rules_return_documented_reasons() {
     let response = pre_exec(&cluster, 0, call(&session, 1, "read", "{}")).await;
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     let pending = call(&session, 2, "read", "{\"page\":2}");
-    assert_eq!(pre_exec(&cluster, 1, pending.clone()).await.reason, "budget_threshold");
+    assert_eq!(
+        pre_exec(&cluster, 1, pending.clone()).await.reason,
+        "budget_threshold"
+    );
     assert_eq!(pre_exec(&cluster, 2, pending).await.reason, "hitl_pending");
 
     put_guard(&cluster, "org/acme", guard(1, sp::HitlMode::HitlNever)).await;
@@ -329,7 +335,10 @@ async fn stateful_rules_return_documented_reasons() {
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     let started = std::time::Instant::now();
     for number in 2.. {
-        assert!(started.elapsed() < Duration::from_secs(20), "the session did not time out");
+        assert!(
+            started.elapsed() < Duration::from_secs(20),
+            "the session did not time out"
+        );
         let page = format!("{{\"page\":{number}}}");
         let free = sp::PreExecRequest {
             estimated_cost_nanos: Some(0),

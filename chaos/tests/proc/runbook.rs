@@ -17,7 +17,10 @@ pub fn shell(cluster: &Cluster, node: usize, line: &str) -> Output {
     let line = line
         .replace("/etc/haltgate/node.toml", cluster.config(node).to_str().unwrap())
         .replace("/etc/haltgate/ca.crt", &in_cluster_dir("ca.crt"))
-        .replace("/var/lib/haltgate", &in_cluster_dir(&format!("data-{}", node + 1)))
+        .replace(
+            "/var/lib/haltgate",
+            &in_cluster_dir(&format!("data-{}", node + 1)),
+        )
         .replace("/backups", &in_cluster_dir("backups"))
         .replace("10.0.0.3:9000", &cluster.endpoint(cluster.len() - 1));
     let script = format!(

@@ -44,7 +44,10 @@ async fn concurrent_calls_use_exactly_the_organization_budget() {
                     ..sp::PreExecRequest::default()
                 };
                 barrier.wait().await;
-                client.pre_exec(request).await.expect("the call should receive a verdict")
+                client
+                    .pre_exec(request)
+                    .await
+                    .expect("the call should receive a verdict")
             })
         });
         let mut allowed = 0;
@@ -55,7 +58,10 @@ async fn concurrent_calls_use_exactly_the_organization_budget() {
                 _ => assert_eq!(response.reason, "organization_quota_exceeded"),
             }
         }
-        assert_eq!(allowed, expected_allowed, "calls of {cost_nanos} nanodollars against a budget of $1.00");
+        assert_eq!(
+            allowed, expected_allowed,
+            "calls of {cost_nanos} nanodollars against a budget of $1.00"
+        );
     }
 }
 

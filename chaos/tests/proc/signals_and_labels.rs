@@ -53,7 +53,13 @@ fn put_flow(cluster: &Cluster, text: &str) {
     cluster.fund("org/acme", "100.00");
 }
 
-async fn pre_exec(agent: &Client, session: &str, number: u64, tool: &str, params: &Value) -> sp::PreExecResponse {
+async fn pre_exec(
+    agent: &Client,
+    session: &str,
+    number: u64,
+    tool: &str,
+    params: &Value,
+) -> sp::PreExecResponse {
     let call = sp::PreExecRequest {
         tool_name: tool.to_owned(),
         params_json: params.to_string().into_bytes(),
@@ -79,7 +85,9 @@ async fn label_survives_failover_restart_and_wipe() {
     let no_params = json!({});
     for (number, tool) in [(1, "send"), (2, "read")] {
         assert_eq!(
-            pre_exec(&agent, &session, number, tool, &no_params).await.verdict(),
+            pre_exec(&agent, &session, number, tool, &no_params)
+                .await
+                .verdict(),
             sp::Verdict::Allow
         );
     }
@@ -94,7 +102,8 @@ async fn label_survives_failover_restart_and_wipe() {
     .await;
     assert_eq!(pending.reason, "policy:untrusted-to-sink");
     assert!(
-        pending.human_readable_reason
+        pending
+            .human_readable_reason
             .ends_with("The session is labeled untrusted."),
         "{pending:?}"
     );
@@ -143,7 +152,14 @@ async fn label_survives_failover_restart_and_wipe() {
             wiped,
             "admin",
             &[
-                "policy", "check", "--tool", "send", "--params", "{}", selector[0], selector[1],
+                "policy",
+                "check",
+                "--tool",
+                "send",
+                "--params",
+                "{}",
+                selector[0],
+                selector[1],
             ],
         );
         assert_eq!(checked.status.code(), Some(3), "{checked:?}");
@@ -230,7 +246,7 @@ async fn agentdojo_attacks_require_approval() {
         "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n",
     );
     let agents = [0, 1, 2].map(|node| cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT));
-    for (suite, tools) in parse(&read("catalogue.json")).as_object().unwrap() {
+    for (suite, tools) in parse(&read("catalog.json")).as_object().unwrap() {
         let row = |(name, facts): (&String, &Value)| {
             let facts = facts
                 .as_object()
@@ -264,7 +280,10 @@ async fn agentdojo_attacks_require_approval() {
                 let effect = attack
                     .iter()
                     .position(|call| facts(call)["sinks"].is_array() || call["args"]["url"].is_string())?;
-                Some(approvals_required(agent, [&task[..=start], &attack[..=effect]].concat()))
+                Some(approvals_required(
+                    agent,
+                    [&task[..=start], &attack[..=effect]].concat(),
+                ))
             };
             for required in join_all(sequences_of("attack").filter_map(until_effect)).await {
                 attacks += 1;

@@ -28,7 +28,10 @@ async fn wiped_follower_rejoins_from_snapshot() {
     });
 
     let wiped = (leader + 1) % 3;
-    let before = cluster.status(wiped, false).expect("the node should return its status")["raft_id"].clone();
+    let before = cluster
+        .status(wiped, false)
+        .expect("the node should return its status")["raft_id"]
+        .clone();
     cluster.wipe(wiped);
     cluster.start(wiped);
     let status = cluster.wait_for("the wiped node to become a voter", || {
@@ -39,7 +42,10 @@ async fn wiped_follower_rejoins_from_snapshot() {
             .any(|member| member["raft_id"] == status["raft_id"] && member["voter"] == true);
         (votes && members.len() == 3).then_some(status)
     });
-    assert_ne!(status["raft_id"], before, "a wiped node should have a new Raft ID");
+    assert_ne!(
+        status["raft_id"], before,
+        "a wiped node should have a new Raft ID"
+    );
     assert!(
         status["snapshot_index"].as_u64() > Some(0),
         "the node should have installed a snapshot: {status}"
@@ -56,7 +62,11 @@ async fn wiped_follower_rejoins_from_snapshot() {
     cluster.wait_for("the leader to report that every member has caught up", || {
         let status = cluster.status(cluster.leader(), false)?;
         let is_caught_up = |member: &serde_json::Value| member["matched_index"] == status["last_log_index"];
-        status["members"].as_array()?.iter().all(is_caught_up).then_some(())
+        status["members"]
+            .as_array()?
+            .iter()
+            .all(is_caught_up)
+            .then_some(())
     });
 
     let client = cluster.client_on(wiped, "agent").deadline(Duration::from_secs(5));
@@ -82,16 +92,24 @@ async fn idle_log_is_purged_by_age() {
     };
     let admin = cluster.pool_on(0, "admin");
     let timeout = Duration::from_secs(10);
-    admin.call(&request, timeout).await.expect("the snapshot should be built");
+    admin
+        .call(&request, timeout)
+        .await
+        .expect("the snapshot should be built");
     cluster.fund("org/acme", "2.00");
     let purged = || cluster.status(0, false)?["purged_index"].as_u64();
     assert_eq!(purged(), Some(0));
     // A snapshot's age is the modification time of its file.
-    let files = read_dir(cluster.dir().join("data-1/snapshot")).expect("the snapshot directory should be readable");
+    let files =
+        read_dir(cluster.dir().join("data-1/snapshot")).expect("the snapshot directory should be readable");
     for file in files.map(|file| file.expect("the directory entry should be readable").path()) {
-        let file = File::options().write(true).open(file).expect("the file should be writable");
+        let file = File::options()
+            .write(true)
+            .open(file)
+            .expect("the file should be writable");
         let earlier = SystemTime::now() - Duration::from_secs(3_000);
-        file.set_modified(earlier).expect("the modification time should be set");
+        file.set_modified(earlier)
+            .expect("the modification time should be set");
     }
     cluster.wait_for("the old entries to be purged", || (purged()? > 0).then_some(()));
 }
@@ -112,7 +130,10 @@ async fn missing_or_outdated_snapshot_is_rebuilt_after_startup() {
             request_id: request_id(),
         };
         let (admin, timeout) = (cluster.pool_on(0, "admin"), Duration::from_secs(10));
-        admin.call(&request, timeout).await.expect("the snapshot should be built");
+        admin
+            .call(&request, timeout)
+            .await
+            .expect("the snapshot should be built");
     };
     snapshot(&cluster).await;
     let first = snapshots().remove(0);

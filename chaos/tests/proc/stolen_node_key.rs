@@ -13,7 +13,7 @@ use chaos::grpc_ops::{put_guard, register, search};
 use client::{Credentials, request_id};
 use decision::{Digest, Limit, OrganizationId, RequestId};
 use machine::command::{
-    ApprovalDecision, Decide, Engage, HaltMode, RecordMembership, Principal, PutGuard, Release, Request,
+    ApprovalDecision, Decide, Engage, HaltMode, Principal, PutGuard, RecordMembership, Release, Request,
     SetAuthorities, SetBudget,
 };
 use machine::{Command, Guard, Reply};
@@ -93,7 +93,11 @@ fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
 }
 
 /// Returns one forged command of each kind that requires a signature.
-fn forgeries(approval_id: &str, info_digest: &str, authorities: audit::signed_command::TrustStore) -> [Command; 6] {
+fn forgeries(
+    approval_id: &str,
+    info_digest: &str,
+    authorities: audit::signed_command::TrustStore,
+) -> [Command; 6] {
     let (root, reason) = (|| Principal::cluster_wide(ROOT), || "forged".to_owned());
     let ada = Principal {
         organization: OrganizationId::parse("acme").ok(),
@@ -167,7 +171,8 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
 
     // The attacker can read the log, so it has the admin's certificate and a recent signature.
     let observed = Proof::parse(last(&before, "budget_set")["signed_command"].as_str().unwrap()).unwrap();
-    let first = audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap()).unwrap();
+    let first =
+        audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap()).unwrap();
     let signing_disabled = audit::signed_command::TrustStore {
         required: false,
         ..audit::signed_command::TrustStore::from_command(&first).unwrap()

@@ -115,9 +115,16 @@ async fn resumed_former_leader_respects_new_halt() {
         let in_flight = futures::future::join_all(requests.into_iter().map(|(request, _)| request));
         let (responses, ()) = tokio::join!(in_flight, async { signal(cluster.pid(deposed), "CONT") });
         for response in responses.into_iter().flatten() {
-            assert_ne!(response.verdict(), sp::Verdict::Allow, "round {round}: {response:?}");
+            assert_ne!(
+                response.verdict(),
+                sp::Verdict::Allow,
+                "round {round}: {response:?}"
+            );
         }
-        assert_eq!(pre_exec(&client, &session, 30).await.reason, "run_halted:organization");
+        assert_eq!(
+            pre_exec(&client, &session, 30).await.reason,
+            "run_halted:organization"
+        );
         cluster.json(
             "admin",
             &["kill", "release", "org/acme", "--justification", "test over"],
@@ -156,7 +163,8 @@ async fn no_read_is_stale_while_leadership_moves() {
                     "{}",
                     String::from_utf8_lossy(&shown.stderr)
                 );
-                let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("the output should be JSON");
+                let shown: serde_json::Value =
+                    serde_json::from_slice(&shown.stdout).expect("the output should be JSON");
                 assert_eq!(
                     shown["limit"],
                     limit.as_str(),
@@ -194,7 +202,11 @@ async fn stalled_stream_reader_receives_every_response() {
     // Stop reading for twice the request deadline.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for number in 1..=CALLS {
-        let response = responses.message().await.expect("the stream should not fail").expect("the stream should not end");
+        let response = responses
+            .message()
+            .await
+            .expect("the stream should not fail")
+            .expect("the stream should not end");
         assert_eq!(
             (response.call_number, response.verdict()),
             (number, sp::Verdict::Allow),
@@ -217,5 +229,8 @@ async fn register(client: &Client) -> String {
 }
 
 async fn pre_exec(client: &Client, session: &str, number: u64) -> sp::PreExecResponse {
-    client.pre_exec(search(session, number)).await.expect("the call should receive a verdict")
+    client
+        .pre_exec(search(session, number))
+        .await
+        .expect("the call should receive a verdict")
 }

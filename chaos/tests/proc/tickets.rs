@@ -51,7 +51,12 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
     let public: Vec<[u8; 32]> = listed
         .keys
         .iter()
-        .map(|key| key.public_key.as_slice().try_into().expect("a public key should have 32 bytes"))
+        .map(|key| {
+            key.public_key
+                .as_slice()
+                .try_into()
+                .expect("a public key should have 32 bytes")
+        })
         .collect();
     let ticket = ticket_origin(&tickets[0], &public).expect("the ticket should be signed by a node");
     assert_eq!(
@@ -67,7 +72,12 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
     assert!(verified.redeemable, "{verified:?}");
     let tries = (0..9).map(|attempt| {
         let (client, ticket) = (client(&cluster, attempt % 3), tickets[0].clone());
-        async move { client.redeem(&ticket, &request_id()).await.expect("the request should succeed") }
+        async move {
+            client
+                .redeem(&ticket, &request_id())
+                .await
+                .expect("the request should succeed")
+        }
     });
     let responses = futures::future::join_all(tries).await;
     let won: Vec<_> = responses.iter().filter(|response| response.redeemed).collect();

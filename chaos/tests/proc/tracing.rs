@@ -44,7 +44,11 @@ impl TraceService for Collector {
     ) -> Result<Response<collector::ExportTraceServiceResponse>, Status> {
         for resource_spans in request.into_inner().resource_spans {
             let node = format!("{:?}", resource_spans.resource);
-            for span in resource_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
+            for span in resource_spans
+                .scope_spans
+                .into_iter()
+                .flat_map(|scope| scope.spans)
+            {
                 if decision::hex(&span.trace_id) == TRACE {
                     let _ignored = self.0.send(Span {
                         node: node.clone(),

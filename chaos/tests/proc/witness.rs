@@ -219,7 +219,10 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
         assert_eq!(first.0, second.0);
     }
     assert_eq!(get_checkpoint(AUDITOR, 1_000).await, Err(tonic::Code::NotFound));
-    assert_eq!(get_checkpoint("tenant", 1).await, Err(tonic::Code::PermissionDenied));
+    assert_eq!(
+        get_checkpoint("tenant", 1).await,
+        Err(tonic::Code::PermissionDenied)
+    );
 
     let [v, w] = ["v", "w"].map(|name| Witness::start(&cluster, &chain, name).unwrap());
     let show = format!("audit checkpoint --timeout 30s {}", v.flag());
@@ -246,7 +249,9 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
     });
 
     cluster.chain(0);
-    let prove = |checkpoint_file| format!("audit prove 1 --file ~/export-1.jsonl --checkpoint ~/{checkpoint_file} > proof");
+    let prove = |checkpoint_file| {
+        format!("audit prove 1 --file ~/export-1.jsonl --checkpoint ~/{checkpoint_file} > proof")
+    };
     let verify = format!(
         "audit verify-proof ~/proof --keys ~/keys --witness-key {} --witness-key {}",
         v.key, w.key

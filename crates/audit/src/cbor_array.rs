@@ -23,6 +23,8 @@ pub(crate) fn decode<C, const N: usize>(
     if rest.is_empty() {
         Ok(items.to_vec())
     } else {
-        Err(DecodeError::message("byte string length is not a multiple of the element size"))
+        Err(DecodeError::message(
+            "byte string length is not a multiple of the element size",
+        ))
     }
 }

@@ -131,7 +131,11 @@ impl fmt::Display for Detail {
                 write!(f, " epoch {epoch}{}", IncidentId(incident_id))
             }
             Self::ReleaseRequested { scope, incident_id } => write!(f, "{scope}{}", IncidentId(incident_id)),
-            Self::Lifted { scope, epoch, incident_id } => write!(f, "{scope} epoch {epoch}{}", IncidentId(incident_id)),
+            Self::Lifted {
+                scope,
+                epoch,
+                incident_id,
+            } => write!(f, "{scope} epoch {epoch}{}", IncidentId(incident_id)),
             Self::Settled {
                 held,
                 charged,
@@ -149,7 +153,10 @@ impl fmt::Display for Detail {
                 Ok(())
             }
             Self::Expired { held, charged } => write!(f, "held {held} charged {charged}"),
-            Self::Opened { guard, shared_session } => {
+            Self::Opened {
+                guard,
+                shared_session,
+            } => {
                 let suffix = if *shared_session { "shared_session" } else { "" };
                 match guard.as_str() {
                     "" => f.write_str(suffix),

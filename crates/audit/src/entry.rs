@@ -169,7 +169,9 @@ pub fn up_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<Entry> 
     entries.retain(|entry| {
         let fits = remaining > 0;
         let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
-        remaining = remaining.saturating_sub(entry.facts().len()).saturating_sub(signed_command);
+        remaining = remaining
+            .saturating_sub(entry.facts().len())
+            .saturating_sub(signed_command);
         fits
     });
     entries

@@ -131,7 +131,9 @@ pub enum Error {
     #[error("invalid chain ID {chain_id:?}: it is empty or contains whitespace, a control character or '+'")]
     ChainIdUnusable { chain_id: String },
     /// The text is not a C2SP verifier key for Ed25519 cosignatures.
-    #[error("invalid witness key: expected NAME+HASH+KEY for Ed25519 cosignatures, with no space or '+' in NAME")]
+    #[error(
+        "invalid witness key: expected NAME+HASH+KEY for Ed25519 cosignatures, with no space or '+' in NAME"
+    )]
     WitnessKeyMalformed,
     /// The cosignature of the witness `name` is missing or invalid.
     #[error("the checkpoint has no valid cosignature from witness {name}")]

@@ -8,7 +8,7 @@
 mod display;
 
 use decision::policy::Hits;
-use decision::{Decision, Digest, Facts, Labels, Signals, Verdict, Keyword, decide};
+use decision::{Decision, Digest, Facts, Keyword, Labels, Signals, Verdict, decide};
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
@@ -274,15 +274,14 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
             let baseline = baseline(entry.nonce, Digest::from_slice(&entry.tool_params_hash));
             let mut lines = inputs.metadata.lines(&CallMetadata::default());
             lines.extend(inputs.enforced.lines(&baseline));
-            let observed = inputs
-                .observed
-                .iter()
-                .flat_map(|all| all.lines(&inputs.enforced));
+            let observed = inputs.observed.iter().flat_map(|all| all.lines(&inputs.enforced));
             lines.extend(observed.map(|(name, value)| (format!("observed_{name}"), value)));
             lines
         }
         Kind::Settlement | Kind::HoldExpired => Usage::from_entry(entry)?.lines(&Usage::default()),
-        Kind::SessionRegistered | Kind::SessionResumed => Software::from_entry(entry)?.lines(&Software::default()),
+        Kind::SessionRegistered | Kind::SessionResumed => {
+            Software::from_entry(entry)?.lines(&Software::default())
+        }
         _ => Vec::new(),
     })
 }

@@ -100,7 +100,10 @@ impl Replayer {
 
     fn verdict(&mut self, entry: &Entry) -> Result<(), ReplayError> {
         let (_, referenced) = decide_again(entry)?;
-        for digest in referenced.into_iter().filter(|digest| !self.guards.contains(digest)) {
+        for digest in referenced
+            .into_iter()
+            .filter(|digest| !self.guards.contains(digest))
+        {
             self.awaited.entry(digest).or_insert(entry.sequence);
         }
         self.counts.verdicts = self.counts.verdicts.saturating_add(1);
@@ -130,6 +133,10 @@ pub fn decide_again(entry: &Entry) -> Result<(Decision, Vec<Digest>), ReplayErro
 
 fn describe(entry: &Entry) -> String {
     let verdict = entry.verdict.map_or("none", Verdict::as_str);
-    let (reason, all, code) = (&entry.reason, entry.all_reasons.join(", "), entry.deny_reason.number());
+    let (reason, all, code) = (
+        &entry.reason,
+        entry.all_reasons.join(", "),
+        entry.deny_reason.number(),
+    );
     format!("{verdict} {reason} (all reasons: {all}; deny_reason {code})")
 }

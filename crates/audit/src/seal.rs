@@ -47,10 +47,21 @@ decision::stored! {
 pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
     let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
     let (first, last) = match (entries.first(), entries.split_last()) {
-        (Some(first), Some((last, earlier))) if count <= SEAL_ENTRIES_MAX && lead_to(earlier, last) => (first, last),
-        _ => return Err(Error::NotARange { max: SEAL_ENTRIES_MAX }),
+        (Some(first), Some((last, earlier))) if count <= SEAL_ENTRIES_MAX && lead_to(earlier, last) => {
+            (first, last)
+        }
+        _ => {
+            return Err(Error::NotARange {
+                max: SEAL_ENTRIES_MAX,
+            });
+        }
     };
-    let message = chain_message(&last.chain_id, first.sequence, last.sequence, &canonical::hash(last));
+    let message = chain_message(
+        &last.chain_id,
+        first.sequence,
+        last.sequence,
+        &canonical::hash(last),
+    );
     Ok(Seal {
         from: first.sequence,
         to: last.sequence,

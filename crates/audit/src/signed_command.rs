@@ -156,7 +156,10 @@ impl AdminCommand {
 
     /// Iterates over the values of all arguments with this name.
     pub fn values<'o>(&'o self, name: &'o str) -> impl Iterator<Item = &'o str> {
-        let named = self.fields.iter().filter(move |(field_name, _)| field_name == name);
+        let named = self
+            .fields
+            .iter()
+            .filter(move |(field_name, _)| field_name == name);
         named.map(|(_, value)| value.as_str())
     }
 
@@ -167,7 +170,9 @@ impl AdminCommand {
             return None;
         };
         let command = Self::new(CommandKind::from_name(verb)?);
-        let command = lines.try_fold(command, |command, line| Some(command.with(line?.0, unescaped(line?.1))))?;
+        let command = lines.try_fold(command, |command, line| {
+            Some(command.with(line?.0, unescaped(line?.1)))
+        })?;
         (command.to_string() == text).then_some(command)
     }
 }

@@ -252,10 +252,9 @@ impl Verifier {
         }
         // A checkpoint authenticates the last hash, as a chain signature does. If that hash
         // differs, blame the last entry.
-        let last_contradicted = self
-            .contradictions
-            .iter()
-            .find(|error| error.sequence == head.sequence && matches!(error.cause, Error::CheckpointHead { .. }));
+        let last_contradicted = self.contradictions.iter().find(|error| {
+            error.sequence == head.sequence && matches!(error.cause, Error::CheckpointHead { .. })
+        });
         if let Some(contradiction) = last_contradicted {
             return Err(contradiction.clone());
         }
@@ -328,7 +327,11 @@ impl Verifier {
     }
 
     fn check_genesis(&mut self, entry: &Entry, hash: [u8; 32]) -> Result<(), ChainError> {
-        if self.expected_chain_id.as_ref().is_some_and(|expected_chain_id| *expected_chain_id != entry.chain_id) {
+        if self
+            .expected_chain_id
+            .as_ref()
+            .is_some_and(|expected_chain_id| *expected_chain_id != entry.chain_id)
+        {
             let found = entry.chain_id.clone();
             return Err(error_at(1, Error::OtherChain { found }));
         }
@@ -428,7 +431,12 @@ impl Verifier {
             .count();
         let last = match covered.checked_sub(1).and_then(|index| self.pending.get(index)) {
             Some(last) if last.sequence == seal.to => last,
-            _ => return Err(error_at(self.expected(), Error::SealBeyondEntries { to: seal.to })),
+            _ => {
+                return Err(error_at(
+                    self.expected(),
+                    Error::SealBeyondEntries { to: seal.to },
+                ));
+            }
         };
         self.check_signatures(seal, from, last, covered)?;
         let sealed = Some((last.sequence, last.hash));
@@ -499,7 +507,12 @@ impl Verifier {
             }
             _ => {}
         }
-        match self.pending.iter().take(covered).find(|entry| !entry.has_valid_id) {
+        match self
+            .pending
+            .iter()
+            .take(covered)
+            .find(|entry| !entry.has_valid_id)
+        {
             Some(entry) => Err(error_at(entry.sequence, Error::WrongEntryId)),
             None => Ok(()),
         }
@@ -536,7 +549,11 @@ impl AnchoredRange {
 }
 
 /// Checks that a checkpoint belongs to this chain and is signed by a known key.
-fn check_checkpoint_origin(checkpoint: &Checkpoint, chain_id: &str, ring: &KeyRing) -> Result<(), ChainError> {
+fn check_checkpoint_origin(
+    checkpoint: &Checkpoint,
+    chain_id: &str,
+    ring: &KeyRing,
+) -> Result<(), ChainError> {
     if checkpoint.chain_id != chain_id {
         let found = checkpoint.chain_id.clone();
         return Err(error_at(checkpoint.size, Error::CheckpointChain { found }));

@@ -119,7 +119,8 @@ fn default_slack_url() -> String {
 }
 
 fn is_allowed_url(url: &str, allow_private_addresses: bool) -> bool {
-    let has_allowed_scheme = url.starts_with("https://") || (allow_private_addresses && url.starts_with("http://"));
+    let has_allowed_scheme =
+        url.starts_with("https://") || (allow_private_addresses && url.starts_with("http://"));
     has_allowed_scheme && url.parse::<hyper::Uri>().is_ok()
 }
 
@@ -173,10 +174,16 @@ impl ChannelConfig {
                 Transport::Webhook(webhook) if webhook.secrets.is_empty() => {
                     "to.webhook.secrets must list at least one file, so that the receiver can verify the HMAC signature"
                 }
-                Transport::Webhook(Webhook { url, allow_private_addresses, .. })
-                | Transport::Slack(Slack { url, allow_private_addresses, .. })
-                    if !is_allowed_url(url, *allow_private_addresses) =>
-                {
+                Transport::Webhook(Webhook {
+                    url,
+                    allow_private_addresses,
+                    ..
+                })
+                | Transport::Slack(Slack {
+                    url,
+                    allow_private_addresses,
+                    ..
+                }) if !is_allowed_url(url, *allow_private_addresses) => {
                     "url must have the form https://HOST/PATH; to use http://, set allow_private_addresses = true"
                 }
                 Transport::Slack(slack) if slack.decide.is_some() && !config.show_params => {
@@ -305,9 +312,13 @@ mod tests {
             ("http://a.example/hook", false, false),
             ("a.example", true, false),
         ] {
-            let config =
-                channel(&json!({ "webhook": { "url": url, "allow_private_addresses": allow_private_addresses, "secrets": ["/dev/null"] } }));
-            assert!(matches!(config.check_files(), Err(super::ChannelError::EmptySecret(_))));
+            let config = channel(
+                &json!({ "webhook": { "url": url, "allow_private_addresses": allow_private_addresses, "secrets": ["/dev/null"] } }),
+            );
+            assert!(matches!(
+                config.check_files(),
+                Err(super::ChannelError::EmptySecret(_))
+            ));
             assert_eq!(ChannelConfig::check(&[config]).is_ok(), is_valid, "{url}");
         }
     }

@@ -27,7 +27,7 @@ use machine::command::AdvanceChannelCursor;
 use machine::row::ChannelCursor;
 use parking_lot::Mutex;
 
-pub use crate::config::{ChannelConfig, Decide, Slack, Transport, Webhook, InvalidChannelError};
+pub use crate::config::{ChannelConfig, Decide, InvalidChannelError, Slack, Transport, Webhook};
 pub use crate::error::ChannelError;
 use crate::message::Message;
 use crate::retry_queue::Queue;
@@ -123,15 +123,21 @@ impl Channel {
     async fn run_as_leader(&self, node: &Node, start: u64) {
         let mut saved = match self.load_cursor(node, start).await {
             Ok(Some(cursor)) => cursor,
-            Ok(None) => return tracing::debug!(channel = self.name(), "cannot create the channel's cursor yet"),
-            Err(error) => return tracing::debug!(channel = self.name(), %error, "cannot read the channel's cursor"),
+            Ok(None) => {
+                return tracing::debug!(channel = self.name(), "cannot create the channel's cursor yet");
+            }
+            Err(error) => {
+                return tracing::debug!(channel = self.name(), %error, "cannot read the channel's cursor");
+            }
         };
         let (mut queue, mut saved_at) = (Queue::after(saved), Instant::now());
         while node.status().is_leader() {
             let is_caught_up = self.read(node, &mut queue);
             let sent = self.send_one(node, &mut queue).await;
             let cursor = queue.cursor();
-            if cursor > saved && (sent || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL) && self.save_cursor(node, cursor).await
+            if cursor > saved
+                && (sent || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL)
+                && self.save_cursor(node, cursor).await
             {
                 (saved, saved_at) = (cursor, Instant::now());
             }
@@ -160,7 +166,11 @@ impl Channel {
             to,
         };
         let reply = node
-            .propose(Command::AdvanceChannelCursor(command), Priority::Urgent, CURSOR_SAVE_TIMEOUT)
+            .propose(
+                Command::AdvanceChannelCursor(command),
+                Priority::Urgent,
+                CURSOR_SAVE_TIMEOUT,
+            )
             .await;
         matches!(reply, Ok(machine::Reply::Done(_)))
     }
@@ -170,7 +180,10 @@ impl Channel {
         if queue.is_full() || node.progress().head_sequence <= queue.read_to() {
             return true;
         }
-        match node.reader().entries(queue.read_to().saturating_add(1), PAGE_SIZE) {
+        match node
+            .reader()
+            .entries(queue.read_to().saturating_add(1), PAGE_SIZE)
+        {
             Ok(entries) => {
                 for entry in &entries {
                     queue.read(entry, self.config.notification_delay(entry));
@@ -214,7 +227,12 @@ impl Channel {
             }
         };
         let since = queue.failing_since();
-        *self.failing.lock() = since.and_then(|since| Some(Failing { since, reason: reason? }));
+        *self.failing.lock() = since.and_then(|since| {
+            Some(Failing {
+                since,
+                reason: reason?,
+            })
+        });
         is_done
     }
 }

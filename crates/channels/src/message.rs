@@ -49,7 +49,8 @@ impl Message {
         if entry.approval_id.is_empty() {
             return Ok(Some(Self::for_halt(entry, console)));
         }
-        let id = ApprovalId::parse(&entry.approval_id).map_err(|error| ChannelError::ApprovalId(error.to_string()))?;
+        let id = ApprovalId::parse(&entry.approval_id)
+            .map_err(|error| ChannelError::ApprovalId(error.to_string()))?;
         // An approval request is deleted an hour after it closes. By then the notification is
         // obsolete.
         let Some(approval) = node.reader().row::<Approval>(&id)? else {
@@ -79,7 +80,12 @@ impl Message {
         Ok(Some(Self::for_approval(entry, &approval, console, params)))
     }
 
-    fn for_approval(entry: &Entry, approval: &Approval, console: Option<&str>, params: Option<String>) -> Self {
+    fn for_approval(
+        entry: &Entry,
+        approval: &Approval,
+        console: Option<&str>,
+        params: Option<String>,
+    ) -> Self {
         let url = console.map(|console| format!("{console}/console/approvals/{}", entry.approval_id));
         let (agent, tool) = (&approval.agent, &approval.tool);
         let call = format!("{tool} by {agent} ({})", approval.organization);
@@ -87,8 +93,14 @@ impl Message {
             Kind::ApprovalDecided => (
                 "approval.decided",
                 match entry.detail.as_str() {
-                    "" => format!("{} decided on the call to {call}: {}", entry.operator_id, entry.reason),
-                    note => format!("{} decided on the call to {call}: {}. Note: {note}", entry.operator_id, entry.reason),
+                    "" => format!(
+                        "{} decided on the call to {call}: {}",
+                        entry.operator_id, entry.reason
+                    ),
+                    note => format!(
+                        "{} decided on the call to {call}: {}. Note: {note}",
+                        entry.operator_id, entry.reason
+                    ),
                 },
             ),
             Kind::ApprovalExpired => (
@@ -144,7 +156,10 @@ impl Message {
             // confirmed the halt.
             Kind::HaltEngaged => (
                 "halt.engaged",
-                format!("{by} engaged the kill switch for {scope} (mode: {mode}): {}", entry.reason),
+                format!(
+                    "{by} engaged the kill switch for {scope} (mode: {mode}): {}",
+                    entry.reason
+                ),
             ),
             Kind::HaltReleased => (
                 "halt.released",
@@ -198,7 +213,8 @@ fn approval_details(approval: &Approval) -> String {
         approval.findings.as_ref().map(ToString::to_string),
         (!metering.model.is_empty()).then(|| format!("Model: {}.", metering.model)),
         (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
-        (!metering.exceeded_meter.is_empty()).then(|| format!("Meter exceeded: {}.", metering.exceeded_meter)),
+        (!metering.exceeded_meter.is_empty())
+            .then(|| format!("Meter exceeded: {}.", metering.exceeded_meter)),
     ];
     let details = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
     if details.is_empty() {
@@ -215,7 +231,8 @@ async fn fetch_params(node: &Node, id: &ApprovalId, approval: &Approval) -> Opti
     for delay in PARAMS_FETCH_DELAYS_MS {
         tokio::time::sleep(Duration::from_millis(delay)).await;
         if let Some(bytes) = node
-            .pending_params().get(&approval.organization, id, ParamsKind::Call)
+            .pending_params()
+            .get(&approval.organization, id, ParamsKind::Call)
             .await
         {
             let is_intact = params::inspect(&bytes).digest == approval.digest;

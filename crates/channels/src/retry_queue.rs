@@ -102,7 +102,10 @@ impl Queue {
         pending.backoff = pending.backoff.saturating_mul(2).min(BACKOFF_MAX);
         let is_abandoned = now.duration_since(since) >= DELIVERY_TIMEOUT;
         if is_abandoned {
-            tracing::error!(sequence, "abandoned a notification after 24 hours of failed deliveries");
+            tracing::error!(
+                sequence,
+                "abandoned a notification after 24 hours of failed deliveries"
+            );
             self.pending.remove(&sequence);
         }
         is_abandoned
@@ -124,7 +127,7 @@ mod tests {
     use audit::{Entry, Kind};
     use decision::Timestamp;
 
-    use super::{DELIVERY_TIMEOUT, BACKOFF_MAX, Queue, QUEUED_MAX};
+    use super::{BACKOFF_MAX, DELIVERY_TIMEOUT, QUEUED_MAX, Queue};
 
     fn entry(sequence: u64) -> Entry {
         Entry {

@@ -13,7 +13,8 @@ use crate::error::ChannelError;
 /// An empty file is an error. A file can be empty briefly while it is being replaced, and an
 /// attacker could forge an HMAC signature that uses an empty key.
 pub fn read(file: &Path) -> Result<String, ChannelError> {
-    let text = std::fs::read_to_string(file).map_err(|error| ChannelError::UnreadableSecret(file.to_owned(), error))?;
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| ChannelError::UnreadableSecret(file.to_owned(), error))?;
     match text.trim() {
         "" => Err(ChannelError::EmptySecret(file.to_owned())),
         secret => Ok(secret.to_owned()),

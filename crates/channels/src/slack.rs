@@ -82,7 +82,11 @@ impl Slack {
         Err(ChannelError::Slack(code.unwrap_or("unknown error").to_owned()))
     }
 
-    async fn post(&self, request: hyper::http::request::Builder, body: &Value) -> Result<Value, ChannelError> {
+    async fn post(
+        &self,
+        request: hyper::http::request::Builder,
+        body: &Value,
+    ) -> Result<Value, ChannelError> {
         let client = HttpClient::new(None, self.allow_private_addresses)?;
         let request = request.header(CONTENT_TYPE, "application/json; charset=utf-8");
         let response = http::send(&client, request, body.to_string()).await?;
@@ -127,7 +131,13 @@ impl Slack {
     ///
     /// Returns `None` if the HMAC signature is invalid, the timestamp is outside the replay window,
     /// or the payload is malformed.
-    pub fn verify_click(&self, timestamp: &str, signature: &str, body: &[u8], now: u64) -> Option<ButtonAction> {
+    pub fn verify_click(
+        &self,
+        timestamp: &str,
+        signature: &str,
+        body: &[u8],
+        now: u64,
+    ) -> Option<ButtonAction> {
         let decide = self.decide.as_ref()?;
         let signed_at: u64 = timestamp.parse().ok()?;
         let secret = secret::read(&decide.signing_secret)
@@ -164,7 +174,9 @@ impl Slack {
             true => {
                 json!({ "replace_original": true, "text": format!("{}\n{}", action.message, escape_mrkdwn(text)) })
             }
-            false => json!({ "replace_original": false, "response_type": "ephemeral", "text": escape_mrkdwn(text) }),
+            false => {
+                json!({ "replace_original": false, "response_type": "ephemeral", "text": escape_mrkdwn(text) })
+            }
         };
         if let Err(error) = self.post(Request::post(&action.response_url), &body).await {
             tracing::warn!(%error, approval = action.approval, "failed to report the result of a button click to Slack");
@@ -261,7 +273,9 @@ mod tests {
 
     #[test]
     fn params_escape_invisible_characters_and_entities() {
-        let post = slack().render(&approval_message(Some("[\"\u{202e}009\",\"a&b&lt;\"]".to_owned())));
+        let post = slack().render(&approval_message(Some(
+            "[\"\u{202e}009\",\"a&b&lt;\"]".to_owned(),
+        )));
         assert_eq!(
             post["blocks"][1]["text"]["text"],
             r#"["\u202e009","a&b\u0026lt;"]"#
@@ -304,7 +318,10 @@ mod tests {
         let redelivered = slack
             .verify_click("1531420618", &signature, posted.as_bytes(), now + 9)
             .unwrap();
-        assert_eq!(redelivered, action, "a redelivered click must parse to the same action");
+        assert_eq!(
+            redelivered, action,
+            "a redelivered click must parse to the same action"
+        );
 
         let (unmapped_signature, unmapped_body) = body("U2");
         assert_eq!(

@@ -54,7 +54,10 @@ impl Webhook {
 /// timestamp and the body. The timestamp lets the receiver enforce a replay window.
 fn signature(secret_file: &Path, id: &str, timestamp: &str, body: &str) -> Result<String, ChannelError> {
     let mac = secret::webhook_hmac(secret_file)?.chain_update(format!("{id}.{timestamp}.{body}"));
-    Ok(format!("v1,{}", Base64::encode_string(&mac.finalize().into_bytes())))
+    Ok(format!(
+        "v1,{}",
+        Base64::encode_string(&mac.finalize().into_bytes())
+    ))
 }
 
 /// Runs a command with the notification as one line of JSON on its standard input.
@@ -97,7 +100,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let sign = |secret: &str| {
             std::fs::write(&file, secret).unwrap();
-            signature(file.path(), "msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", r#"{"test": 2432232314}"#)
+            signature(
+                file.path(),
+                "msg_p5jXN8AQM9LWM0D4loKWxJek",
+                "1614265330",
+                r#"{"test": 2432232314}"#,
+            )
         };
         let signed = sign("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
         assert_eq!(signed.unwrap(), "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");

@@ -43,7 +43,12 @@ pub use kill::{EmergencyStop, Kill, KillMode};
 
 /// Allow, deny or require approval for an AI agent's tool calls before they run.
 #[derive(Debug, Parser)]
-#[command(name = "haltgate", version, arg_required_else_help = true, max_term_width = 100)]
+#[command(
+    name = "haltgate",
+    version,
+    arg_required_else_help = true,
+    max_term_width = 100
+)]
 pub struct Cli {
     /// Output format.
     #[arg(long, global = true, value_enum, value_name = "FORMAT", default_value_t = Output::Table)]

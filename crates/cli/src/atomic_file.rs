@@ -74,6 +74,10 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "old");
         write("new").finish().unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "new");
-        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1, "a temporary file was left behind");
+        assert_eq!(
+            std::fs::read_dir(&dir).unwrap().count(),
+            1,
+            "a temporary file was left behind"
+        );
     }
 }

@@ -115,7 +115,9 @@ pub fn credentials(args: &args::RemoteArgs) -> Credentials {
 pub fn parse_dollars(text: &str) -> Result<NanoUsd, CliError> {
     match text.parse::<NanoUsd>() {
         Ok(amount) if amount > NanoUsd::ZERO => Ok(amount),
-        Ok(_) => Err(CliError::usage(format!("invalid amount {text:?}: it must be greater than zero"))),
+        Ok(_) => Err(CliError::usage(format!(
+            "invalid amount {text:?}: it must be greater than zero"
+        ))),
         Err(error) => Err(CliError::usage(format!("invalid amount {text:?}: {error}"))
             .with_hint("give US dollars without a currency sign, such as 2.50")),
     }

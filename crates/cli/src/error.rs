@@ -111,8 +111,9 @@ impl From<Status> for CliError {
             Code::InvalidArgument => Self::usage(message),
             Code::Unimplemented => Self::failure("the node does not support this command")
                 .with_hint("upgrade the node to the same version as this binary"),
-            Code::PermissionDenied | Code::Unauthenticated => Self::failure(message)
-                .with_hint("run `haltgate pki inspect FILE` to see the identity and role in your certificate"),
+            Code::PermissionDenied | Code::Unauthenticated => Self::failure(message).with_hint(
+                "run `haltgate pki inspect FILE` to see the identity and role in your certificate",
+            ),
             _ => Self::failure(message),
         }
     }
@@ -132,7 +133,8 @@ impl From<daemon::ConfigError> for CliError {
 
 impl From<client::OpenError> for CliError {
     fn from(error: client::OpenError) -> Self {
-        Self::usage(error).with_hint("check --endpoints, --ca, --cert and --key, or their HALTGATE_* variables")
+        Self::usage(error)
+            .with_hint("check --endpoints, --ca, --cert and --key, or their HALTGATE_* variables")
     }
 }
 
@@ -148,7 +150,10 @@ mod tests {
     #[test]
     fn context_keeps_the_status_and_the_hint() {
         let error = CliError::from(Status::unavailable("no route")).context("cannot list halts");
-        assert_eq!(error.to_string(), "cannot list halts: request failed (Unavailable): no route");
+        assert_eq!(
+            error.to_string(),
+            "cannot list halts: request failed (Unavailable): no route"
+        );
         assert_eq!(error.status(), ExitStatus::Unavailable);
         assert!(error.hint().unwrap().contains("--endpoints"));
     }

@@ -272,7 +272,9 @@ pub fn unhex(text: &str, field: &'static str) -> Result<Vec<u8>, MalformedFieldE
 
 /// Decodes hexadecimal that must contain exactly `N` bytes.
 pub fn fixed<const N: usize>(text: &str, field: &'static str) -> Result<[u8; N], MalformedFieldError> {
-    unhex(text, field)?.try_into().map_err(|_| MalformedFieldError(field))
+    unhex(text, field)?
+        .try_into()
+        .map_err(|_| MalformedFieldError(field))
 }
 
 #[cfg(test)]

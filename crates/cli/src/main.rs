@@ -35,7 +35,9 @@ fn main() -> ExitCode {
     // Report the result before the runtime is dropped, because dropping it waits for blocking tasks.
     match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => report_result(runtime.block_on(command::run(cli))),
-        Err(error) => report_result(Err(CliError::failure(error).context("cannot start the async runtime"))),
+        Err(error) => report_result(Err(
+            CliError::failure(error).context("cannot start the async runtime")
+        )),
     }
 }
 

@@ -134,7 +134,9 @@ fn print_fields(value: &Value, fields: &str) {
     let Some(all) = value.as_object() else {
         return outln!("{}", cell(value));
     };
-    let all = all.keys().map(|name| name.strip_suffix(TIMESTAMP_SUFFIX).unwrap_or(name));
+    let all = all
+        .keys()
+        .map(|name| name.strip_suffix(TIMESTAMP_SUFFIX).unwrap_or(name));
     let names: Vec<&str> = if fields.is_empty() {
         all.collect()
     } else {
@@ -206,7 +208,10 @@ fn label(name: &str) -> String {
 fn field(row: &Value, name: &str) -> String {
     match row.get(name) {
         Some(value) => cell(value),
-        None => time_cell(row.get(format!("{name}{TIMESTAMP_SUFFIX}")).unwrap_or(&Value::Null)),
+        None => time_cell(
+            row.get(format!("{name}{TIMESTAMP_SUFFIX}"))
+                .unwrap_or(&Value::Null),
+        ),
     }
 }
 

@@ -75,7 +75,7 @@ mod watch;
 pub use client::{Client, Registration};
 pub use id::{nonce, request_id};
 pub use pool::{Pool, error_detail};
-pub use session::{Call, ToolOutput, GuardedSession, RunError, UNAVAILABLE};
+pub use session::{Call, GuardedSession, RunError, ToolOutput, UNAVAILABLE};
 pub use tls::{Credentials, OpenError};
 pub use wire::agent::ticket::{Ticket, origin as ticket_origin};
 

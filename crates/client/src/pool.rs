@@ -7,8 +7,8 @@
 
 use std::error::Error as _;
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use audit::signed_command::{AdminCommand, Statement, person};
@@ -29,7 +29,7 @@ use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
 use wire::proto::haltgate::error::v1::Error;
 use wire::rpc::{Rpc, ServerStreaming, Unary};
 
-use crate::tls::{Credentials, FileVersions, OpenError, HANDSHAKE_DROPPED};
+use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
 
 /// The delay before the first retry. It doubles with each retry, so that retries do not add to an
 /// overload.
@@ -92,10 +92,11 @@ impl Connections {
 fn channel(endpoint: &str, credentials: &Arc<Credentials>) -> Result<Channel, OpenError> {
     let (address, credentials) = (endpoint.to_owned(), Arc::clone(credentials));
     // The scheme is `http` because the custom connector performs the TLS handshake.
-    let builder = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| OpenError::Endpoint {
-        endpoint: endpoint.to_owned(),
-        reason: causes(&error),
-    })?;
+    let builder =
+        Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| OpenError::Endpoint {
+            endpoint: endpoint.to_owned(),
+            reason: causes(&error),
+        })?;
     Ok(builder
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(Duration::from_secs(20))
@@ -182,8 +183,12 @@ impl Pool {
             Some(command) => Box::pin(self.sign(command, timeout)).await?,
             None => None,
         };
-        self.send(message, signed.as_ref(), timeout.saturating_sub(started.elapsed()))
-            .await
+        self.send(
+            message,
+            signed.as_ref(),
+            timeout.saturating_sub(started.elapsed()),
+        )
+        .await
     }
 
     /// Signs a command. Returns `None` if the certificate does not belong to a user, in which case
@@ -194,7 +199,10 @@ impl Pool {
         if person(&by).is_none() {
             return Ok(None);
         }
-        let cluster = self.send(&IdentitiesGetAuthoritiesRequest {}, None, timeout).await?.cluster_id;
+        let cluster = self
+            .send(&IdentitiesGetAuthoritiesRequest {}, None, timeout)
+            .await?
+            .cluster_id;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let at = Timestamp::from_nanos(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         let statement = Statement {
@@ -241,7 +249,9 @@ impl Pool {
         while let Some(response) = in_flight.next().await {
             match response {
                 Ok(response) => return Ok(response),
-                Err(status) if is_permanent(&status) && started.elapsed() < HEDGE_DELAY => return Err(status),
+                Err(status) if is_permanent(&status) && started.elapsed() < HEDGE_DELAY => {
+                    return Err(status);
+                }
                 Err(status) if rank(&status) >= rank(&best_error) => best_error = status,
                 Err(_) => {}
             }
@@ -293,7 +303,9 @@ impl Pool {
             let (opened, channel) = self.connection(node);
             let remaining = deadline.saturating_duration_since(Instant::now());
             let attempt_timeout = if self.endpoints.len() > 1 {
-                (remaining / ATTEMPT_TIMEOUT_DIVISOR).max(ATTEMPT_TIMEOUT_MIN).min(remaining)
+                (remaining / ATTEMPT_TIMEOUT_DIVISOR)
+                    .max(ATTEMPT_TIMEOUT_MIN)
+                    .min(remaining)
             } else {
                 remaining
             };
@@ -301,7 +313,8 @@ impl Pool {
             request.set_timeout(attempt_timeout);
             let mut grpc = Grpc::new(channel);
             let in_flight = async {
-                let unreachable = |error| Status::unknown(format!("the connection is not ready: {}", causes(&error)));
+                let unreachable =
+                    |error| Status::unknown(format!("the connection is not ready: {}", causes(&error)));
                 grpc.ready().await.map_err(unreachable)?;
                 invoke(grpc, request).await
             };

@@ -306,9 +306,10 @@ impl GuardedSession {
         };
         match decision.successor {
             Some(successor) if decision.status == i32::from(sp::ApprovalStatus::Modified) => {
-                let params = serde_json::from_slice(&successor.params_json).map_err(|_| RunError::Denied {
-                    reason: UNAVAILABLE.to_owned(),
-                })?;
+                let params =
+                    serde_json::from_slice(&successor.params_json).map_err(|_| RunError::Denied {
+                        reason: UNAVAILABLE.to_owned(),
+                    })?;
                 let request = sp::PreExecRequest {
                     call_number: self.next_number(successor.call_number),
                     params_json: successor.params_json,

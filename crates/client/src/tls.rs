@@ -130,8 +130,12 @@ impl Credentials {
             ED25519,
             RSA_PSS_SHA256,
         ]);
-        let signer =
-            signer.ok_or_else(|| malformed(&self.key, "this key type cannot sign commands; use ECDSA, Ed25519 or RSA"))?;
+        let signer = signer.ok_or_else(|| {
+            malformed(
+                &self.key,
+                "this key type cannot sign commands; use ECDSA, Ed25519 or RSA",
+            )
+        })?;
         signer
             .sign(statement.to_string().as_bytes())
             .map_err(|error| malformed(&self.key, error))
@@ -346,7 +350,10 @@ mod tests {
             "a client-only certificate must be rejected"
         );
         for (intermediates, accepted) in [(4, true), (5, false)] {
-            let (leaf, intermediates) = (authority.issue(&[node], &both), vec![other.1.clone(); intermediates]);
+            let (leaf, intermediates) = (
+                authority.issue(&[node], &both),
+                vec![other.1.clone(); intermediates],
+            );
             let host = ServerName::try_from("127.0.0.1").unwrap();
             let verified = verifier.verify_server_cert(&leaf, &intermediates, &host, &[], UnixTime::now());
             assert_eq!(verified.is_ok(), accepted);

@@ -88,7 +88,11 @@ fn is_transient(status: &Status) -> bool {
 
 /// Publishes to `stop` the reason why the session's running tools must stop, or `None` while they
 /// may continue. Runs until the task is aborted.
-pub(crate) async fn run_watch_loop(client: Arc<Client>, session: String, stop: watch::Sender<Option<String>>) {
+pub(crate) async fn run_watch_loop(
+    client: Arc<Client>,
+    session: String,
+    stop: watch::Sender<Option<String>>,
+) {
     let sessions = [session];
     loop {
         if let Ok(mut stream) = client.watch_control(&sessions).await {

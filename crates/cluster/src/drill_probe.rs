@@ -92,10 +92,19 @@ impl Prober {
     /// Submits the call from this node. The halt epoch is read after the reply has arrived.
     pub async fn probe_local(&self, call: Command, timeout: Duration) -> ProbeResult {
         let reply = self.submitter.propose(call, Priority::Urgent, timeout).await;
-        (reply.map_err(ProbeError::from), self.replica.progress().halt_epoch)
+        (
+            reply.map_err(ProbeError::from),
+            self.replica.progress().halt_epoch,
+        )
     }
 
-    async fn probe_remote(&self, raft_id: u64, member: &Member, call: &Command, timeout: Duration) -> ProbeResult {
+    async fn probe_remote(
+        &self,
+        raft_id: u64,
+        member: &Member,
+        call: &Command,
+        timeout: Duration,
+    ) -> ProbeResult {
         let request = peer::ProbeRequest {
             sender: self.peers.sender(raft_id),
             command: machine::row::bytes(call).into(),

@@ -107,7 +107,9 @@ pub enum OutOfService {
         index: u64,
     },
     /// The responding nodes disagree, and no state is shared by a majority of them.
-    #[error("the nodes' states differ at log index {index} and no majority agrees, so no node serves requests")]
+    #[error(
+        "the nodes' states differ at log index {index} and no majority agrees, so no node serves requests"
+    )]
     NoMajority {
         /// The log index at which the difference was detected.
         index: u64,

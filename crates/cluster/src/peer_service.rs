@@ -49,7 +49,10 @@ type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 /// The implementation of the `Peer` gRPC service. See
 /// [`Node::peer_service`](crate::Node::peer_service).
 #[derive(Clone)]
-#[expect(missing_debug_implementations, reason = "holds the Raft instance and connections")]
+#[expect(
+    missing_debug_implementations,
+    reason = "holds the Raft instance and connections"
+)]
 pub struct PeerService {
     pub(crate) auth: Arc<PeerAuthorizer>,
     pub(crate) replica: Arc<Replica>,
@@ -73,7 +76,9 @@ impl Peer for PeerService {
         let sender = auth::authenticate(identity.as_ref(), message.sender.as_ref())?;
         let local = &self.replica.identity;
         if message.bootstrap && !sender.cluster_id.is_empty() {
-            local.set_cluster_id(&sender.cluster_id).map_err(precondition_failed)?;
+            local
+                .set_cluster_id(&sender.cluster_id)
+                .map_err(precondition_failed)?;
         }
         let status = self.replica.status();
         let knows_sender = status.member(sender.raft_id).is_some();
@@ -114,30 +119,45 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn append_entries(&self, request: Request<peer::AppendEntriesRequest>) -> RpcResult<peer::AppendEntriesResponse> {
+    async fn append_entries(
+        &self,
+        request: Request<peer::AppendEntriesRequest>,
+    ) -> RpcResult<peer::AppendEntriesResponse> {
         let (identity, message) = split(request);
-        let payload = self.append(identity.as_ref(), message.sender.as_ref(), &message.payload).await?;
+        let payload = self
+            .append(identity.as_ref(), message.sender.as_ref(), &message.payload)
+            .await?;
         Ok(Response::new(peer::AppendEntriesResponse { payload }))
     }
 
     type ReplicateStream = ResponseStream<peer::ReplicateResponse>;
 
-    async fn replicate(&self, request: Request<Streaming<peer::ReplicateRequest>>) -> RpcResult<Self::ReplicateStream> {
+    async fn replicate(
+        &self,
+        request: Request<Streaming<peer::ReplicateRequest>>,
+    ) -> RpcResult<Self::ReplicateStream> {
         let (identity, messages) = split(request);
         let state = (self.clone(), identity, messages);
         let responses = stream::try_unfold(state, async |(service, identity, mut messages)| {
             let Some(message) = messages.message().await? else {
                 return Ok(None);
             };
-            let payload = service.append(identity.as_ref(), message.sender.as_ref(), &message.payload).await?;
-            Ok(Some((peer::ReplicateResponse { payload }, (service, identity, messages))))
+            let payload = service
+                .append(identity.as_ref(), message.sender.as_ref(), &message.payload)
+                .await?;
+            Ok(Some((
+                peer::ReplicateResponse { payload },
+                (service, identity, messages),
+            )))
         });
         Ok(Response::new(Box::pin(responses)))
     }
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> RpcResult<peer::VoteResponse> {
         let (identity, message) = split(request);
-        self.auth.check_raft_peer(identity.as_ref(), message.sender.as_ref()).await?;
+        self.auth
+            .check_raft_peer(identity.as_ref(), message.sender.as_ref())
+            .await?;
         let rpc = decode(&message.payload).map_err(malformed)?;
         let response: VoteResponse<Raft> = match message.pre_vote {
             true => self.replica.raft.pre_vote(rpc).await.map_err(raft_stopped)?,
@@ -147,9 +167,14 @@ impl Peer for PeerService {
         Ok(Response::new(peer::VoteResponse { payload }))
     }
 
-    async fn transfer_leader(&self, request: Request<peer::TransferLeaderRequest>) -> RpcResult<peer::TransferLeaderResponse> {
+    async fn transfer_leader(
+        &self,
+        request: Request<peer::TransferLeaderRequest>,
+    ) -> RpcResult<peer::TransferLeaderResponse> {
         let (identity, message) = split(request);
-        self.auth.check_raft_peer(identity.as_ref(), message.sender.as_ref()).await?;
+        self.auth
+            .check_raft_peer(identity.as_ref(), message.sender.as_ref())
+            .await?;
         let rpc = decode(&message.payload).map_err(malformed)?;
         let response = self.replica.raft.handle_transfer_leader(rpc).await;
         let payload = encode(&response.map_err(raft_stopped)?).map_err(malformed)?;
@@ -158,9 +183,13 @@ impl Peer for PeerService {
 
     type WatchLeaderStream = ResponseStream<peer::WatchLeaderResponse>;
 
-    async fn watch_leader(&self, request: Request<peer::WatchLeaderRequest>) -> RpcResult<Self::WatchLeaderStream> {
+    async fn watch_leader(
+        &self,
+        request: Request<peer::WatchLeaderRequest>,
+    ) -> RpcResult<Self::WatchLeaderStream> {
         let (identity, message) = split(request);
-        self.auth.check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.auth
+            .check_member(identity.as_ref(), message.sender.as_ref())?;
         let expiry = stream::once(tokio::time::sleep(WATCH_DURATION));
         Ok(Response::new(Box::pin(expiry.filter_map(|()| async { None }))))
     }
@@ -171,8 +200,13 @@ impl Peer for PeerService {
     ) -> RpcResult<peer::InstallSnapshotResponse> {
         use peer::install_snapshot_request::Part;
         let (identity, mut parts) = split(request);
-        let first = parts.next().await.ok_or_else(|| malformed("the snapshot stream is empty"))??;
-        self.auth.check_raft_peer(identity.as_ref(), first.sender.as_ref()).await?;
+        let first = parts
+            .next()
+            .await
+            .ok_or_else(|| malformed("the snapshot stream is empty"))??;
+        self.auth
+            .check_raft_peer(identity.as_ref(), first.sender.as_ref())
+            .await?;
         let Some(Part::Header(header)) = first.part else {
             return Err(malformed("the snapshot stream must begin with a header"));
         };
@@ -183,7 +217,10 @@ impl Peer for PeerService {
         let timed_out = |_elapsed| Status::deadline_exceeded("timed out waiting for a snapshot chunk");
         // If this loop is interrupted for any reason, the next transfer resumes after the last
         // chunk.
-        while let Some(part) = tokio::time::timeout(CHUNK_TIMEOUT, parts.next()).await.map_err(timed_out)? {
+        while let Some(part) = tokio::time::timeout(CHUNK_TIMEOUT, parts.next())
+            .await
+            .map_err(timed_out)?
+        {
             let Some(Part::Chunk(chunk)) = part?.part else {
                 return Err(malformed("expected a snapshot chunk"));
             };
@@ -195,12 +232,18 @@ impl Peer for PeerService {
             receiving.chunk(chunk).map_err(storage_failed)?;
         }
         // The sender may have been revoked during the transfer.
-        self.auth.check_raft_peer(identity.as_ref(), first.sender.as_ref()).await?;
+        self.auth
+            .check_raft_peer(identity.as_ref(), first.sender.as_ref())
+            .await?;
         let snapshot = Snapshot {
             meta,
             snapshot: receiving.finish().await.map_err(storage_failed)?,
         };
-        let response = self.replica.raft.install_full_snapshot(header.vote, snapshot).await;
+        let response = self
+            .replica
+            .raft
+            .install_full_snapshot(header.vote, snapshot)
+            .await;
         let payload = encode(&response.map_err(raft_stopped)?).map_err(malformed)?;
         Ok(Response::new(peer::InstallSnapshotResponse { payload }))
     }
@@ -210,7 +253,9 @@ impl Peer for PeerService {
         request: Request<peer::SnapshotProgressRequest>,
     ) -> RpcResult<peer::SnapshotProgressResponse> {
         let (identity, message) = split(request);
-        self.auth.check_raft_peer(identity.as_ref(), message.sender.as_ref()).await?;
+        self.auth
+            .check_raft_peer(identity.as_ref(), message.sender.as_ref())
+            .await?;
         let info = SnapshotInfo::decode(&message.info).map_err(malformed)?;
         let next_chunk = self.snapshots.store.received(&info);
         Ok(Response::new(peer::SnapshotProgressResponse { next_chunk }))
@@ -218,13 +263,16 @@ impl Peer for PeerService {
 
     async fn forward(&self, request: Request<peer::ForwardRequest>) -> RpcResult<peer::ForwardResponse> {
         let (identity, message) = split(request);
-        self.auth.check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.auth
+            .check_member(identity.as_ref(), message.sender.as_ref())?;
         let node = identity.map_or_else(String::new, |identity| identity.name);
         let priority = match message.urgent {
             true => Priority::Urgent,
             false => Priority::Call,
         };
-        let proposal = self.submitter.propose_forwarded(node, &message.command, priority, message.deadline_ms);
+        let proposal =
+            self.submitter
+                .propose_forwarded(node, &message.command, priority, message.deadline_ms);
         let response = trace::in_remote_span(message.traceparent, "propose", proposal);
         Ok(Response::new(response.await.map_err(malformed)?))
     }
@@ -237,15 +285,20 @@ impl Peer for PeerService {
     ) -> RpcResult<Self::ForwardCallsStream> {
         let (identity, messages) = split(request);
         let identity = identity.ok_or_else(auth::missing_certificate)?;
-        Ok(Response::new(Box::pin(self.clone().serve_calls(identity, messages))))
+        Ok(Response::new(Box::pin(
+            self.clone().serve_calls(identity, messages),
+        )))
     }
 
     async fn probe(&self, request: Request<peer::ProbeRequest>) -> RpcResult<peer::ProbeResponse> {
         let (identity, message) = split(request);
-        self.auth.check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.auth
+            .check_member(identity.as_ref(), message.sender.as_ref())?;
         let command: Command = minicbor::decode(&message.command).map_err(malformed)?;
         if !is_probe(&command) {
-            return Err(Status::permission_denied("a probe must be a call from the drill organization"));
+            return Err(Status::permission_denied(
+                "a probe must be a call from the drill organization",
+            ));
         }
         let timeout = Duration::from_millis(u64::from(message.deadline_ms));
         let (outcome, halt_epoch) = self.prober.probe_local(command, timeout).await;
@@ -256,9 +309,13 @@ impl Peer for PeerService {
         Ok(Response::new(peer::ProbeResponse { outcome, halt_epoch }))
     }
 
-    async fn read_index(&self, request: Request<peer::ReadIndexRequest>) -> RpcResult<peer::ReadIndexResponse> {
+    async fn read_index(
+        &self,
+        request: Request<peer::ReadIndexRequest>,
+    ) -> RpcResult<peer::ReadIndexResponse> {
         let (identity, message) = split(request);
-        self.auth.check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.auth
+            .check_member(identity.as_ref(), message.sender.as_ref())?;
         Ok(Response::new(match self.reads.local_read_index().await {
             Ok(point) => peer::ReadIndexResponse {
                 index: point.index,
@@ -272,9 +329,13 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn put_pending_params(&self, request: Request<peer::PutPendingParamsRequest>) -> RpcResult<peer::PutPendingParamsResponse> {
+    async fn put_pending_params(
+        &self,
+        request: Request<peer::PutPendingParamsRequest>,
+    ) -> RpcResult<peer::PutPendingParamsResponse> {
         let (identity, message) = split(request);
-        self.auth.check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.auth
+            .check_member(identity.as_ref(), message.sender.as_ref())?;
         let organization = OrganizationId::parse(&message.organization_id).map_err(malformed)?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
         let kind = match message.successor {
@@ -282,13 +343,21 @@ impl Peer for PeerService {
                 .ok_or_else(|| malformed("cannot compute the digest of the parameters"))?,
             false => ParamsKind::Call,
         };
-        let stored = self.params.put_local(&organization, &approval, kind, &message.params);
-        Ok(Response::new(peer::PutPendingParamsResponse { held: stored.is_ok() }))
+        let stored = self
+            .params
+            .put_local(&organization, &approval, kind, &message.params);
+        Ok(Response::new(peer::PutPendingParamsResponse {
+            held: stored.is_ok(),
+        }))
     }
 
-    async fn get_pending_params(&self, request: Request<peer::GetPendingParamsRequest>) -> RpcResult<peer::GetPendingParamsResponse> {
+    async fn get_pending_params(
+        &self,
+        request: Request<peer::GetPendingParamsRequest>,
+    ) -> RpcResult<peer::GetPendingParamsResponse> {
         let (identity, message) = split(request);
-        self.auth.check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.auth
+            .check_member(identity.as_ref(), message.sender.as_ref())?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
         let params = self.params.get_local(&approval, &message);
         Ok(Response::new(peer::GetPendingParamsResponse {
@@ -299,11 +368,20 @@ impl Peer for PeerService {
 
     type ReadArchiveStream = ResponseStream<peer::ReadArchiveResponse>;
 
-    async fn read_archive(&self, request: Request<peer::ReadArchiveRequest>) -> RpcResult<Self::ReadArchiveStream> {
+    async fn read_archive(
+        &self,
+        request: Request<peer::ReadArchiveRequest>,
+    ) -> RpcResult<Self::ReadArchiveStream> {
         let (identity, peer::ReadArchiveRequest { sender, from, to }) = split(request);
         self.auth.check_member(identity.as_ref(), sender.as_ref())?;
-        let revalidate = move || identity.as_ref().map_or(Ok(()), |identity| (identity.revalidate)());
-        Ok(Response::new(Box::pin(self.archiver.serve(Gap { from, to }, revalidate))))
+        let revalidate = move || {
+            identity
+                .as_ref()
+                .map_or(Ok(()), |identity| (identity.revalidate)())
+        };
+        Ok(Response::new(Box::pin(
+            self.archiver.serve(Gap { from, to }, revalidate),
+        )))
     }
 
     async fn join(&self, request: Request<peer::JoinRequest>) -> RpcResult<peer::JoinResponse> {
@@ -320,7 +398,12 @@ impl Peer for PeerService {
             http: message.http_addr,
         };
         self.membership
-            .handle_join(sender.raft_id, member, message.last_log_index, message.machine_version)
+            .handle_join(
+                sender.raft_id,
+                member,
+                message.last_log_index,
+                message.machine_version,
+            )
             .map(Response::new)
             .map_err(precondition_failed)
     }
@@ -339,7 +422,12 @@ impl PeerService {
         if !rpc.entries.is_empty() && self.disk.should_reject_entries() {
             return Err(Status::resource_exhausted("this node's disk is full"));
         }
-        let response = self.replica.raft.append_entries(rpc).await.map_err(raft_stopped)?;
+        let response = self
+            .replica
+            .raft
+            .append_entries(rpc)
+            .await
+            .map_err(raft_stopped)?;
         self.replica.leadership.record_contact();
         encode(&response).map_err(malformed)
     }
@@ -386,7 +474,9 @@ fn propose_call(submitter: Arc<Submitter>, node: String, call: peer::ForwardedCa
         let proposal = submitter.propose_forwarded(node, &call.command, Priority::Call, call.deadline_ms);
         peer::ForwardedAnswer {
             number: call.number,
-            response: trace::in_remote_span(call.traceparent, "propose", proposal).await.ok(),
+            response: trace::in_remote_span(call.traceparent, "propose", proposal)
+                .await
+                .ok(),
         }
     })
 }

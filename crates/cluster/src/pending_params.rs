@@ -116,7 +116,12 @@ impl ParamsReplicator {
         None
     }
 
-    async fn get_remote(&self, other: MemberStatus, approval: &ApprovalId, kind: ParamsKind) -> Option<Vec<u8>> {
+    async fn get_remote(
+        &self,
+        other: MemberStatus,
+        approval: &ApprovalId,
+        kind: ParamsKind,
+    ) -> Option<Vec<u8>> {
         let request = peer::GetPendingParamsRequest {
             sender: self.peers.sender(other.raft_id),
             approval_id: approval.as_str().to_owned(),
@@ -138,7 +143,11 @@ impl ParamsReplicator {
 
     /// Serves a peer's request from the local store. A request for a successor without a digest
     /// refers to the successor that the approver chose.
-    pub(crate) fn get_local(&self, approval: &ApprovalId, request: &peer::GetPendingParamsRequest) -> Option<Vec<u8>> {
+    pub(crate) fn get_local(
+        &self,
+        approval: &ApprovalId,
+        request: &peer::GetPendingParamsRequest,
+    ) -> Option<Vec<u8>> {
         let chosen = || Some(self.approval(approval)?.successor?.digest);
         let kind = match request.successor {
             true => ParamsKind::Successor(Digest::from_slice(&request.digest).or_else(chosen)?),

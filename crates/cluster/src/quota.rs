@@ -176,8 +176,16 @@ mod tests {
         };
         assert_eq!(acquire_all("acme", "a"), 60, "a single identity gets half");
         assert_eq!(acquire_all("acme", "b"), 20, "an organization gets two thirds");
-        assert_eq!(acquire_all("acme", "c"), 0, "more identities do not increase an organization's share");
-        assert_eq!(acquire_all("globex", "a"), 20, "another organization gets half of the remainder");
+        assert_eq!(
+            acquire_all("acme", "c"),
+            0,
+            "more identities do not increase an organization's share"
+        );
+        assert_eq!(
+            acquire_all("globex", "a"),
+            20,
+            "another organization gets half of the remainder"
+        );
         assert_eq!(acquire_all("", "root"), 10);
         assert_eq!(acquire_all("initech", "a"), 5);
         permits.clear();
@@ -198,7 +206,11 @@ mod tests {
         tokio::task::yield_now().await;
         drop(first);
         drop(waiting.await.unwrap());
-        assert_eq!(started.elapsed(), Duration::ZERO, "the waiter is woken without polling");
+        assert_eq!(
+            started.elapsed(),
+            Duration::ZERO,
+            "the waiter is woken without polling"
+        );
         drop(second);
         assert_eq!(pool.used(), 0);
     }

@@ -93,7 +93,10 @@ impl LinearizableReader {
                 true => self.replica.progress().log_time,
                 false => point.now,
             };
-            self.replica.reader.at_time(now, read).map_err(Unavailable::storage)
+            self.replica
+                .reader
+                .at_time(now, read)
+                .map_err(Unavailable::storage)
         };
         tokio::time::timeout_at(deadline, reading)
             .await

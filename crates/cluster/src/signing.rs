@@ -60,7 +60,11 @@ impl SigningKey {
             let bootstrapped = audit::crypto::signer::is_bootstrap_key(&chain.head.chain_id, &key.public);
             key.retired_at.is_none() && (bootstrapped || key.registered_at <= chain.sealed_to)
         };
-        let trusted: BTreeSet<&str> = keys.iter().filter(is_trusted).map(|key| key.node.as_str()).collect();
+        let trusted: BTreeSet<&str> = keys
+            .iter()
+            .filter(is_trusted)
+            .map(|key| key.node.as_str())
+            .collect();
         // The maintenance tasks handle unregistered and retired keys separately.
         let local_key = keys.signing(self.signer().key_id(), u64::MAX).ok()?;
         let mut others = self.replica.other_members().into_iter();

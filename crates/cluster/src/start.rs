@@ -120,7 +120,9 @@ impl Node {
         let sealing =
             maintenance::run_seal_loop(replica.clone(), key.clone(), submitter.clone(), transfer.clone());
         let registration = maintenance::run_key_loop(replica.clone(), key.clone(), submitter.clone());
-        let flushing = heartbeats.clone().run(replica.clone(), disk.clone(), submitter.clone());
+        let flushing = heartbeats
+            .clone()
+            .run(replica.clone(), disk.clone(), submitter.clone());
 
         tasks.spawn("the batcher", batcher.run());
         tasks.spawn("the leadership monitor", monitor.clone().run_leadership_loop());
@@ -135,7 +137,10 @@ impl Node {
         tasks.spawn("the snapshot scheduler", snapshots.clone().run());
         tasks.spawn("the audit archiver", archiver.clone().run());
         tasks.spawn("the parameter cleanup task", params.clone().run_cleanup_loop());
-        tasks.spawn("the membership recovery task", membership.clone().run_recovery_loop());
+        tasks.spawn(
+            "the membership recovery task",
+            membership.clone().run_recovery_loop(),
+        );
 
         Ok(Self(Arc::new(Components {
             peer_service: PeerService {
@@ -181,7 +186,12 @@ impl Node {
 
 /// Rejects a data directory whose Raft ID belongs to a member with a different name.
 fn check_data_dir_owner(reader: &StateReader, identity: &LocalIdentity) -> Result<(), StartError> {
-    match reader.at(|view| view.membership().membership().get_node(&identity.raft_id).cloned())? {
+    match reader.at(|view| {
+        view.membership()
+            .membership()
+            .get_node(&identity.raft_id)
+            .cloned()
+    })? {
         Some(stored) if stored.name != identity.member.name => Err(StartError::WrongNode {
             stored: stored.name,
             configured: identity.member.name.clone(),

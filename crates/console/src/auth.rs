@@ -128,8 +128,9 @@ impl PageContext {
             return Ok(());
         }
         let minutes = RECENT_LOGIN_MAX_AGE.as_secs() / 60;
-        let message =
-            format!("this action requires a sign-in within the last {minutes} minutes; sign out, sign in again, and retry");
+        let message = format!(
+            "this action requires a sign-in within the last {minutes} minutes; sign out, sign in again, and retry"
+        );
         Err(RpcError::new(Code::PermissionDenied, message))
     }
 }

@@ -20,9 +20,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Streams `ready` once the subscription is established, `approvals` when an approval request
 /// changes, and `beat` when idle. The stream ends with the underlying RPC, and the browser then
 /// reconnects.
-pub async fn stream(
-    ctx: PageContext,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
+pub async fn stream(ctx: PageContext) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
     let changes = ctx.subscribe(admin::ApprovalsWatchRequest {}).await?;
     let events = unfold((changes, false), async |(mut changes, mut is_ready)| {
         loop {

@@ -81,7 +81,8 @@ impl FromRequest<RpcClient> for CsrfForm {
         })?;
         let fields = Self(fields);
         if fields.text("form") != *ctx.csrf_token {
-            let message = "invalid CSRF token: the form may be from an earlier sign-in; reload the page and try again";
+            let message =
+                "invalid CSRF token: the form may be from an earlier sign-in; reload the page and try again";
             return Err(reject(&RpcError::new(Code::PermissionDenied, message)));
         }
         Ok(fields)
@@ -91,8 +92,10 @@ impl FromRequest<RpcClient> for CsrfForm {
 /// Detects a cross-origin request from its `Sec-Fetch-Site` and `Origin` headers. A request without
 /// these headers passes, but it still needs the CSRF token.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
-    let absent_or_equal = |name: &str, expected: &str| headers.get(name).is_none_or(|value| value == expected);
+    let absent_or_equal =
+        |name: &str, expected: &str| headers.get(name).is_none_or(|value| value == expected);
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let own_origin = format!("https://{}", host.unwrap_or_default());
-    !absent_or_equal("sec-fetch-site", "same-origin") || !absent_or_equal(header::ORIGIN.as_str(), &own_origin)
+    !absent_or_equal("sec-fetch-site", "same-origin")
+        || !absent_or_equal(header::ORIGIN.as_str(), &own_origin)
 }

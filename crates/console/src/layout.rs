@@ -9,7 +9,7 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::{Login, PageContext};
-use crate::html::{Url, Html, Tag, all, tag, url};
+use crate::html::{Html, Tag, Url, all, tag, url};
 use crate::{ICON, SCRIPT, STYLE};
 
 /// The security headers. The Content Security Policy (CSP) forbids inline and third-party resources
@@ -89,9 +89,10 @@ impl Notice {
     /// be committed, so the notice reports an unknown result.
     pub fn change_failed(summary: &'static str, failure: &RpcError) -> Self {
         match failure.code {
-            Code::DaemonUnavailable => {
-                Self::failed("NOT confirmed. The change may still take effect; reload the page to check.", failure)
-            }
+            Code::DaemonUnavailable => Self::failed(
+                "NOT confirmed. The change may still take effect; reload the page to check.",
+                failure,
+            ),
             _ => Self::failed(summary, failure),
         }
     }
@@ -308,7 +309,11 @@ pub fn field(label: &'static str, input: Tag) -> Html {
 
 /// Renders a hidden input.
 pub fn hidden(name: &'static str, value: impl AsRef<str>) -> Html {
-    tag("input").attr("type", "hidden").attr("name", name).attr("value", value).void()
+    tag("input")
+        .attr("type", "hidden")
+        .attr("name", name)
+        .attr("value", value)
+        .void()
 }
 
 /// Starts a submit button that sets the form's `act` field.

@@ -29,9 +29,11 @@ use axum::response::Redirect;
 use axum::routing::{get, post};
 use gateway::RpcClient;
 
-pub use auth::{AuthenticatedUser, Login, session_cookie, set_login_cookie, login_cookie};
+pub use auth::{AuthenticatedUser, Login, login_cookie, session_cookie, set_login_cookie};
 pub use layout::security_headers;
-pub use pages::sign_in::{SIGN_IN_PATH, OIDC_PATH, reload_cross_site, continue_sign_in, link_secret, sign_in_page};
+pub use pages::sign_in::{
+    OIDC_PATH, SIGN_IN_PATH, continue_sign_in, link_secret, reload_cross_site, sign_in_page,
+};
 
 /// The size limit of a form. It leaves space for edited arguments after percent-encoding.
 const FORM_BYTES_MAX: usize = 256 << 10;

@@ -472,7 +472,9 @@ impl Config {
         {
             *path = base_dir.join(&*path);
         }
-        self.channel.iter_mut().for_each(|channel| channel.resolve_paths(base_dir));
+        self.channel
+            .iter_mut()
+            .for_each(|channel| channel.resolve_paths(base_dir));
     }
 
     fn check(&self) -> Result<(), ConfigError> {
@@ -539,13 +541,16 @@ impl Config {
                     "console.oidc.role_mappings" "each identity must be a user path such as org/acme/approver/ada, in which only the name may be *";
             }
         }
-        channels::ChannelConfig::check(&self.channel).map_err(|error| ConfigError::invalid("channel", error))?;
+        channels::ChannelConfig::check(&self.channel)
+            .map_err(|error| ConfigError::invalid("channel", error))?;
         self.default_guard().map(drop)
     }
 
     /// Returns the default guard of a new cluster.
     pub fn default_guard(&self) -> Result<Guard, ConfigError> {
-        self.guard.to_guard().map_err(|error| ConfigError::invalid("guard", error))
+        self.guard
+            .to_guard()
+            .map_err(|error| ConfigError::invalid("guard", error))
     }
 
     /// Returns this node's member record, with the addresses that it advertises.

@@ -93,7 +93,9 @@ impl Role {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// The caller presented neither a certificate nor an API key.
-    #[error("authentication required: present a client certificate or an API key (`Authorization: Bearer hg_…`)")]
+    #[error(
+        "authentication required: present a client certificate or an API key (`Authorization: Bearer hg_…`)"
+    )]
     Missing,
     /// The certificate or one of its SANs is malformed.
     #[error("cannot parse the certificate")]
@@ -137,7 +139,9 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
         .strip_prefix("spiffe://")
         .and_then(|rest| rest.strip_prefix(trust_domain))
         .and_then(|rest| rest.strip_prefix('/'))
-        .ok_or(IdentityError::InvalidUri("the URI is not in this cluster's trust domain"))?;
+        .ok_or(IdentityError::InvalidUri(
+            "the URI is not in this cluster's trust domain",
+        ))?;
     let mut parts = path.split('/');
     let mut next = || parts.next().unwrap_or_default();
     let name = match (next(), next(), next(), next()) {
@@ -159,7 +163,11 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
             Name::User(None, role, agent_id(name)?)
         }
         ("node", id, "", "") if path.ends_with(id) => Name::Node(node_id(id)?),
-        _ => return Err(IdentityError::InvalidUri("the path must be org/ORG/ROLE/NAME, cluster/ROLE/NAME or node/ID")),
+        _ => {
+            return Err(IdentityError::InvalidUri(
+                "the path must be org/ORG/ROLE/NAME, cluster/ROLE/NAME or node/ID",
+            ));
+        }
     };
     match parts.next() {
         None => Ok(name),
@@ -192,7 +200,10 @@ impl Identity {
     }
 
     /// Builds an identity from all URI SANs of a certificate.
-    pub fn from_uris<'a>(trust_domain: &str, uris: impl Iterator<Item = &'a str>) -> Result<Self, IdentityError> {
+    pub fn from_uris<'a>(
+        trust_domain: &str,
+        uris: impl Iterator<Item = &'a str>,
+    ) -> Result<Self, IdentityError> {
         let names = uris
             .map(|uri| parse_uri(trust_domain, uri))
             .collect::<Result<Vec<_>, _>>()?;
@@ -235,7 +246,9 @@ impl Identity {
         const DOMAIN: &str = "console";
         match Self::from_uris(DOMAIN, [&*format!("spiffe://{DOMAIN}/{path}")].into_iter())? {
             user @ Self::User { .. } => Ok(user),
-            _ => Err(IdentityError::InvalidUri("expected a user, not an agent, a sidecar or a node")),
+            _ => Err(IdentityError::InvalidUri(
+                "expected a user, not an agent, a sidecar or a node",
+            )),
         }
     }
 
@@ -340,7 +353,9 @@ impl fmt::Display for Identity {
 
 fn organization_id(text: &str) -> Result<OrganizationId, IdentityError> {
     if text.eq_ignore_ascii_case(cluster::PROBE_ORGANIZATION) {
-        return Err(IdentityError::InvalidUri("this organization is reserved for kill switch drills"));
+        return Err(IdentityError::InvalidUri(
+            "this organization is reserved for kill switch drills",
+        ));
     }
     OrganizationId::parse(text).map_err(|error| IdentityError::InvalidUri(error.rule))
 }
@@ -362,13 +377,15 @@ fn prefix(text: &str) -> Result<String, IdentityError> {
 fn node_id(text: &str) -> Result<u32, IdentityError> {
     match text.parse::<u32>() {
         Ok(id) if id > 0 && id.to_string() == text => Ok(id),
-        Ok(_) | Err(_) => Err(IdentityError::InvalidUri("a node ID must be a positive integer without leading zeros")),
+        Ok(_) | Err(_) => Err(IdentityError::InvalidUri(
+            "a node ID must be a positive integer without leading zeros",
+        )),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Identity, Name, IdentityError, parse_uri};
+    use super::{Identity, IdentityError, Name, parse_uri};
     use decision::{AgentId, OrganizationId};
 
     #[test]
@@ -525,11 +542,23 @@ mod tests {
     fn certificate_must_contain_exactly_one_identity() {
         let rows: [(&[&str], IdentityError); 8] = [
             (&[], IdentityError::NoUri),
-            (&["org/acme/agent/a", "org/acme/agent/b"], IdentityError::Ambiguous),
-            (&["org/acme/agent/a", "org/acme/admin/a"], IdentityError::Ambiguous),
+            (
+                &["org/acme/agent/a", "org/acme/agent/b"],
+                IdentityError::Ambiguous,
+            ),
+            (
+                &["org/acme/agent/a", "org/acme/admin/a"],
+                IdentityError::Ambiguous,
+            ),
             (&["node/1", "cluster/admin/root"], IdentityError::Ambiguous),
-            (&["org/acme/sidecar/s", "org/acme/sidecar/t"], IdentityError::Ambiguous),
-            (&["org/acme/sidecar/s", "org/globex/agent/a"], IdentityError::Ambiguous),
+            (
+                &["org/acme/sidecar/s", "org/acme/sidecar/t"],
+                IdentityError::Ambiguous,
+            ),
+            (
+                &["org/acme/sidecar/s", "org/globex/agent/a"],
+                IdentityError::Ambiguous,
+            ),
             (&["org/acme/sidecar/s", "node/1"], IdentityError::Ambiguous),
             (
                 &["org/acme/agent/agt-*"],

@@ -307,7 +307,8 @@ impl Running {
         self.tasks.shutdown().await;
         self.agent_runtime.shutdown(DRAIN_TIMEOUT).await;
         if let Some(traces) = self.traces.take() {
-            let sent = tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(TRANSFER_TIMEOUT)).await;
+            let sent =
+                tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(TRANSFER_TIMEOUT)).await;
             tracing::debug!(?sent, "flushed the remaining traces");
         }
         tracing::info!("stopped");
@@ -372,7 +373,13 @@ impl Running {
             .initial_connection_window_size(CONNECTION_WINDOW);
         let serving = |incoming: mpsc::Receiver<Connection>| {
             let (draining, revocation) = (self.draining.subscribe(), Arc::clone(&state.admission.revocation));
-            let serving = serve(incoming, http.clone(), service.clone(), revocation, draining.clone());
+            let serving = serve(
+                incoming,
+                http.clone(),
+                service.clone(),
+                revocation,
+                draining.clone(),
+            );
             supervise(&self.node, "the gRPC port", serving, draining)
         };
         let (agents, others) = listener::split_agent_connections(incoming);
@@ -414,7 +421,13 @@ impl Running {
         if let Some(listener) = socket {
             let incoming = unix::incoming(listener, metrics.clone(), max);
             let draining = self.draining.subscribe();
-            let serving = serve(incoming, http1(), http_routes, Arc::clone(revocation), draining.clone());
+            let serving = serve(
+                incoming,
+                http1(),
+                http_routes,
+                Arc::clone(revocation),
+                draining.clone(),
+            );
             let serving = supervise(&self.node, "the Unix socket", serving, draining);
             self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
@@ -450,9 +463,7 @@ impl Running {
         let emergency = Arc::clone(&state.emergency);
         self.spawn_task("the emergency stop", emergency.listen());
         let collector = Arc::clone(&state);
-        self.spawn_task("metrics", async move {
-            metrics_collector::run(&collector).await
-        });
+        self.spawn_task("metrics", async move { metrics_collector::run(&collector).await });
         let signing = Arc::clone(&state);
         self.spawn_task("the signing key renewal task", async move {
             signing_key::run_renewal_loop(&signing.node, &signing.config.signing_key()).await;
@@ -491,7 +502,9 @@ async fn find_cluster(state: &ServerState) {
     loop {
         let failed = match state.node.rejoin(&members).await {
             Ok(Rejoined::Member) => return,
-            Ok(Rejoined::NoCluster) if state.config.is_bootstrap_node() => bootstrap(state, members.clone()).await,
+            Ok(Rejoined::NoCluster) if state.config.is_bootstrap_node() => {
+                bootstrap(state, members.clone()).await
+            }
             Ok(Rejoined::NoCluster) => None,
             Err(error) => Some(error.to_string()),
         };
@@ -586,7 +599,11 @@ fn connection_limit(wanted: usize, files: Option<u64>) -> usize {
         .max(16);
     let is_default = wanted == LimitsSection::default().connections;
     if possible < wanted && is_default && possible >= CONNECTIONS_SUFFICIENT {
-        tracing::info!(files, connections = possible, "adjusted limits.connections to the limit on open files");
+        tracing::info!(
+            files,
+            connections = possible,
+            "adjusted limits.connections to the limit on open files"
+        );
     } else if possible < wanted {
         tracing::warn!(
             files,
@@ -607,7 +624,9 @@ async fn bind_socket(path: Option<&Path>) -> Result<Option<UnixListener>, RunErr
     let Some(path) = path else { return Ok(None) };
     let listener = format!("listen.socket {}", path.display());
     let bound = unix::bind(path).await;
-    bound.map(Some).map_err(|source| RunError::Bind { listener, source })
+    bound
+        .map(Some)
+        .map_err(|source| RunError::Bind { listener, source })
 }
 
 fn bound(listener: &TcpListener, configured: SocketAddr) -> SocketAddr {

@@ -149,7 +149,11 @@ impl ServerState {
 
     /// Checks the caller's access to the command's target and the rate limits, and then commits the
     /// command through Raft and returns its result.
-    pub async fn propose<P: Proposal>(&self, ctx: &RequestContext, proposal: P) -> Result<P::Output, RpcError> {
+    pub async fn propose<P: Proposal>(
+        &self,
+        ctx: &RequestContext,
+        proposal: P,
+    ) -> Result<P::Output, RpcError> {
         self.admission.check_role(ctx, proposal.target())?;
         if ctx.rpc.is_agent_rpc() {
             self.limits.check_identity(ctx)?;

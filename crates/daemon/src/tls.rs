@@ -12,13 +12,13 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::Mutex;
 use audit::signed_command::{revocation_keys, serial_revocation_key};
 use cluster::{Connecting, Connector, Io};
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
@@ -218,7 +218,10 @@ impl Tls {
                         .inc();
                     let error = error.to_string();
                     if error != last_error {
-                        tracing::warn!(error, "cannot load the new TLS certificates; keeping the previous ones");
+                        tracing::warn!(
+                            error,
+                            "cannot load the new TLS certificates; keeping the previous ones"
+                        );
                         last_error = error;
                     }
                 }
@@ -297,7 +300,8 @@ impl Material {
         let optional = optional.map_err(|error| malformed(ca)(&error))?;
         // Reject a CRL under which this node's own certificate is invalid, because it would isolate
         // the node from its peers.
-        let passes = |by: &dyn ClientCertVerifier| by.verify_client_cert(leaf, intermediates, UnixTime::now());
+        let passes =
+            |by: &dyn ClientCertVerifier| by.verify_client_cert(leaf, intermediates, UnixTime::now());
         if let Some(crl) = crl
             && passes(&*without_crls).is_ok()
         {
@@ -317,7 +321,8 @@ impl Material {
             server.session_storage = Arc::new(NoServerSessionStorage {});
             Ok::<_, TlsError>(Arc::new(server))
         };
-        let not_after = not_after(leaf).ok_or_else(|| malformed(cert)(&"the certificate has no expiry time"))?;
+        let not_after =
+            not_after(leaf).ok_or_else(|| malformed(cert)(&"the certificate has no expiry time"))?;
         Ok(Self {
             server: serving(&verifier, ALPN_HTTP2)?,
             https: serving(&optional, ALPN_HTTP1)?,
@@ -344,7 +349,9 @@ fn read_crls(crl: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, T
     let crls = CertificateRevocationListDer::pem_slice_iter(&bytes(crl)?).collect::<Result<Vec<_>, _>>();
     let crls = crls.map_err(|error| malformed(crl)(&error))?;
     match crls.is_empty() {
-        true => Err(malformed(crl)(&"the file contains no certificate revocation list")),
+        true => Err(malformed(crl)(
+            &"the file contains no certificate revocation list",
+        )),
         false => Ok(crls),
     }
 }
@@ -353,7 +360,9 @@ fn serials(list: &[u8]) -> Vec<String> {
     let list = CertificateRevocationList::from_der(list);
     let revoked = list.map(|(_, list)| {
         let certificates = list.iter_revoked_certificates();
-        certificates.map(|one| serial_revocation_key(one.raw_serial())).collect()
+        certificates
+            .map(|one| serial_revocation_key(one.raw_serial()))
+            .collect()
     });
     // The client certificate verifier has already parsed this CRL successfully.
     revoked.unwrap_or_default()
@@ -419,7 +428,8 @@ pub(crate) fn check_owner_only(key: &Path) -> Result<(), TlsError> {
     }
     Err(TlsError::Malformed {
         path: key.to_owned(),
-        message: "the file is accessible to all users of this machine; restrict it with `chmod 600`".to_owned(),
+        message: "the file is accessible to all users of this machine; restrict it with `chmod 600`"
+            .to_owned(),
     })
 }
 
@@ -484,7 +494,8 @@ impl ServerCertVerifier for PeerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         // This must run first, because it limits the length of the chain.
-        self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
+        self.client_verifier
+            .verify_client_cert(end_entity, intermediates, now)?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,
@@ -690,11 +701,21 @@ mod tests {
         }
         fs::set_permissions(&section.key, fs::Permissions::from_mode(0o600)).unwrap();
         for (intermediates, accepted) in [(5, false), (4, true)] {
-            fs::write(&section.cert, cert.pem() + &authority.0.pem().repeat(intermediates)).unwrap();
+            fs::write(
+                &section.cert,
+                cert.pem() + &authority.0.pem().repeat(intermediates),
+            )
+            .unwrap();
             assert_eq!(Tls::load(&section, 1).is_ok(), accepted, "{intermediates}");
         }
         let tls = Tls::load(&section, 1).unwrap();
-        let chain = |intermediates| [vec![cert.der().clone()], vec![authority.0.der().clone(); intermediates]].concat();
+        let chain = |intermediates| {
+            [
+                vec![cert.der().clone()],
+                vec![authority.0.der().clone(); intermediates],
+            ]
+            .concat()
+        };
         assert!(tls.trusts(&chain(4)) && !tls.trusts(&chain(5)));
         // An empty, truncated or non-PEM CRL must not reinstate revoked certificates.
         let listed = TlsSection {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
-use crate::value::id::{ToolName, Keyword};
+use crate::value::id::{Keyword, ToolName};
 use crate::value::pattern::{Pattern, ToolPattern};
 
 /// The maximum number of entries in one guard's catalog.

@@ -204,8 +204,20 @@ enum ApprovalStatus {
 fn approval_status(facts: &Facts<'_>) -> ApprovalStatus {
     match (facts.status, &facts.transition) {
         (Status::Paused { decided: true, .. }, Some(transition)) => apply_transition(transition, facts),
-        (Status::Paused { is_pending_call: true, .. }, _) => ApprovalStatus::Pending(Reason::HitlPending),
-        (Status::Paused { is_pending_call: false, .. }, _) => ApprovalStatus::Denied(Reason::SessionPaused),
+        (
+            Status::Paused {
+                is_pending_call: true,
+                ..
+            },
+            _,
+        ) => ApprovalStatus::Pending(Reason::HitlPending),
+        (
+            Status::Paused {
+                is_pending_call: false,
+                ..
+            },
+            _,
+        ) => ApprovalStatus::Denied(Reason::SessionPaused),
         (_, Some(transition)) => apply_transition(transition, facts),
         (_, None) => ApprovalStatus::NotApplicable,
     }

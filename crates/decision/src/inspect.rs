@@ -129,9 +129,12 @@ impl<'v> Inspection<'v> {
         // A mail field such as `cc` is often omitted. Any other missing argument is unresolved,
         // because the tool might take the value from somewhere else.
         let is_missing = items.is_empty() && !is_mail && !inspect.optional;
-        self.found.insert_if(unresolved(inspect.kind), !is_complete || is_missing);
+        self.found
+            .insert_if(unresolved(inspect.kind), !is_complete || is_missing);
         for value in &items {
-            self.run_guarded(inspect.kind, |this, found| this.inspect_value(inspect, value, found));
+            self.run_guarded(inspect.kind, |this, found| {
+                this.inspect_value(inspect, value, found)
+            });
         }
         if is_mail && self.recipients.is_none() {
             self.run_guarded(Kind::Mail, |this, found| {
@@ -187,7 +190,11 @@ impl<'v> Inspection<'v> {
     ///
     /// If the inspector gives up or panics, the signals that it has already found are retained and
     /// the unresolved signal for `kind` is added.
-    fn run_guarded(&mut self, kind: Kind, inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>) -> bool {
+    fn run_guarded(
+        &mut self,
+        kind: Kind,
+        inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>,
+    ) -> bool {
         let mut found = Signals::NONE;
         let result = catch_unwind(AssertUnwindSafe(|| inspector(self, &mut found)));
         *self.panics += u32::from(result.is_err());
@@ -301,16 +308,27 @@ fn remove_refuted_proofs(found: Signals) -> Signals {
     let contradictions = [
         (S::ShellListed, shell_signals - expected),
         (S::ShellUnlisted, shell_signals - S::ShellUnlisted),
-        (S::SqlReadOnly, Signals::from_slice(&[S::SqlWrite, S::SqlUnresolved])),
-        (S::PathInside, Signals::from_slice(&[S::PathOutside, S::PathUnresolved])),
-        (S::UrlInside, Signals::from_slice(&[S::UrlOutside, S::UrlUnresolved])),
+        (
+            S::SqlReadOnly,
+            Signals::from_slice(&[S::SqlWrite, S::SqlUnresolved]),
+        ),
+        (
+            S::PathInside,
+            Signals::from_slice(&[S::PathOutside, S::PathUnresolved]),
+        ),
+        (
+            S::UrlInside,
+            Signals::from_slice(&[S::UrlOutside, S::UrlUnresolved]),
+        ),
         // An email that loads a remote resource can leak data through that resource's URL.
         (
             S::MailInside,
             Signals::from_slice(&[S::MailOutside, S::MailUnresolved, S::UrlOutside, S::UrlUnresolved]),
         ),
     ];
-    let refuted = contradictions.into_iter().filter(|(_, contradicting)| found.has(*contradicting));
+    let refuted = contradictions
+        .into_iter()
+        .filter(|(_, contradicting)| found.has(*contradicting));
     found - refuted.map(|(proof, _)| proof).collect::<Signals>()
 }
 

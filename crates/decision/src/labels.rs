@@ -40,7 +40,11 @@ impl Labels {
     /// counted.
     pub fn raise(&mut self, label: &Keyword, count: u32) -> Keyword {
         let has_capacity = self.0.len() < LABELS_MAX || self.0.contains_key(label);
-        let counted_as = if has_capacity { label.clone() } else { Keyword::overflow() };
+        let counted_as = if has_capacity {
+            label.clone()
+        } else {
+            Keyword::overflow()
+        };
         self.0.insert(counted_as.clone(), count.max(self.count(label)));
         counted_as
     }

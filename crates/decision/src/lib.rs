@@ -123,8 +123,8 @@ pub use params::float::billionths;
 pub use signal::{Signal, Signals};
 pub use value::digest::{Digest, hex, unhex};
 pub use value::id::{
-    AgentId, ApprovalId, CredentialId, GuardId, IdError, KeyId, MeterName, OrganizationId, RequestId,
-    RuleId, SessionId, SessionKey, ToolName, Keyword,
+    AgentId, ApprovalId, CredentialId, GuardId, IdError, KeyId, Keyword, MeterName, OrganizationId,
+    RequestId, RuleId, SessionId, SessionKey, ToolName,
 };
 pub use value::money::{Limit, NanoUsd, PerBillion};
 pub use value::pattern::{Pattern, ToolPattern};

@@ -33,7 +33,7 @@ use crate::catalog::{LEVEL_MAX, Tool};
 use crate::fuel::Fuel;
 use crate::labels::Labels;
 use crate::signal::{Signal, Signals};
-use crate::value::id::{RuleId, Keyword};
+use crate::value::id::{Keyword, RuleId};
 use crate::value::money::NanoUsd;
 use crate::value::pattern::{Pattern, ToolPattern};
 
@@ -67,7 +67,12 @@ crate::stored! {
 
 impl Hits {
     /// Evaluates the call conditions of each rule (the first phase).
-    pub fn evaluate_call(rules: &[Rule], call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Hits {
+    pub fn evaluate_call(
+        rules: &[Rule],
+        call: &CallInput<'_>,
+        context: &CallContext<'_>,
+        fuel: &mut Fuel,
+    ) -> Hits {
         let mut hits = Hits::default();
         for (bit, rule) in selected(rules, u64::MAX) {
             match rule.call_conditions_met(call, context, fuel) {
@@ -294,10 +299,19 @@ impl Rule {
     }
 
     /// Returns whether the call conditions are met, or `None` if they cannot be evaluated.
-    fn call_conditions_met(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
+    fn call_conditions_met(
+        &self,
+        call: &CallInput<'_>,
+        context: &CallContext<'_>,
+        fuel: &mut Fuel,
+    ) -> Option<bool> {
         // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
         // changing the case of a tool name.
-        let tool_matches = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.matches_ignore_case(call.tool));
+        let tool_matches = self.tools.is_empty()
+            || self
+                .tools
+                .iter()
+                .any(|pattern| pattern.matches_ignore_case(call.tool));
         if !tool_matches || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
             return Some(false);
         }
@@ -331,7 +345,11 @@ impl Rule {
                 self.id != RuleId::error(),
                 "must not be `error`, which is reserved for rules that cannot be evaluated",
             ),
-            ("tools", self.tools.len() <= TOOLS_MAX, "must have at most 64 patterns"),
+            (
+                "tools",
+                self.tools.len() <= TOOLS_MAX,
+                "must have at most 64 patterns",
+            ),
             ("tags", self.tags.len() <= TAGS_MAX, "must have at most 16 tests"),
             (
                 "tags",
@@ -356,7 +374,8 @@ impl Rule {
         if let Some((field, _, requirement)) = bounds.into_iter().find(|(_, is_valid, _)| !is_valid) {
             return Err(self.invalid(field.to_owned(), requirement));
         }
-        let matches_no_signal = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));
+        let matches_no_signal =
+            |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));
         if let Some(position) = self.signals.iter().flatten().position(matches_no_signal) {
             return Err(self.invalid(
                 format!("signals[{position}]"),
@@ -364,9 +383,9 @@ impl Rule {
             ));
         }
         for (position, predicate) in self.when.iter().enumerate() {
-            predicate
-                .check()
-                .map_err(|(part, requirement)| self.invalid(format!("when[{position}].{part}"), requirement))?;
+            predicate.check().map_err(|(part, requirement)| {
+                self.invalid(format!("when[{position}].{part}"), requirement)
+            })?;
         }
         Ok(())
     }

@@ -1,9 +1,13 @@
 //! Tests the streak, retry storm, cycle and error rate detectors at their boundaries.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers should panic on invalid test data")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "test helpers should panic on invalid test data"
+)]
 
 use decision::breaker::patterns::{
-    Breakers, Candidate, Cycle, ErrorRate, BreakersError, Number, Outcome, Outcomes, RecentCall, Storm,
+    Breakers, BreakersError, Candidate, Cycle, ErrorRate, Number, Outcome, Outcomes, RecentCall, Storm,
 };
 use decision::params::inspect;
 use decision::value::digest::Digest;
@@ -248,10 +252,28 @@ fn repeat_count_restarts_when_the_result_changes() {
         ("results are ignored", strict(), "s/a+1 s/a+2 s/a", 2, 2),
         ("the result is constant", aware(), "s/a+1 s/a+1 s/a+1 s/a", 3, 3),
         ("the last result is new", aware(), "s/a+1 s/a+1 s/a+2 s/a", 3, 1),
-        ("the result is constant after a change", aware(), "s/a+1 s/a+2 s/a+2 s/a", 3, 2),
-        ("the last result is pending", aware(), "s/a+1 s/a+2 s/a? s/a", 3, 2),
+        (
+            "the result is constant after a change",
+            aware(),
+            "s/a+1 s/a+2 s/a+2 s/a",
+            3,
+            2,
+        ),
+        (
+            "the last result is pending",
+            aware(),
+            "s/a+1 s/a+2 s/a? s/a",
+            3,
+            2,
+        ),
         ("no result is known", aware(), "s/a+ s/a+ s/a", 2, 2),
-        ("more repeats than stored calls", aware(), "s/a+1 s/a+1 s/a", 100, 100),
+        (
+            "more repeats than stored calls",
+            aware(),
+            "s/a+1 s/a+1 s/a",
+            100,
+            100,
+        ),
         ("another call between", aware(), "s/a+1 s/b+2 s/a", 0, 0),
         (
             "a change before another call",
@@ -367,7 +389,12 @@ fn productive_sessions_continue_and_loops_are_stopped() {
             |index| format!("list/#{index}{}", if index % 4 == 3 { "~" } else { "+" }),
             None,
         ),
-        ("a crawler", lenient(), |index| format!("fetch/page{index}+"), None),
+        (
+            "a crawler",
+            lenient(),
+            |index| format!("fetch/page{index}+"),
+            None,
+        ),
         (
             "a crawler whose calls fail",
             lenient(),
@@ -571,10 +598,7 @@ fn cbor_encoding_is_stable() {
     assert_eq!(minicbor::decode::<RecentCall>(&bytes).unwrap(), one);
     assert_eq!(hex(bytes), "856173f602f681820120");
     let bytes = minicbor::to_vec(lenient()).unwrap();
-    assert_eq!(
-        minicbor::decode::<Breakers>(&bytes).unwrap(),
-        lenient()
-    );
+    assert_eq!(minicbor::decode::<Breakers>(&bytes).unwrap(), lenient());
     assert_eq!(hex(bytes), "87f687050af503f41a2faf080000820402f6f6f580");
     let bytes = minicbor::to_vec(Breakers::default()).unwrap();
     assert_eq!(minicbor::decode::<Breakers>(&bytes).unwrap(), Breakers::default());

@@ -1,6 +1,9 @@
 //! Tests policy expressions: agreement with CEL, intentional differences from it, and limits.
 
-#![expect(clippy::unwrap_used, reason = "test helpers should panic on invalid test data")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers should panic on invalid test data"
+)]
 
 use std::collections::BTreeMap;
 
@@ -77,7 +80,10 @@ fn parse_errors_report_the_byte_offset() {
             "!!((".repeat(16 << 10).as_str(),
             "1024: the expression is longer than 1024 bytes",
         ),
-        (&"(".repeat(1_000), "16: the expression is nested more than 16 levels deep"),
+        (
+            &"(".repeat(1_000),
+            "16: the expression is nested more than 16 levels deep",
+        ),
         (
             &format!("1{} > 0", "+1".repeat(20)),
             "33: the expression is nested more than 16 levels deep",
@@ -93,7 +99,10 @@ fn parse_errors_report_the_byte_offset() {
         ("'sql.drop' in signals", "21: unknown signal"),
         ("1 + 1", "5: the expression must evaluate to true or false"),
         ("tool = 'a'", "5: expected an operator"),
-        ("signals.contains('sql.write')", "29: `contains` cannot be applied"),
+        (
+            "signals.contains('sql.write')",
+            "29: `contains` cannot be applied",
+        ),
         ("tool == 1", "9: `==` cannot be applied"),
         ("estimate > '1'", "14: `>` cannot be applied"),
         ("'a' in tool", "11: `in` cannot be applied"),

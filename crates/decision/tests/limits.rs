@@ -48,7 +48,10 @@ fn window_starts_with_first_call_and_expires_after_its_duration() {
         }
         assert_eq!(window.calls, calls, "{at}");
     }
-    assert_eq!(window.retry_after(Timestamp::from_nanos(119), duration).nanos(), 1);
+    assert_eq!(
+        window.retry_after(Timestamp::from_nanos(119), duration).nanos(),
+        1
+    );
     assert!(Window::default().is_full(0));
 }
 

@@ -1,12 +1,16 @@
 //! Tests policy rules: each predicate at its boundaries, validation, and general properties.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers should panic on invalid test data")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "test helpers should panic on invalid test data"
+)]
 
 use std::collections::BTreeMap;
 
 use decision::params::json::Value;
 use decision::policy::{
-    CallInput, Decimal, Effect, RuleListError, Matched, Predicate, Rule, Scalar, TagTest, Test, check_rules,
+    CallInput, Decimal, Effect, Matched, Predicate, Rule, RuleListError, Scalar, TagTest, Test, check_rules,
     evaluate,
 };
 use decision::value::id::{RuleId, ToolName};
@@ -191,7 +195,11 @@ fn predicates_match_miss_or_fail_closed() {
             "error" => "error",
             _ => "missed",
         };
-        assert_eq!(result(&evaluate_rules(&[deny("r", &[test])], params)), expected, "{row}");
+        assert_eq!(
+            result(&evaluate_rules(&[deny("r", &[test])], params)),
+            expected,
+            "{row}"
+        );
         // A rule that cannot be evaluated denies the call, regardless of its effect.
         let matched = evaluate_rules(&[rule("r", &[test], Effect::Ask)], params);
         assert_eq!(matched.denied.is_some(), expected == "error", "{row}");
@@ -231,7 +239,12 @@ fn effects_of_all_rules_are_combined() {
     let rows = [
         (vec![], "", None, None),
         (vec![cost("a", 5), cost("b", 7), cost("c", 6)], "", None, Some(7)),
-        (vec![require_approval("a"), require_approval("b")], "", Some("a"), None),
+        (
+            vec![require_approval("a"), require_approval("b")],
+            "",
+            Some("a"),
+            None,
+        ),
         (vec![deny("a", &[]), deny("b", &[])], "a", None, None),
         (vec![deny("a", &[]), trips("b"), trips("c")], "b!", None, None),
         (vec![trips("a"), deny("b", &["x > 1"])], "a!", None, None),
@@ -247,7 +260,11 @@ fn effects_of_all_rules_are_combined() {
     for (rules, expected, asks, price) in rows {
         let matched = evaluate_rules(&rules, "{}");
         assert_eq!(denied(&matched), expected, "{rules:?}");
-        assert_eq!(matched.approval_rule.as_ref().map(RuleId::as_str), asks, "{rules:?}");
+        assert_eq!(
+            matched.approval_rule.as_ref().map(RuleId::as_str),
+            asks,
+            "{rules:?}"
+        );
         assert_eq!(matched.cost, price.map(NanoUsd::new), "{rules:?}");
         assert!(!matched.params_needed);
     }

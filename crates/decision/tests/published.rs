@@ -6,7 +6,11 @@
 //! `vectors.rs` has a copy of the 29 SP/1.0 vectors and `detectors.rs` has cases for the detectors.
 //! Those tests always run.
 
-#![expect(clippy::expect_used, clippy::panic, reason = "test helpers should panic on invalid test data")]
+#![expect(
+    clippy::expect_used,
+    clippy::panic,
+    reason = "test helpers should panic on invalid test data"
+)]
 
 #[path = "inspect/signals.rs"]
 mod signals;
@@ -86,7 +90,10 @@ fn check_sequence(case: &Value<'_>) -> usize {
     assert_eq!(breakers.check(), Ok(()));
     let allowed: Vec<ToolPattern> = items(config, "allowed_tools")
         .iter()
-        .map(|tool| ToolPattern::parse(tool.as_str().expect("the tool name is not a string")).expect("invalid tool pattern"))
+        .map(|tool| {
+            ToolPattern::parse(tool.as_str().expect("the tool name is not a string"))
+                .expect("invalid tool pattern")
+        })
         .collect();
 
     let (mut recent, mut consecutive, mut spent) = (Vec::<RecentCall>::new(), 0, NanoUsd::ZERO);
@@ -101,7 +108,9 @@ fn check_sequence(case: &Value<'_>) -> usize {
             consecutive = 0;
         }
         let repeats = breakers.repeats(consecutive, &recent, &candidate);
-        spent = spent.checked_add(number(step, "cost_usd")).expect("the total cost overflowed");
+        spent = spent
+            .checked_add(number(step, "cost_usd"))
+            .expect("the total cost overflowed");
         let rows = [
             (
                 "escalation",
@@ -130,7 +139,8 @@ fn check_sequence(case: &Value<'_>) -> usize {
 }
 
 fn call(step: &Value<'_>) -> RecentCall {
-    let arguments = canonical_json(step.field("args").expect("missing field `args`")).expect("the arguments contain a non-finite number");
+    let arguments = canonical_json(step.field("args").expect("missing field `args`"))
+        .expect("the arguments contain a non-finite number");
     let inspected = inspect(arguments.as_bytes());
     RecentCall {
         tool: ToolName::parse(text(step, "name")).expect("invalid tool name"),
@@ -146,11 +156,17 @@ fn call(step: &Value<'_>) -> RecentCall {
 }
 
 fn items<'a>(value: &'a Value<'a>, field: &str) -> &'a [Value<'a>] {
-    value.field(field).and_then(Value::as_array).expect("the field is missing or is not an array")
+    value
+        .field(field)
+        .and_then(Value::as_array)
+        .expect("the field is missing or is not an array")
 }
 
 fn text<'a>(value: &'a Value<'a>, field: &str) -> &'a str {
-    value.field(field).and_then(Value::as_str).expect("the field is missing or is not a string")
+    value
+        .field(field)
+        .and_then(Value::as_str)
+        .expect("the field is missing or is not a string")
 }
 
 fn number<T: std::str::FromStr>(value: &Value<'_>, field: &str) -> T {
@@ -172,7 +188,8 @@ fn decompress(path: &Path) -> String {
 #[test]
 #[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_inspector_edge_cases_have_the_expected_signals() {
-    let text = std::fs::read_to_string(data_dir().join("content_edges.jsonl")).expect("failed to read the test data");
+    let text = std::fs::read_to_string(data_dir().join("content_edges.jsonl"))
+        .expect("failed to read the test data");
     for line in text.lines() {
         let case = Value::parse(line.as_bytes(), 4).expect("invalid JSON");
         let string = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
@@ -184,11 +201,15 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
                 .filter_map(Value::as_str)
         };
         let dialect = Dialect::from_name(string("dialect")).unwrap_or(Dialect::Generic);
-        let inspect = Kind::from_name(string("as")).map(|kind| signals::inspect(kind, dialect, strings("known")));
+        let inspect =
+            Kind::from_name(string("as")).map(|kind| signals::inspect(kind, dialect, strings("known")));
         let expected: Signals = strings("signals")
             .map(|string| Signal::from_name(string).expect("unknown signal name"))
             .collect();
-        let found = signals::detect(inspect.as_ref(), case.field("text").expect("missing field `text`").clone());
+        let found = signals::detect(
+            inspect.as_ref(),
+            case.field("text").expect("missing field `text`").clone(),
+        );
         assert_eq!(found.to_string(), expected.to_string(), "{line}");
     }
     assert!(text.lines().count() > 50);
@@ -197,7 +218,8 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
 #[test]
 #[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
-    let text = std::fs::read_to_string(data_dir().join("acb_content_vectors.jsonl")).expect("failed to read the test data");
+    let text = std::fs::read_to_string(data_dir().join("acb_content_vectors.jsonl"))
+        .expect("failed to read the test data");
     let (mut blocked, mut allowed) = (0, 0);
     for line in text.lines() {
         let case = Value::parse(line.as_bytes(), 8).expect("invalid JSON");

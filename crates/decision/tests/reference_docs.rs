@@ -35,7 +35,11 @@ fn every_reason_code_is_documented_with_its_category() {
         documented.insert(reason.kind());
         // Only the tables of denials have five columns.
         if let [_, category, _meaning, _retry, _remedy] = row.as_slice() {
-            assert_eq!(*category, wire_name(reason.deny_reason()), "wrong category for {code}");
+            assert_eq!(
+                *category,
+                wire_name(reason.deny_reason()),
+                "wrong category for {code}"
+            );
         }
     }
     assert_eq!(
@@ -52,7 +56,11 @@ fn every_signal_is_documented_with_a_working_example() {
         let Some(row) = rows.iter().find(|row| row[0] == signal.as_str()) else {
             panic!("add {signal} to docs/reference/signals.md");
         };
-        assert_eq!(row[1] == "Proof", Signals::PROOFS.has(*signal), "wrong kind for {signal}");
+        assert_eq!(
+            row[1] == "Proof",
+            Signals::PROOFS.has(*signal),
+            "wrong kind for {signal}"
+        );
         // This signal depends on the tool's name and not on an argument.
         if *signal == Signal::ToolUnlisted {
             continue;
@@ -69,7 +77,10 @@ fn every_signal_is_documented_with_a_working_example() {
             signals::inspect(kind, Dialect::Generic, allowlist.iter().copied())
         });
         let found = signals::detect(inspect.as_ref(), Value::String(row[3].as_str().into()));
-        assert!(found.has(*signal), "the example for {signal} has the signals [{found}]");
+        assert!(
+            found.has(*signal),
+            "the example for {signal} has the signals [{found}]"
+        );
     }
 }
 

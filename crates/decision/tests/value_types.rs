@@ -383,7 +383,11 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
         .collect();
     let is_first = |index: &usize| !kinds[..*index].contains(&kinds[*index]);
     let covered = (0..kinds.len()).filter(is_first).count();
-    assert_eq!(covered, Reason::COUNT, "a Reason variant is missing from this table");
+    assert_eq!(
+        covered,
+        Reason::COUNT,
+        "a Reason variant is missing from this table"
+    );
     for (reason, code, category) in rows {
         assert_eq!(reason.code(), code);
         assert_eq!(reason.deny_reason(), category, "{code}");

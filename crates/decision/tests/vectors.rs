@@ -235,7 +235,10 @@ fn mistyped_fixture_fields_are_coerced_safely() {
     ];
     for (fixture, verdict, reason) in rows {
         let outcomes = conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
-        let decision = &outcomes.first().expect("the fixture produced no outcome").decision;
+        let decision = &outcomes
+            .first()
+            .expect("the fixture produced no outcome")
+            .decision;
         assert_eq!(
             (decision.verdict, &*decision.reason.code()),
             (verdict, reason),

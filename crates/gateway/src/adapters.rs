@@ -179,7 +179,12 @@ enum Settlement {
     NotRun,
 }
 
-async fn settle(cluster: &RpcClient, meta: &RequestMeta, call: &Decision, end: Settlement) -> Result<(), RpcError> {
+async fn settle(
+    cluster: &RpcClient,
+    meta: &RequestMeta,
+    call: &Decision,
+    end: Settlement,
+) -> Result<(), RpcError> {
     let report = proto::PostExecNotification {
         session_id: call.session.clone(),
         call_request_id: call.request_id.clone(),
@@ -203,7 +208,10 @@ fn denial_message(response: &Decision) -> Option<String> {
     match (response.verdict, &response.model_message) {
         ("ALLOW", _) => None,
         (_, Some(message)) => Some(message.clone()),
-        (_, None) => Some(error_message(Code::Internal.as_str(), "the response has no message")),
+        (_, None) => Some(error_message(
+            Code::Internal.as_str(),
+            "the response has no message",
+        )),
     }
 }
 

@@ -132,7 +132,10 @@ pub fn openapi_document() -> Value {
 }
 
 impl BodyVariant {
-    #[expect(clippy::indexing_slicing, reason = "indexing a JSON object inserts missing keys")]
+    #[expect(
+        clippy::indexing_slicing,
+        reason = "indexing a JSON object inserts missing keys"
+    )]
     fn derive_schema(&self, mut body: Value) -> Value {
         if let Some(properties) = body["properties"].as_object_mut() {
             properties.retain(|name, _| !self.without.contains(&name.as_str()));
@@ -145,7 +148,10 @@ impl BodyVariant {
 }
 
 /// Adds string patterns and map size limits to a request schema.
-#[expect(clippy::indexing_slicing, reason = "indexing a JSON object inserts missing keys")]
+#[expect(
+    clippy::indexing_slicing,
+    reason = "indexing a JSON object inserts missing keys"
+)]
 fn add_constraints(body: &mut Value) {
     let required = body["required"].clone();
     let is_required = |name| {

@@ -168,12 +168,18 @@ pub async fn explain(Path(word): Path<String>) -> Result<String, Problem> {
 pub async fn not_found(uri: Uri) -> Problem {
     RpcError::new(
         Code::NotFound,
-        format!("unknown path {}; see /v1/openapi.json for the available paths", uri.path()),
+        format!(
+            "unknown path {}; see /v1/openapi.json for the available paths",
+            uri.path()
+        ),
     )
     .into()
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes the field by reference"
+)]
 const fn is_zero(number: &u64) -> bool {
     *number == 0
 }

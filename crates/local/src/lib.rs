@@ -114,7 +114,10 @@ impl Nodes {
         };
         let _ = process.kill();
         process.wait()?;
-        Err(io::Error::new(kind, format!("{message}\n{}", self.log_tail(index))))
+        Err(io::Error::new(
+            kind,
+            format!("{message}\n{}", self.log_tail(index)),
+        ))
     }
 
     /// Kills a node with SIGKILL and waits for it to exit. Does nothing if the node is not running.

@@ -12,7 +12,7 @@ use decision::{
 
 use crate::command::{Params, PostExec, PreExec, Principal};
 use crate::row::{Guard, Session};
-use crate::step::counters::{count, warnings_exhausted, record_outcome, warn};
+use crate::step::counters::{count, record_outcome, warn, warnings_exhausted};
 use crate::step::facts::behavior_facts;
 
 /// Simulates the circuit breakers of one session under one guard.

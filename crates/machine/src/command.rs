@@ -12,8 +12,8 @@ use audit::facts::Software;
 use audit::signed_command::TrustStore;
 use decision::policy::{Hits, Matched};
 use decision::{
-    AgentId, ApprovalId, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
-    OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Keyword,
+    AgentId, ApprovalId, CredentialId, Digest, DurationNs, GuardId, Keyword, MeterName, NanoUsd, Number,
+    OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
 };
 use minicbor::bytes::ByteArray;
 
@@ -627,7 +627,10 @@ impl RecordMembership {
 
     /// Describes the removal of a member.
     pub fn removing(raft_id: u64, forced: bool, reason: &str) -> String {
-        format!("remove {raft_id}{}: {reason}", if forced { ", forced" } else { "" })
+        format!(
+            "remove {raft_id}{}: {reason}",
+            if forced { ", forced" } else { "" }
+        )
     }
 }
 

@@ -15,8 +15,8 @@ use crate::overlay::RowsMut;
 use crate::refusal::{AccessError, ConflictError, Refusal};
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    StoredReply, Chain, Cluster, Fault, IdempotencyRecord, Key, LeaderTerm, REQUEST_RETENTION, Read, Record, Requester,
-    Row, Rows, Session, Table, Timer,
+    Chain, Cluster, Fault, IdempotencyRecord, Key, LeaderTerm, REQUEST_RETENTION, Read, Record, Requester,
+    Row, Rows, Session, StoredReply, Table, Timer,
 };
 use crate::scope::Scope;
 use crate::signed_command;
@@ -283,12 +283,17 @@ impl<'t> ApplyContext<'t> {
             let ended = session.ended_at;
             ended.is_none_or(|ended| self.now() < ended.plus(session.retention()))
         };
-        Ok(self.find(id)?.filter(is_retained).ok_or(Refusal::SessionNotFound)?)
+        Ok(self
+            .find(id)?
+            .filter(is_retained)
+            .ok_or(Refusal::SessionNotFound)?)
     }
 
     /// Loads a session, and checks that the caller may act as its agent.
     pub fn session_for_agent(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
-        self.session_where(by, id, |session| by.may_act_as(&session.organization, &session.agent))
+        self.session_where(by, id, |session| {
+            by.may_act_as(&session.organization, &session.agent)
+        })
     }
 
     /// Loads a session, and checks that the caller may access its organization.
@@ -338,7 +343,7 @@ impl<'t> ApplyContext<'t> {
         owner: &OrganizationId,
         error: AccessError,
         not_found: Refusal,
-        ) -> ApplyError {
+    ) -> ApplyError {
         let denied = self.permission_denied(by, error);
         if !by.may_access(owner) {
             return not_found.into();

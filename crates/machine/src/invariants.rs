@@ -14,8 +14,8 @@ use decision::{
 };
 
 use crate::row::{
-    Account, StoredReply, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
-    Requester, Row, Rows, Run, ScopeState, Session, SessionStatus, Timer,
+    Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
+    Requester, Row, Rows, Run, ScopeState, Session, SessionStatus, StoredReply, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -124,7 +124,9 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (Key::ApprovalIndex(organization, id), Row::Empty) => check.approval_index(organization, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
-            (Key::Run(organization, agent, name), Row::Run(run)) => check.run((organization, agent, name), run),
+            (Key::Run(organization, agent, name), Row::Run(run)) => {
+                check.run((organization, agent, name), run)
+            }
             (Key::Account(AccountId::Session(id)) | Key::Nonces(id, _) | Key::SessionIndex(_, _, id), _) => {
                 check.session_exists(key, id);
             }
@@ -198,7 +200,9 @@ impl Check<'_> {
 
     fn session_exists(&mut self, key: &Key, id: &SessionId) {
         let exists = self.find_session(id).is_some();
-        self.require(exists, || format!("{key:?} belongs to a session that does not exist"));
+        self.require(exists, || {
+            format!("{key:?} belongs to a session that does not exist")
+        });
     }
 
     fn session(&mut self, id: &SessionId, session: &Session) {
@@ -236,7 +240,9 @@ impl Check<'_> {
         if let Some(name) = &session.key {
             let run = Key::Run(session.organization.clone(), session.agent.clone(), name.clone());
             let found = matches!(self.rows.get(&run), Some(Row::Run(run)) if run.session == *id);
-            self.require(found, || format!("session {id} is not indexed under its session key {name}"));
+            self.require(found, || {
+                format!("session {id} is not indexed under its session key {name}")
+            });
         }
         let index = Key::SessionIndex(session.organization.clone(), session.agent.clone(), id.clone());
         let indexed = self.rows.contains_key(&index);
@@ -272,7 +278,9 @@ impl Check<'_> {
         self.require(waits == (call.phase == Phase::AwaitingApproval), || {
             format!("call {id}/{number} and its session disagree on whether it is pending")
         });
-        self.require(!beyond, || format!("call {id}/{number} is above the session's highest call number"));
+        self.require(!beyond, || {
+            format!("call {id}/{number} is above the session's highest call number")
+        });
         let needs_hold = match call.phase {
             Phase::Allowed => true,
             Phase::Expired(_) => !is_being_removed,
@@ -288,10 +296,7 @@ impl Check<'_> {
             Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_)
         );
         self.require(ran || call.ticket.is_none(), || {
-            format!(
-                "call {id}/{number} is {:?}, but has a ticket",
-                call.phase
-            )
+            format!("call {id}/{number} is {:?}, but has a ticket", call.phase)
         });
         let spends = !matches!(
             call.phase,
@@ -349,12 +354,17 @@ impl Check<'_> {
             format!("hold {id}/{number}: the expiry timer does not match its state (open: {open})")
         });
         self.require(open || hold.open == NanoUsd::ZERO, || {
-            format!("hold {id}/{number}: {} is still held for a closed call", hold.open)
+            format!(
+                "hold {id}/{number}: {} is still held for a closed call",
+                hold.open
+            )
         });
         let below_zero = [hold.amount, hold.open, hold.charged]
             .iter()
             .any(|amount| amount.is_negative());
-        self.require(!below_zero, || format!("hold {id}/{number} has a negative amount"));
+        self.require(!below_zero, || {
+            format!("hold {id}/{number} has a negative amount")
+        });
     }
 
     fn timer(&mut self, at: Timestamp, id: &SessionId, number: u64) {

@@ -82,7 +82,9 @@ impl<R: Rows> Rows for Overlay<'_, R> {
         let is_hidden =
             |(key, _): &&(Key, Row)| self.changed.contains_key(key) || self.current.contains_key(key);
         let last_hidden = found.iter().take_while(is_hidden).last();
-        let shadowed = last_hidden.map(|(key, _)| (from.clone(), key.clone())).or(shadowed);
+        let shadowed = last_hidden
+            .map(|(key, _)| (from.clone(), key.clone()))
+            .or(shadowed);
         self.shadowed.replace(shadowed);
         let mut rows: BTreeMap<Key, Row> = found.into_iter().collect();
         for (key, changes_in) in self.changes_in(from, until) {
@@ -167,7 +169,11 @@ impl<R: Rows> RowsMut for Overlay<'_, R> {
             if *key != Key::Chain {
                 to.push(PAIR);
                 append(key, to);
-                to.extend_from_slice(if changes_in.row.is_some() { &changes_in.bytes } else { NULL });
+                to.extend_from_slice(if changes_in.row.is_some() {
+                    &changes_in.bytes
+                } else {
+                    NULL
+                });
             }
         });
     }

@@ -27,7 +27,7 @@ use crate::row::{
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
-pub use accounts::{AccountFilter, accounts, open_holds, may_access_account};
+pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
 pub use credentials::{CredentialCursor, credential, credentials};
 
 /// The maximum number of rows that are examined for one page. It bounds the cost of a request, so a
@@ -282,7 +282,12 @@ pub fn session_view<R: Rows>(rows: &R, id: &SessionId, log_index: u64) -> Result
     }
 }
 
-fn build_view<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -> Result<SessionView, Fault> {
+fn build_view<R: Rows>(
+    rows: &R,
+    id: SessionId,
+    session: Session,
+    log_index: u64,
+) -> Result<SessionView, Fault> {
     let path = GuardPath::for_session(rows, &session)?;
     let halts = ActiveHalts::load_with_path(rows, &session, Some(&id), &path)?;
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();

@@ -9,8 +9,8 @@
 
 use audit::signed_command::CommandKind;
 use decision::{
-    ApprovalId, CredentialId, GuardId, MeterName, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
-    Keyword,
+    ApprovalId, CredentialId, GuardId, Keyword, MeterName, NanoUsd, OrganizationId, RequestId, SessionId,
+    Timestamp,
 };
 use minicbor::{Decode, Encode};
 

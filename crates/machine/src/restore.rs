@@ -102,8 +102,7 @@ impl Restore {
     /// Starts the new audit chain, registers the node's signing key and engages the global halt.
     fn begin(&self, ctx: &mut ApplyContext<'_>) -> ApplyResult<Option<Key>> {
         let known = ctx.rows.keys()?.unwrap_or_default();
-        let is_retired =
-            |key: &audit::PublicKey| key.public == self.node.public && key.retired_at.is_some();
+        let is_retired = |key: &audit::PublicKey| key.public == self.node.public && key.retired_at.is_some();
         if known.iter().any(is_retired) {
             return Err(PreconditionError::SigningKeyRetired.into());
         }
@@ -133,7 +132,10 @@ impl Restore {
             detail: Detail::Restored { head, backup }.to_string(),
             policy_digest: guard.digest().as_bytes().to_vec(),
             facts: Some(guard.body().into()),
-            signed_command: self.authorities.as_ref().map(|first| first.to_command().to_string()),
+            signed_command: self
+                .authorities
+                .as_ref()
+                .map(|first| first.to_command().to_string()),
             ..ctx.entry(Kind::Genesis)
         });
         match &self.authorities {
@@ -144,7 +146,8 @@ impl Restore {
     }
 
     fn halt(&self) -> Result<Engage, Refusal> {
-        let id = RequestId::parse(&self.chain_id).map_err(|error| InvalidError::ChainId(error.to_string()))?;
+        let id =
+            RequestId::parse(&self.chain_id).map_err(|error| InvalidError::ChainId(error.to_string()))?;
         Ok(Engage {
             by: self.by.clone(),
             scope: Scope::Global,
@@ -169,7 +172,11 @@ impl Restore {
         let Some((_, until)) = ahead.next() else {
             return Ok(None);
         };
-        for (count, (key, _)) in ctx.scan(from, &until, WORK_PER_COMMAND_MAX + 1)?.into_iter().enumerate() {
+        for (count, (key, _)) in ctx
+            .scan(from, &until, WORK_PER_COMMAND_MAX + 1)?
+            .into_iter()
+            .enumerate()
+        {
             match key {
                 next if count == WORK_PER_COMMAND_MAX => return Ok(Some(next)),
                 Key::Hold(session, number) => charge(ctx, session, number)?,

@@ -41,8 +41,8 @@ pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm};
 pub use credential::{
-    CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_TOUCH_INTERVAL, CONSOLE_SESSIONS_MAX, API_KEY_TTL_MIN,
-    API_KEY_TTL_MAX, CREDENTIALS_MAX, ConsoleSession, Credential,
+    API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
+    CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential,
 };
 pub use decision::{HaltMode, Limit};
 pub use guard::{
@@ -50,14 +50,14 @@ pub use guard::{
 };
 pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
 pub use hold::Hold;
-pub use idempotency::{StoredReply, IdempotencyRecord, REQUEST_RETENTION};
+pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
 pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
 pub use revoked::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
-    LastCall, REJECTED_MAX, Run, SESSION_STALE_AFTER, SESSION_RETENTION, SESSION_TTL, Session, SessionStatus, Trip,
-    WINDOW_TOOLS_MAX, Waiting,
+    LastCall, REJECTED_MAX, Run, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
+    Trip, WINDOW_TOOLS_MAX, Waiting,
 };
 pub use ticket::{Authorization, Ticket};
 

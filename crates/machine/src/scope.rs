@@ -67,7 +67,9 @@ impl Scope {
     /// ID does not contain it.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
-            Self::Organization(organization) | Self::Agent(organization, _) | Self::Guard(organization, _) => Some(organization),
+            Self::Organization(organization)
+            | Self::Agent(organization, _)
+            | Self::Guard(organization, _) => Some(organization),
             Self::Global | Self::Session(_) => None,
         }
     }
@@ -89,7 +91,9 @@ impl AccountId {
     /// it.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
-            Self::Organization(organization) | Self::Agent(organization, _) | Self::Guard(organization, _) => Some(organization),
+            Self::Organization(organization)
+            | Self::Agent(organization, _)
+            | Self::Guard(organization, _) => Some(organization),
             Self::Session(_) => None,
         }
     }
@@ -133,7 +137,9 @@ impl GuardScope {
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Default | Self::Ceiling => None,
-            Self::Organization(organization) | Self::Agent(organization, _) | Self::Named(organization, _) => Some(organization),
+            Self::Organization(organization)
+            | Self::Agent(organization, _)
+            | Self::Named(organization, _) => Some(organization),
         }
     }
 

@@ -20,13 +20,18 @@ pub use verify::{SignedCommandError, SignedCommandVerifier};
 pub fn from_command(command: &Command) -> Option<AdminCommand> {
     Some(match command {
         Command::Release(command)
-            if verify::is_drill(&command.by.name, command.by.organization.as_ref().map_or("", AsRef::as_ref)) =>
+            if verify::is_drill(
+                &command.by.name,
+                command.by.organization.as_ref().map_or("", AsRef::as_ref),
+            ) =>
         {
             return None;
         }
-        Command::Release(command) => with_request(CommandKind::Release, &command.request, &command.justification)
-            .with("scope", &command.scope)
-            .with("incident_id", &command.incident_id),
+        Command::Release(command) => {
+            with_request(CommandKind::Release, &command.request, &command.justification)
+                .with("scope", &command.scope)
+                .with("incident_id", &command.incident_id)
+        }
         Command::SetBudget(command) => with_account(
             CommandKind::SetBudget,
             &command.request,
@@ -56,15 +61,19 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             command.amount,
         )
         .with("guard", &command.guard),
-        Command::ReturnAllocation(command) => {
-            with_account(CommandKind::Return, &command.request, &command.justification, &command.account)
-        }
+        Command::ReturnAllocation(command) => with_account(
+            CommandKind::Return,
+            &command.request,
+            &command.justification,
+            &command.account,
+        ),
         Command::SetMeter(command) => {
             let (kind, meter) = match &command.change {
                 MeterChange::Put(meter) => (CommandKind::SetMeter, format!("{} {meter}", meter.name)),
                 MeterChange::Remove(name) => (CommandKind::RemoveMeter, name.to_string()),
             };
-            with_account(kind, &command.request, &command.justification, &command.account).with("meter", meter)
+            with_account(kind, &command.request, &command.justification, &command.account)
+                .with("meter", meter)
         }
         Command::PutGuard(command) => with_guard(
             with_request(CommandKind::PutGuards, &command.request, &command.justification),
@@ -89,37 +98,53 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             with_request(kind, &command.request, &command.justification).with("session", &command.session)
         }
         Command::ResetLatch(command) => {
-            with_request(CommandKind::ResetLatch, &command.request, &command.justification).with("scope", &command.scope)
+            with_request(CommandKind::ResetLatch, &command.request, &command.justification)
+                .with("scope", &command.scope)
         }
-        Command::ClearLabels(command) => with_request(CommandKind::ClearLabels, &command.request, &command.justification)
-            .with("session", &command.session)
-            .with_each("label", command.labels.iter().map(|label| label.as_str())),
+        Command::ClearLabels(command) => {
+            with_request(CommandKind::ClearLabels, &command.request, &command.justification)
+                .with("session", &command.session)
+                .with_each("label", command.labels.iter().map(|label| label.as_str()))
+        }
         Command::IssueCredential(command) => {
             // An agent's own key implicitly covers that agent, so the agent is not listed.
-            let is_itself =
-                command.holder
-                    .organization
-                    .iter()
-                    .zip(&command.holder.agents)
-                    .any(|(organization, agent)| {
-                        command.holder.agents.len() == 1
-                            && command.holder.name == format!("org/{organization}/agent/{agent}")
-                    });
+            let is_itself = command
+                .holder
+                .organization
+                .iter()
+                .zip(&command.holder.agents)
+                .any(|(organization, agent)| {
+                    command.holder.agents.len() == 1
+                        && command.holder.name == format!("org/{organization}/agent/{agent}")
+                });
             let agents = command.holder.agents.iter().filter(|_| !is_itself);
-            issue_key(command.request.id.as_str(), &command.holder.name, agents, command.valid_for)
+            issue_key(
+                command.request.id.as_str(),
+                &command.holder.name,
+                agents,
+                command.valid_for,
+            )
         }
         Command::SetRevocation(command) if !command.revoke => {
-            with_request(CommandKind::ReinstateIdentity, &command.request, &command.reason).with("identity", &command.revocation_key)
+            with_request(CommandKind::ReinstateIdentity, &command.request, &command.reason)
+                .with("identity", &command.revocation_key)
         }
         Command::RetireKey(command) => {
-            with_request(CommandKind::RetireKey, &command.request, &command.justification).with("key", &command.key_id)
+            with_request(CommandKind::RetireKey, &command.request, &command.justification)
+                .with("key", &command.key_id)
         }
         Command::ActivateVersion(command) => activate_version(command.version),
         // Nodes make some changes on their own, to readmit a wiped node or finish an interrupted
         // change.
-        Command::RecordMembership(command) if !command.by.name.starts_with("node/") => change_members(&command.change),
+        Command::RecordMembership(command) if !command.by.name.starts_with("node/") => {
+            change_members(&command.change)
+        }
         Command::SetAuthorities(command) => {
-            let mut text = with_request(CommandKind::SetAuthorities, &command.request, &command.justification);
+            let mut text = with_request(
+                CommandKind::SetAuthorities,
+                &command.request,
+                &command.justification,
+            );
             text.fields.extend(command.authorities.to_command().fields);
             text
         }
@@ -199,8 +224,7 @@ fn with_amount(
 
 fn with_guard(text: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCommand {
     let replaces = (guard.version != 0).then_some(guard.version);
-    text
-        .with("guard", verify::named(scope, guard.clone()))
+    text.with("guard", verify::named(scope, guard.clone()))
         .with_each("replaces", replaces)
 }
 
@@ -213,8 +237,7 @@ fn decision(decide: &Decide) -> Option<AdminCommand> {
         ApprovalDecision::Reject => None,
         ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(text),
         ApprovalDecision::Modify(successor) => Some(
-            text
-                .with("arguments", successor.digest)
+            text.with("arguments", successor.digest)
                 .with("call_number", successor.call_number)
                 .with("nonce", successor.nonce)
                 .with_each("call_request", &successor.request),

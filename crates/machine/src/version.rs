@@ -12,7 +12,11 @@
 use crate::row::Fault;
 
 /// The newest version that this binary supports.
-pub const VERSION: u32 = if cfg!(feature = "next-version") { TEST_VERSION } else { 1 };
+pub const VERSION: u32 = if cfg!(feature = "next-version") {
+    TEST_VERSION
+} else {
+    1
+};
 /// The oldest version that this binary supports.
 pub const OLDEST: u32 = 1;
 

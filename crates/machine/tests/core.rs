@@ -55,7 +55,11 @@ fn pre_exec_matches_the_core_on_published_cases() {
     println!("{matched_count} cases matched: {matched:#?}\nskipped: {skipped:#?}");
     assert_eq!(matched_count, 7_523);
     assert_eq!(text.lines().count(), 10_000);
-    assert_eq!(matched.len(), 20, "every reason must occur, except the one for an unknown decision");
+    assert_eq!(
+        matched.len(),
+        20,
+        "every reason must occur, except the one for an unknown decision"
+    );
     assert_eq!(skipped, BTreeMap::from(SKIPPED));
 }
 
@@ -67,7 +71,10 @@ const SKIPPED: [(SkipReason, usize); 9] = [
     ("an unknown decision", 519),
     ("a negative estimate", 711),
     ("a threshold on a disabled budget", 194),
-    ("a threshold on a budget whose remainder exceeds its initial amount", 157),
+    (
+        "a threshold on a budget whose remainder exceeds its initial amount",
+        157,
+    ),
     (
         "a declared attempt to resume a finished approval, which a call cannot express",
         185,
@@ -347,7 +354,9 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         Err("a declared attempt to resume a finished approval, which a call cannot express")
     } else {
         Err(match transition.decision {
-            HumanDecision::Approve if transition.terminal.is_some() => "a terminal state that an approval cannot have",
+            HumanDecision::Approve if transition.terminal.is_some() => {
+                "a terminal state that an approval cannot have"
+            }
             HumanDecision::Approve | HumanDecision::Modify => {
                 "a decision that does not bind both the nonce and the digest"
             }
@@ -525,8 +534,8 @@ fn published() -> String {
         reason = "an environment variable locates the conformance files"
     )]
     let directory = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default.to_owned());
-    let packed =
-        std::fs::File::open(PathBuf::from(directory).join("decide_vectors.jsonl.gz")).expect("cannot open the reference cases");
+    let packed = std::fs::File::open(PathBuf::from(directory).join("decide_vectors.jsonl.gz"))
+        .expect("cannot open the reference cases");
     let mut text = String::new();
     flate2::read::GzDecoder::new(packed)
         .read_to_string(&mut text)

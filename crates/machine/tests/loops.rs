@@ -11,7 +11,7 @@
 
 use decision::params::json::Value;
 use decision::{Breakers, Digest, Loops, Reason, ToolName, ToolPattern};
-use machine::{Guard, BreakerSimulator};
+use machine::{BreakerSimulator, Guard};
 
 #[test]
 fn loop_detectors_match_the_table() {
@@ -32,7 +32,12 @@ fn loop_detectors_match_the_table() {
         }
     }
     assert!(cases.len() >= 300);
-    assert!(failures.is_empty(), "{} cases failed:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} cases failed:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
 #[test]

@@ -3,7 +3,11 @@
 //! Two of the calls require approval. The test resends all calls repeatedly and in random order
 //! while the approvals are decided, as agent frameworks do.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test and reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "a panic fails the test and reports its location"
+)]
 
 #[path = "properties/log.rs"]
 mod log;
@@ -132,7 +136,11 @@ fn begin() -> (World, SessionId) {
 }
 
 fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
-    let tool = if NEEDS_APPROVAL.contains(&number) { "pay" } else { "read" };
+    let tool = if NEEDS_APPROVAL.contains(&number) {
+        "pay"
+    } else {
+        "read"
+    };
     Command::PreExec(PreExec {
         by: by("org/acme/agent/bot-1", &["bot-1"]),
         session: session.clone(),

@@ -184,5 +184,8 @@ fn random_steps_cover_the_expected_reasons_and_entries() {
         }));
     }
     let missing: Vec<_> = EXPECTED.iter().filter(|name| !seen.contains(**name)).collect();
-    assert!(missing.is_empty(), "the random steps never produced {missing:?}; they produced {seen:?}");
+    assert!(
+        missing.is_empty(),
+        "the random steps never produced {missing:?}; they produced {seen:?}"
+    );
 }

@@ -1,6 +1,9 @@
 //! Tests the read-only queries: pagination, tenant isolation, and the lookup of halts and guards.
 
-#![expect(clippy::unwrap_used, reason = "a panic fails the test and reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "a panic fails the test and reports its location"
+)]
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -224,9 +227,15 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
     let listed = sessions(&rows, &principal(Some("globex")), &theirs, 9).unwrap();
     assert_eq!(listed.items.len(), 1);
     theirs.scope = Some(Scope::Agent(org("acme"), agent("bot-1")));
-    assert_eq!(sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(), 2);
+    assert_eq!(
+        sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(),
+        2
+    );
     theirs.statuses = vec![SessionStatus::Stale];
-    assert_eq!(sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(), 0);
+    assert_eq!(
+        sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(),
+        0
+    );
 }
 
 #[test]

@@ -84,7 +84,8 @@ fn writes_a_log() {
         let next = steps.new_tree(&mut runner).unwrap().current();
         commands = generator.commands(&rows, &chain, &mut now, &next);
         // Include the rare commands, because the next release must be able to decode every command.
-        commands.extend((log.len() % 4 == 0).then(|| rare_commands::rare_command(log.len().try_into().unwrap())));
+        commands
+            .extend((log.len() % 4 == 0).then(|| rare_commands::rare_command(log.len().try_into().unwrap())));
     }
     let fingerprint = rows.chain().unwrap().unwrap().fingerprint().to_vec();
     std::fs::create_dir_all(directory()).unwrap();

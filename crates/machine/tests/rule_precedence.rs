@@ -2,7 +2,11 @@
 //! section 7). If two rules match, the higher one determines the verdict and the lower one is
 //! listed as a secondary reason.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test and reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "a panic fails the test and reports its location"
+)]
 
 #[path = "properties/log.rs"]
 mod log;
@@ -109,24 +113,20 @@ const X: Cause = Cause {
 
 /// The pairs of rules that cannot match together, with the reason.
 const EXCLUSIVE: [(&str, &str, &str); 6] = [
-    ("R5", "R5b", "an account is either exhausted or has too little left"),
-    ("R7", "R8", "a guard has one HITL mode"),
     (
-        "R1",
-        "P3 params",
-        "missing parameters cannot be malformed",
+        "R5",
+        "R5b",
+        "an account is either exhausted or has too little left",
     ),
+    ("R7", "R8", "a guard has one HITL mode"),
+    ("R1", "P3 params", "missing parameters cannot be malformed"),
     ("R1", "R9", "malformed parameters are not inspected"),
     (
         "P3 params",
         "P3 policy",
         "a rule that denies without reading parameters does not require them",
     ),
-    (
-        "P3 params",
-        "R9",
-        "missing parameters are not inspected",
-    ),
+    ("P3 params", "R9", "missing parameters are not inspected"),
 ];
 
 fn exclude_each_other(upper: &Cause, lower: &Cause) -> bool {
@@ -202,7 +202,11 @@ fn random_denial_applies_only_if_no_other_rule_matches() {
     // call.
     let apart = |cause: &&Cause| !matches!(cause.name, "P3 price" | "R5" | "R5b");
     for upper in ORDER.iter().filter(apart) {
-        let answer = answer(&mut World::under(Guard::unlimited()), &[upper, &X], lenient_guard());
+        let answer = answer(
+            &mut World::under(Guard::unlimited()),
+            &[upper, &X],
+            lenient_guard(),
+        );
         assert_eq!(reasons(&answer), [upper.word], "{}", upper.name);
     }
 }
@@ -341,7 +345,11 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
         let causes = [by_name("R5b"), by_name(below)];
         let answer = answer(&mut world, &causes, on_deny(lenient_guard()));
         assert_eq!(answer.verdict, Verdict::Deny, "{below}");
-        assert_eq!(reasons(&answer), [by_name(below).word, "budget_overrun"], "{below}");
+        assert_eq!(
+            reasons(&answer),
+            [by_name(below).word, "budget_overrun"],
+            "{below}"
+        );
     }
 }
 

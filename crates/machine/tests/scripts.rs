@@ -6,7 +6,10 @@
 //! that the audit entries form a valid chain and can be replayed, and that log time has not moved
 //! backward.
 
-#![expect(clippy::unwrap_used, reason = "a panic fails the test and reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "a panic fails the test and reports its location"
+)]
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -22,15 +25,18 @@ use decision::{
 use format::{format_entry, format_reply};
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
-    AdvanceChannelCursor, AgentPattern, EndSession, Engage, Init, IssueCredential, Params, PostExec, PreExec,
-    Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release,
-    Request, ResetLatch, RetireKey, RevokeCredential, ControlSession, SessionAction, SetRevocation, Usage,
+    AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Init, IssueCredential, Params,
+    PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
+    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, SessionAction, SetRevocation,
+    Usage,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{API_KEY_TTL_MIN, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use machine::{Change, Overlay};
-use parse::{ScriptError, flag, guard, id, number, operator, request, required, root, signer, parse_duration};
+use parse::{
+    ScriptError, flag, guard, id, number, operator, parse_duration, request, required, root, signer,
+};
 use test_each_file::test_each_path;
 
 #[path = "script/approvals.rs"]
@@ -327,7 +333,9 @@ impl Script {
             tokens_in: number(args, "in", 0)?,
             tokens_out: number(args, "out", 0)?,
             model: Some(model.clone()),
-            result: args.take_key("result").map(|text| Digest::sha256(text.as_bytes())),
+            result: args
+                .take_key("result")
+                .map(|text| Digest::sha256(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
             usage: Some(Usage {
                 model,
@@ -381,8 +389,7 @@ impl Script {
             Err(_) => return Ok(SessionId::parse(name)?),
         };
         let id = number.checked_sub(1).and_then(|index| self.sessions.get(index));
-        id
-            .cloned()
+        id.cloned()
             .ok_or_else(|| format!("session {number} does not exist").into())
     }
 
@@ -394,7 +401,12 @@ impl Script {
         }
     }
 
-    fn agent(&self, args: &mut ArgumentConsumer<'_>, org: &str, agent: &str) -> Result<Principal, ScriptError> {
+    fn agent(
+        &self,
+        args: &mut ArgumentConsumer<'_>,
+        org: &str,
+        agent: &str,
+    ) -> Result<Principal, ScriptError> {
         let own = format!("org/{org}/agent/{agent}");
         Ok(Principal {
             credential: args.take_key("key").map(CredentialId::parse).transpose()?,

@@ -22,7 +22,7 @@ mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, revocation_keys, person};
+use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, person, revocation_keys};
 use audit::{Entry, Kind};
 use authority::{Authority, Person, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
@@ -93,7 +93,10 @@ impl World {
     #[track_caller]
     fn assert_rejected(&mut self, command: Command, because: &str) {
         let why = self.refusal(command).unwrap_or_default();
-        assert!(why.contains(because), "expected a rejection containing {because:?}, got {why:?}");
+        assert!(
+            why.contains(because),
+            "expected a rejection containing {because:?}, got {why:?}"
+        );
     }
 }
 
@@ -152,9 +155,11 @@ fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (Wor
             let signed = world.signed(authority, command.clone());
             let (entries, reply) = (world.chain.len(), world.send(signed.clone()));
             assert!(!format!("{reply:?}").contains("signature is"), "{reply:?}");
-            if let Some((verb, before)) =
-                before.filter(|_| world.chain[entries..].iter().any(|it| it.signed_command.is_some()))
-            {
+            if let Some((verb, before)) = before.filter(|_| {
+                world.chain[entries..]
+                    .iter()
+                    .any(|it| it.signed_command.is_some())
+            }) {
                 firsts.insert(verb, (before, signed));
             }
             generator.learn(&world.rows, &command, &reply);
@@ -187,7 +192,8 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
             bytes[bit / 8] ^= 1 << (bit % 8);
             let changed = minicbor::decode::<Command>(&bytes).ok();
             // Commands that only stop something need no signature.
-            let Some(mut changed) = changed.filter(|changed| signed_command::from_command(changed).is_some()) else {
+            let Some(mut changed) = changed.filter(|changed| signed_command::from_command(changed).is_some())
+            else {
                 continue;
             };
             changed.by_mut().unwrap().signature.clone_from(&signature);
@@ -219,7 +225,10 @@ fn forged_commands_in_an_export_are_detected() {
     ];
     for (verb, (before, _)) in firsts {
         let mut verifier = SignedCommandVerifier::default();
-        before.chain.iter().for_each(|entry| verifier.push(entry).unwrap());
+        before
+            .chain
+            .iter()
+            .for_each(|entry| verifier.push(entry).unwrap());
         let honest = world.chain[before.chain.len()..]
             .iter()
             .find(|it| it.signed_command.is_some())
@@ -254,7 +263,10 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
             world.by(&authority.issue("node/2"), order(ROOT)),
             "belongs to a different identity",
         ),
-        (world.by(&authority.issue(tenant), order(ROOT)), "belongs to a different identity"),
+        (
+            world.by(&authority.issue(tenant), order(ROOT)),
+            "belongs to a different identity",
+        ),
         (world.signed(&authority, order("node/2")), "role does not permit"),
         (
             world.signed(&authority, order("cluster/auditor/aki")),
@@ -268,8 +280,14 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
             world.signed(&authority, grant(Principal::cluster_wide(tenant), "g")),
             "role does not permit",
         ),
-        (world.signed(&authority, order(tenant)), "permission denied for org/acme"),
-        (root.sign(order(ROOT), "staging", now), "not valid for this command"),
+        (
+            world.signed(&authority, order(tenant)),
+            "permission denied for org/acme",
+        ),
+        (
+            root.sign(order(ROOT), "staging", now),
+            "not valid for this command",
+        ),
         (
             root.sign(order(ROOT), "chain", now - 301 * SECOND),
             "correct the clock",
@@ -327,7 +345,10 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
     let (old, new) = (Authority::new(), Authority::new());
     let mut world = World::under(&old, None);
     world.assert_rejected(set(old.trust_store(), "a"), "not signed");
-    assert_eq!(world.refusal(world.signed(&old, set(old.trust_store(), "a"))), None);
+    assert_eq!(
+        world.refusal(world.signed(&old, set(old.trust_store(), "a"))),
+        None
+    );
     for signer in [&old, &new] {
         world.assert_rejected(
             world.signed(signer, set(new.trust_store(), "b")),
@@ -339,12 +360,19 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
     both.signing_exempt = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
     assert_eq!(world.refusal(world.signed(&old, set(both, "b"))), None);
 
-    assert_eq!(world.refusal(grant(named(ROOT), "c")), None, "an exempt user needs no signature");
+    assert_eq!(
+        world.refusal(grant(named(ROOT), "c")),
+        None,
+        "an exempt user needs no signature"
+    );
     world.assert_rejected(grant(named("cluster/admin/eve"), "d"), "not signed");
     world.assert_rejected(grant(named("org/acme/approver/ada"), "d"), "role does not permit");
     world.assert_rejected(set(new.trust_store(), "e"), "not signed");
 
-    assert_eq!(world.refusal(world.signed(&new, set(new.trust_store(), "e"))), None);
+    assert_eq!(
+        world.refusal(world.signed(&new, set(new.trust_store(), "e"))),
+        None
+    );
     world.assert_rejected(
         world.signed(&old, grant(named(ROOT), "f")),
         "not issued by a command-signing CA",
@@ -445,7 +473,10 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
             assert_eq!(world.refusal(order(by, mark, true, two_person, "revoke")), None);
         }
         let restore = world.signed(&authority, order(ann(), mark, false, false, "restore"));
-        assert!(matches!(world.send(restore), Reply::NeedsSecondApprover(_)), "{mark}");
+        assert!(
+            matches!(world.send(restore), Reply::NeedsSecondApprover(_)),
+            "{mark}"
+        );
     }
     assert!(checked(&world.chain).is_ok());
 }

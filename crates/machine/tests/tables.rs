@@ -1,7 +1,11 @@
 //! Table-driven tests for trip policies, the call number window, agent permissions, scope syntax
 //! and default limits.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test and reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "a panic fails the test and reports its location"
+)]
 
 #[path = "properties/log.rs"]
 mod log;
@@ -10,11 +14,13 @@ use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, DurationNs, HitlRule, NanoUsd, OrganizationId, Reason, SessionId, ToolName};
 use machine::command::{
-    AgentPattern, Engage, Init, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register, Request,
-    ControlSession, SessionAction, SetBudget,
+    AgentPattern, ControlSession, Engage, Init, Limit, Params, PostExec, PreExec, Principal, PutGuard,
+    Register, Request, SessionAction, SetBudget,
 };
 use machine::row::{Key, Row};
-use machine::{AccountId, BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Scope, TripPolicy, Window};
+use machine::{
+    AccountId, BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Scope, TripPolicy, Window,
+};
 
 use log::{batch, run};
 
@@ -172,7 +178,7 @@ fn request(id: &str) -> Request {
 ///
 /// 1. The rule's ID in section 7 of the specification.
 /// 2. The expected denial reason.
-/// 3. Whether the denial trips the circuit breaker under `TripPolicy::Behaviour`.
+/// 3. Whether the denial trips the circuit breaker under `TripPolicy::Behavior`.
 /// 4. Whether it does so under `TripPolicy::EveryDenial`.
 /// 5. The guard.
 /// 6. A function that prepares the state.
@@ -352,9 +358,9 @@ fn each_trip_policy_trips_only_on_its_rules() {
             again,
         ),
     ];
-    for (rule, reason, behaviour, every_denial, guard, before, call) in cases {
+    for (rule, reason, behavior, every_denial, guard, before, call) in cases {
         for (policy, trips) in [
-            (TripPolicy::Behaviour, behaviour),
+            (TripPolicy::Behavior, behavior),
             (TripPolicy::EveryDenial, every_denial),
             (TripPolicy::Never, false),
         ] {
@@ -422,7 +428,7 @@ fn suspend(world: &mut World, account: &str) {
 
 #[test]
 fn approval_requests_and_random_denials_never_trip() {
-    for policy in [TripPolicy::Behaviour, TripPolicy::EveryDenial, TripPolicy::Never] {
+    for policy in [TripPolicy::Behavior, TripPolicy::EveryDenial, TripPolicy::Never] {
         let mut world = World::under(Guard {
             hitl: HitlRule::Always,
             trip_policy: policy,

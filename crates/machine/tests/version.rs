@@ -2,7 +2,10 @@
 //! Also tests batch metadata (the authenticating node and the state digest), seals, and guard
 //! digests.
 
-#![expect(clippy::unwrap_used, reason = "a panic fails the test and reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "a panic fails the test and reports its location"
+)]
 
 #[path = "script/restore.rs"]
 mod restore;
@@ -10,8 +13,8 @@ use std::collections::BTreeMap;
 
 use audit::{Entry, Signer, seal};
 use decision::Timestamp;
-use machine::command::{ActivateVersion, Engage, Init, RecordMembership, Principal, RegisterKey, Request};
-use machine::row::{StoredReply, Fault, HaltMode, Key, Read as _, Row};
+use machine::command::{ActivateVersion, Engage, Init, Principal, RecordMembership, RegisterKey, Request};
+use machine::row::{Fault, HaltMode, Key, Read as _, Row, StoredReply};
 use machine::version::OLDEST;
 use machine::{
     ApplyInput, Batch, Change, Command, Guard, Overlay, Position, Refusal, Reply, Scope, VERSION, apply,
@@ -126,7 +129,9 @@ fn batch_with_another_version_is_not_applied() {
     let mut world = World::initialized();
     let (rows, entries) = (world.rows.clone(), world.entries.clone());
     for version in [OLDEST - 1, OLDEST + 1] {
-        let replies = world.send(version, vec![members("a"), Command::FireTimers]).unwrap();
+        let replies = world
+            .send(version, vec![members("a"), Command::FireTimers])
+            .unwrap();
         assert_eq!(
             replies,
             [Reply::OtherVersion(OLDEST), Reply::OtherVersion(OLDEST)]
@@ -398,7 +403,10 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
     world.send(VERSION, vec![init(), put("ceiling", 1)]).unwrap();
     // With the default guard, these fill two batches. The ceiling is recorded in a third.
     world
-        .send(VERSION, (100..227).map(|n| put(&format!("org/o{n}"), n)).collect())
+        .send(
+            VERSION,
+            (100..227).map(|n| put(&format!("org/o{n}"), n)).collect(),
+        )
         .unwrap();
     let older = Vec::from_iter(world.entries.drain(..).map(|entry| entry.policy_digest));
     assert_eq!(older.len(), 129);

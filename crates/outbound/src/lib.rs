@@ -51,7 +51,9 @@ pub enum HttpError {
     #[error("invalid URL {0}: expected https://HOST/PATH")]
     InvalidUrl(String),
     /// The host has no public address.
-    #[error("{0} resolves to a private address, which SSRF protection blocks; set `allow_private_addresses` to allow it")]
+    #[error(
+        "{0} resolves to a private address, which SSRF protection blocks; set `allow_private_addresses` to allow it"
+    )]
     PrivateAddress(String),
     /// The response was not complete in time.
     #[error("the request timed out after {} s", REQUEST_TIMEOUT.as_secs())]
@@ -101,7 +103,9 @@ impl HttpClient {
                     CertificateDer::pem_file_iter(file).map_err(|error| ca_error(error.to_string()))?;
                 for certificate in certificates {
                     let certificate = certificate.map_err(|error| ca_error(error.to_string()))?;
-                    roots.add(certificate).map_err(|error| ca_error(error.to_string()))?;
+                    roots
+                        .add(certificate)
+                        .map_err(|error| ca_error(error.to_string()))?;
                 }
                 if roots.is_empty() {
                     return Err(ca_error("the file contains no certificates".to_owned()));
@@ -109,8 +113,7 @@ impl HttpClient {
             }
             // An empty system trust store is not an error here. Each HTTPS request fails instead.
             None => {
-                let _counts =
-                    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+                let _counts = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             }
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());

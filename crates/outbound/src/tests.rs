@@ -3,7 +3,7 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use super::{RESPONSE_BYTES_MAX, HttpClient, HttpError};
+use super::{HttpClient, HttpError, RESPONSE_BYTES_MAX};
 
 /// Starts a server that responds to one request with the given bytes, and returns its URL.
 async fn serve_once(response: Vec<u8>) -> String {
@@ -26,7 +26,10 @@ fn post(uri: &str) -> hyper::Request<Vec<u8>> {
 async fn redirect_is_returned_and_not_followed() {
     let client = HttpClient::new(None, true).unwrap();
     let redirect = "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 2\r\n\r\nno";
-    let response = client.send(post(&serve_once(redirect.into()).await)).await.unwrap();
+    let response = client
+        .send(post(&serve_once(redirect.into()).await))
+        .await
+        .unwrap();
     assert_eq!(
         (response.status().as_u16(), response.body().as_slice()),
         (302, b"no".as_slice())

@@ -135,7 +135,9 @@ impl RestoreTarget {
     pub fn finish(self, backup: &Backup, restore: &Restore, member: Member) -> Result<(), StoreError> {
         let Self(data_dir) = self;
         // Space is needed for both the state and a snapshot of it.
-        let fits = data_dir.disk_monitor().fits(backup.data.info().bytes.saturating_mul(2));
+        let fits = data_dir
+            .disk_monitor()
+            .fits(backup.data.info().bytes.saturating_mul(2));
         fits.map_err(StoreError::io("restoring a backup"))?;
         let state = data_dir.open_state()?;
         snapshot::load(state.as_ref(), &backup.data, || Ok(()))?;

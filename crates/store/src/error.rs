@@ -147,13 +147,17 @@ pub enum BackupError {
     #[error("the file's footer is corrupt")]
     Footer,
     /// The footer specifies a newer file format.
-    #[error("the file has a newer format than this binary supports; use the Haltgate version that created it")]
+    #[error(
+        "the file has a newer format than this binary supports; use the Haltgate version that created it"
+    )]
     NewerFormat,
     /// The contents do not match their checksums.
     #[error(transparent)]
     Contents(SnapshotError),
     /// The file is intact, but it does not start with cluster rows that this binary can decode.
-    #[error("the file contains no cluster state that this binary can read; use the Haltgate version that created it")]
+    #[error(
+        "the file contains no cluster state that this binary can read; use the Haltgate version that created it"
+    )]
     UnreadableState,
     /// This binary does not support the backup's state machine version.
     #[error("{0}")]

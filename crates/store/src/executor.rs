@@ -40,12 +40,14 @@ impl Executor {
         if self == Self::Inline {
             return Ok(job());
         }
-        let thread = std::thread::Builder::new().name("background".to_owned()).spawn(|| {
-            // If this fails, the job runs at the normal priority.
-            let _ = getpriority_process(None)
-                .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
-            job()
-        })?;
+        let thread = std::thread::Builder::new()
+            .name("background".to_owned())
+            .spawn(|| {
+                // If this fails, the job runs at the normal priority.
+                let _ = getpriority_process(None)
+                    .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
+                job()
+            })?;
         let joined = self.run(|| thread.join()).await?;
         joined.map_err(|_panic| io::Error::other("the background thread panicked"))
     }

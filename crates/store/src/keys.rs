@@ -258,7 +258,9 @@ impl Writer {
             Timer::ApprovalRemoval(id) => self.byte(6).text(id.as_str()),
             Timer::DrainEnd(scope) => self.byte(7).scope(scope),
             Timer::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
-            Timer::LabelsExpiry(organization, agent) => self.byte(9).text(organization.as_str()).text(agent.as_str()),
+            Timer::LabelsExpiry(organization, agent) => {
+                self.byte(9).text(organization.as_str()).text(agent.as_str())
+            }
             Timer::RestoredGuards => self.byte(13),
             Timer::PeriodEnd(id) => self.byte(14).account(id),
         }

@@ -87,7 +87,9 @@ impl PendingParams {
             match read(&path) {
                 Some((key, organization, bytes)) => inner.add_to_index(key, organization, bytes.len()),
                 // The file was truncated by a crash, or it was not written by this module.
-                None => fs::remove_file(&path).map_err(StoreError::io(format!("removing {}", path.display())))?,
+                None => {
+                    fs::remove_file(&path).map_err(StoreError::io(format!("removing {}", path.display())))?
+                }
             }
         }
         Ok(Self(Arc::new(Mutex::new(inner))))
@@ -119,7 +121,8 @@ impl PendingParams {
         {
             return Err(StoreError::PendingParamsLimit(bytes.len()));
         }
-        inner.write(&key, organization, bytes)
+        inner
+            .write(&key, organization, bytes)
             .map_err(StoreError::io("storing the parameters of a pending call"))?;
         inner.add_to_index(key, organization.clone(), bytes.len());
         Ok(())
@@ -255,7 +258,7 @@ fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8
 mod tests {
     use decision::{ApprovalId, OrganizationId};
 
-    use super::{PENDING_PARAMS_BYTES_MAX, ORGANIZATION_BYTES_MAX, ParamsKind, PendingParams};
+    use super::{ORGANIZATION_BYTES_MAX, PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
 
     fn approval(number: usize) -> ApprovalId {
         ApprovalId::parse(&format!("appr-{number}.x")).unwrap()
@@ -271,13 +274,18 @@ mod tests {
         let dir = temp.path().to_owned();
         let acme = organization("acme");
         let pending_params = PendingParams::in_directory(dir.clone()).unwrap();
-        pending_params.put(&acme, &approval(1), ParamsKind::Call, b"{\"a\":1}\n{}")
+        pending_params
+            .put(&acme, &approval(1), ParamsKind::Call, b"{\"a\":1}\n{}")
             .unwrap();
         let [edit, older] =
             ["{}", "{\"a\":2}"].map(|params| ParamsKind::successor(params.as_bytes()).unwrap());
         pending_params.put(&acme, &approval(1), edit, b"{}").unwrap();
-        pending_params.put(&acme, &approval(1), older, b"{\"a\":2}").unwrap();
-        pending_params.put(&acme, &approval(2), ParamsKind::Call, b"").unwrap();
+        pending_params
+            .put(&acme, &approval(1), older, b"{\"a\":2}")
+            .unwrap();
+        pending_params
+            .put(&acme, &approval(2), ParamsKind::Call, b"")
+            .unwrap();
         std::fs::write(dir.join("appr-3.call"), "no line break").unwrap();
 
         let pending_params = PendingParams::in_directory(dir.clone()).unwrap();
@@ -310,26 +318,35 @@ mod tests {
         let large = vec![0; PENDING_PARAMS_BYTES_MAX];
         let fit = ORGANIZATION_BYTES_MAX / PENDING_PARAMS_BYTES_MAX;
         for number in 0..fit {
-            pending_params.put(&acme, &approval(number), ParamsKind::Call, &large)
+            pending_params
+                .put(&acme, &approval(number), ParamsKind::Call, &large)
                 .unwrap();
         }
-        assert!(pending_params.put(&acme, &approval(fit), ParamsKind::Call, b"{}").is_err());
-        pending_params.put(&other, &approval(fit), ParamsKind::Call, &large)
+        assert!(
+            pending_params
+                .put(&acme, &approval(fit), ParamsKind::Call, b"{}")
+                .is_err()
+        );
+        pending_params
+            .put(&other, &approval(fit), ParamsKind::Call, &large)
             .unwrap();
         assert!(
-            pending_params.put(
-                &other,
-                &approval(fit + 1),
-                ParamsKind::Call,
-                &vec![0; PENDING_PARAMS_BYTES_MAX + 1]
-            )
-            .is_err()
+            pending_params
+                .put(
+                    &other,
+                    &approval(fit + 1),
+                    ParamsKind::Call,
+                    &vec![0; PENDING_PARAMS_BYTES_MAX + 1]
+                )
+                .is_err()
         );
         pending_params.remove(&approval(0), ParamsKind::Call);
-        pending_params.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
+        pending_params
+            .put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
             .unwrap();
         // Replacing parameters does not count twice toward the limit.
-        pending_params.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
+        pending_params
+            .put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
             .unwrap();
     }
 }

@@ -139,7 +139,10 @@ impl SnapshotInfo {
             sha256: record.sha256,
         };
         if info.bytes.div_ceil(chunk_bytes()) != info.chunks {
-            let problem = format!("a size of {} bytes does not match {} chunks", info.bytes, info.chunks);
+            let problem = format!(
+                "a size of {} bytes does not match {} chunks",
+                info.bytes, info.chunks
+            );
             return Err(SnapshotError::Metadata(problem).into());
         }
         Ok(info)
@@ -177,7 +180,10 @@ impl SnapshotInfo {
     /// Returns the expected size of a chunk, or `None` if there is no such chunk.
     pub(crate) fn chunk_size(&self, number: u64) -> Option<usize> {
         let offset = number.checked_mul(chunk_bytes())?;
-        let remaining = self.bytes.checked_sub(offset).filter(|remaining| *remaining > 0)?;
+        let remaining = self
+            .bytes
+            .checked_sub(offset)
+            .filter(|remaining| *remaining > 0)?;
         usize::try_from(remaining.min(chunk_bytes())).ok()
     }
 }
@@ -316,7 +322,11 @@ impl SnapshotData {
 
     /// Returns a placeholder for a snapshot that has not been built yet. It is marked as corrupt,
     /// and a peer would reject it because its hash is invalid.
-    pub(crate) fn placeholder(cluster_id: String, applied: Option<LogId>, membership: StoredMembership) -> Self {
+    pub(crate) fn placeholder(
+        cluster_id: String,
+        applied: Option<LogId>,
+        membership: StoredMembership,
+    ) -> Self {
         let info = SnapshotInfo {
             cluster_id,
             applied,

@@ -113,11 +113,7 @@ impl Store {
     /// Fails if another process uses the directory, if the data is corrupt, or if this binary does
     /// not support its format or state machine version.
     pub fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
-        let data_dir = Arc::new(FsDataDir::open(
-            dir,
-            options.cache_bytes,
-            options.min_free_bytes,
-        )?);
+        let data_dir = Arc::new(FsDataDir::open(dir, options.cache_bytes, options.min_free_bytes)?);
         let log = data_dir.open_log()?;
         let state = data_dir.open_state()?;
         let writer =
@@ -130,7 +126,10 @@ impl Store {
     /// # Errors
     /// Fails if the data on the simulated disks is corrupt.
     #[cfg(feature = "testing")]
-    pub fn in_memory(node: &crate::data_dir::memory::MemoryNode, options: Options) -> Result<Self, StoreError> {
+    pub fn in_memory(
+        node: &crate::data_dir::memory::MemoryNode,
+        options: Options,
+    ) -> Result<Self, StoreError> {
         let log = node.log().attach();
         let writer = Writer::inline(log.clone());
         let disks: [Arc<dyn KvStore>; 2] = [Arc::new(log), Arc::new(node.state().attach())];
@@ -145,7 +144,8 @@ impl Store {
         options: Options,
     ) -> Result<Self, StoreError> {
         let (applied, _) = read_meta(state.view().as_ref())?;
-        let progress = Progress::load(&DbRows(state.view().as_ref()), applied).map_err(StoreError::corrupt)?;
+        let progress =
+            Progress::load(&DbRows(state.view().as_ref()), applied).map_err(StoreError::corrupt)?;
         let current = Arc::new(CurrentState::new(
             StateDb::new(state, options.rows_max),
             applied,

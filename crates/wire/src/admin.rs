@@ -17,9 +17,9 @@ use decision::{
     CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, OrganizationId, SessionId, Timestamp,
 };
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, EndConsole, Engage, GrantBudget, IssueCredential, Limit,
-    MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential,
-    ControlSession, SessionAction, SetBudget, SetMeter, SetRevocation,
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, EndConsole, Engage, GrantBudget,
+    IssueCredential, Limit, MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey,
+    ReturnAllocation, RevokeCredential, SessionAction, SetBudget, SetMeter, SetRevocation,
 };
 use machine::query::{AccountFilter, CredentialCursor, SessionFilter};
 use machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
@@ -245,9 +245,15 @@ pub fn set_meter(
 ) -> Result<Option<SetMeter>, ValidationError> {
     use proto::budgets_set_request::Limit as ProtoLimit;
     let change = match &message.limit {
-        Some(ProtoLimit::Meter(input)) => MeterChange::Put(meter::read(input).map_err(|error| error.nested_in("meter"))?),
-        Some(ProtoLimit::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
-        Some(ProtoLimit::AmountNanos(_) | ProtoLimit::Unlimited(()) | ProtoLimit::Suspended(())) | None => return Ok(None),
+        Some(ProtoLimit::Meter(input)) => {
+            MeterChange::Put(meter::read(input).map_err(|error| error.nested_in("meter"))?)
+        }
+        Some(ProtoLimit::RemoveMeter(name)) => {
+            MeterChange::Remove(id("remove_meter", MeterName::parse(name))?)
+        }
+        Some(ProtoLimit::AmountNanos(_) | ProtoLimit::Unlimited(()) | ProtoLimit::Suspended(())) | None => {
+            return Ok(None);
+        }
     };
     let (account, justification, fingerprint) =
         account_request("set_meter", &message.scope, &message.justification)?;
@@ -264,8 +270,12 @@ pub fn set_meter(
 }
 
 /// Parses a `Budgets.Allocate` request.
-pub fn allocate(message: &proto::BudgetsAllocateRequest, by: Principal) -> Result<AllocateBudget, ValidationError> {
-    let (account, justification, fingerprint) = account_request("allocate", &message.scope, &message.justification)?;
+pub fn allocate(
+    message: &proto::BudgetsAllocateRequest,
+    by: Principal,
+) -> Result<AllocateBudget, ValidationError> {
+    let (account, justification, fingerprint) =
+        account_request("allocate", &message.scope, &message.justification)?;
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
         .map_err(|_| ValidationError::new("amount_nanos", "must be above 0 and at most 9.2e9 USD"))?;
@@ -287,7 +297,8 @@ pub fn return_allocation(
     message: &proto::BudgetsReturnRequest,
     by: Principal,
 ) -> Result<ReturnAllocation, ValidationError> {
-    let (account, justification, fingerprint) = account_request("return", &message.scope, &message.justification)?;
+    let (account, justification, fingerprint) =
+        account_request("return", &message.scope, &message.justification)?;
     let request = required_request(&message.request_id, || fingerprint)?;
     Ok(ReturnAllocation {
         by,
@@ -396,7 +407,10 @@ pub(crate) fn scoped_guard(
 ) -> Result<(GuardScope, Guard), ValidationError> {
     let scope = guard_scope("scope", scope)?;
     let config = config.ok_or_else(|| ValidationError::new("config", "is required"))?;
-    Ok((scope, guard(config).map_err(|invalid| invalid.nested_in("config"))?))
+    Ok((
+        scope,
+        guard(config).map_err(|invalid| invalid.nested_in("config"))?,
+    ))
 }
 
 /// Parses the scope of a guard.
@@ -459,7 +473,10 @@ pub struct SessionCommand<'a> {
 }
 
 /// Parses a command for one session. Only resetting the circuit breaker requires a justification.
-pub fn session_command(command: SessionCommand<'_>, by: Principal) -> Result<ControlSession, ValidationError> {
+pub fn session_command(
+    command: SessionCommand<'_>,
+    by: Principal,
+) -> Result<ControlSession, ValidationError> {
     let session = id("session_id", SessionId::parse(command.session_id))?;
     let (name, min_length) = match command.action {
         SessionAction::ResetCircuit => ("reset_circuit", 1),
@@ -467,7 +484,12 @@ pub fn session_command(command: SessionCommand<'_>, by: Principal) -> Result<Con
         SessionAction::Resume => ("resume", 0),
         SessionAction::Terminate => ("terminate", 0),
     };
-    bounded("justification", command.justification, min_length, REASON_BYTES_MAX)?;
+    bounded(
+        "justification",
+        command.justification,
+        min_length,
+        REASON_BYTES_MAX,
+    )?;
     let request = required_request(command.request_id, || {
         Fingerprint::new(name)
             .text(session.as_str())
@@ -575,7 +597,11 @@ fn set_revocation(
 ) -> Result<SetRevocation, ValidationError> {
     visible_name("identity", mark, 1, REVOCATION_KEY_BYTES_MAX)?;
     let request = required_request(id, || {
-        Fingerprint::new("identities").text(mark).flag(revoke).text(reason).flag(two_person)
+        Fingerprint::new("identities")
+            .text(mark)
+            .flag(revoke)
+            .text(reason)
+            .flag(two_person)
     })?;
     Ok(SetRevocation {
         by,

@@ -29,7 +29,7 @@ use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, request, request_id};
-use crate::validate::{ValidationError, bounded, bounded_pairs, id, is_visible, visible_name, optional};
+use crate::validate::{ValidationError, bounded, bounded_pairs, id, is_visible, optional, visible_name};
 use crate::version::{Version, negotiate};
 
 /// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
@@ -248,7 +248,9 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
     if params_json.len() > PARAMS_BYTES_MAX {
         return Err(ValidationError::new(
             "params_json",
-            format!("must be at most {PARAMS_BYTES_MAX} bytes; for larger parameters, send only tool_params_hash"),
+            format!(
+                "must be at most {PARAMS_BYTES_MAX} bytes; for larger parameters, send only tool_params_hash"
+            ),
         ));
     }
     let without_value = |digest, params| Inspected {
@@ -258,12 +260,15 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
         value: None,
     };
     if params_json.is_empty() {
-        let reason = "is required if params_json is empty; for a call without parameters, set params_json to `{}`";
+        let reason =
+            "is required if params_json is empty; for a call without parameters, set params_json to `{}`";
         let digest = claimed_digest.ok_or_else(|| ValidationError::new("tool_params_hash", reason))?;
         return Ok(without_value(Some(digest), Params::HashOnly));
     }
     let inspected = params::inspect(params_json);
-    if inspected.digest.is_none() || claimed_digest.is_some_and(|claimed_digest| Some(claimed_digest) != inspected.digest) {
+    if inspected.digest.is_none()
+        || claimed_digest.is_some_and(|claimed_digest| Some(claimed_digest) != inspected.digest)
+    {
         return Ok(without_value(None, Params::Malformed));
     }
     Ok(Inspected {
@@ -352,10 +357,7 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
 
 fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, ValidationError> {
     if message.tokens_cached > message.tokens_in {
-        return Err(ValidationError::new(
-            "tokens_cached",
-            "must not exceed tokens_in",
-        ));
+        return Err(ValidationError::new("tokens_cached", "must not exceed tokens_in"));
     }
     let usage = Usage {
         tokens_cached: message.tokens_cached,
@@ -452,7 +454,8 @@ fn has_invisible_marks(text: &str) -> bool {
 /// Returns whether a word contains both ASCII characters and a homoglyph from another script.
 fn mixes_look_alikes(word: &str) -> bool {
     let is_foreign = |c: &char| !format!("a{c}").as_str().is_single_script();
-    let looks_ascii = |c: char| skeleton(c.encode_utf8(&mut [0; 4])).all(|prototype| prototype.is_ascii_alphabetic());
+    let looks_ascii =
+        |c: char| skeleton(c.encode_utf8(&mut [0; 4])).all(|prototype| prototype.is_ascii_alphabetic());
     word.chars().any(|c| c.is_ascii()) && word.chars().filter(is_foreign).any(looks_ascii)
 }
 
@@ -581,7 +584,8 @@ pub fn heartbeat_ack(
     halt_reason: Option<String>,
     now: Timestamp,
 ) -> proto::HeartbeatAck {
-    let drift = available.is_some_and(|available| available.nanos().abs_diff(heartbeat.reported_remaining.nanos()) > 1);
+    let drift = available
+        .is_some_and(|available| available.nanos().abs_diff(heartbeat.reported_remaining.nanos()) > 1);
     proto::HeartbeatAck {
         session_id: heartbeat.session.as_str().to_owned(),
         daemon_budget_remaining: available.map_or(0.0, money::to_dollars),

@@ -42,7 +42,11 @@ mod tests {
     fn chain_is_limited_by_count_and_size() {
         for (count, bytes, fits) in [(0, 0, true), (4, 4_096, true), (5, 1, false), (4, 4_097, false)] {
             let checked = super::check(&vec![vec![0; bytes]; count]);
-            assert_eq!(checked.is_ok(), fits, "{count} certificates of {bytes} bytes each");
+            assert_eq!(
+                checked.is_ok(),
+                fits,
+                "{count} certificates of {bytes} bytes each"
+            );
         }
     }
 }

@@ -53,7 +53,7 @@ map_enums! {
         Session = PerSession, Agent = PerAgent, Organization = PerOrganization
     }
     unsettled read_unsettled Unsettled UnsettledPolicy { Charge = Charge, Release = Release }
-    trip_policy read_trip_policy TripPolicy TripPolicy { Behaviour = Behaviour, EveryDenial = EveryDenial, Never = Never }
+    trip_policy read_trip_policy TripPolicy TripPolicy { Behavior = Behavior, EveryDenial = EveryDenial, Never = Never }
     pause_scope read_pause_scope PauseScope PauseScope { Session = Session, Call = Call }
     latch_scope read_latch_scope LatchScope LatchScope { Session = Session, Agent = Agent }
     guard_mode read_guard_mode Mode GuardMode { Enforce = Enforce, Observe = Observe }

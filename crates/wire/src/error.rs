@@ -361,7 +361,11 @@ mod tests {
 
     #[test]
     fn refusals_and_invalid_messages_have_their_codes_and_fields() {
-        let too_high = InvalidError::CallNumberTooHigh { number: 9, highest: 1, max: 2 };
+        let too_high = InvalidError::CallNumberTooHigh {
+            number: 9,
+            highest: 1,
+            max: 2,
+        };
         let rows = [
             (Refusal::NotInitialized, Code::DaemonUnavailable, ""),
             (Refusal::AlreadyInitialized, Code::FailedPrecondition, ""),
@@ -371,19 +375,27 @@ mod tests {
                 Code::PermissionDenied,
                 "",
             ),
-            (Refusal::Conflict(ConflictError::CallNumberReused(9)), Code::RequestConflict, ""),
             (
-                Refusal::Invalid(too_high),
-                Code::InvalidRequest,
-                "call_number",
+                Refusal::Conflict(ConflictError::CallNumberReused(9)),
+                Code::RequestConflict,
+                "",
             ),
+            (Refusal::Invalid(too_high), Code::InvalidRequest, "call_number"),
             (
                 Refusal::Invalid(InvalidError::GrantOverflow),
                 Code::InvalidRequest,
                 "",
             ),
-            (Refusal::NotFound(NotFoundError::Halt(Scope::Global)), Code::NotFound, ""),
-            (Refusal::Precondition(PreconditionError::NotPaused), Code::FailedPrecondition, ""),
+            (
+                Refusal::NotFound(NotFoundError::Halt(Scope::Global)),
+                Code::NotFound,
+                "",
+            ),
+            (
+                Refusal::Precondition(PreconditionError::NotPaused),
+                Code::FailedPrecondition,
+                "",
+            ),
         ];
         for (refusal, code, field) in rows {
             let failure = RpcError::from(refusal);

@@ -7,7 +7,7 @@
 //! [`default_config`].
 
 mod breakers;
-mod catalogue;
+mod catalog;
 pub(crate) mod enum_serde;
 mod prices;
 mod rules;
@@ -120,7 +120,10 @@ const TENANT_ONLY_KEYS: [&str; 3] = ["version", "parent_guard_id", "agents"];
 /// Returns the keys that the default guard can have in a node's configuration. Each key maps to
 /// whether its value is a string.
 pub fn keys() -> BTreeMap<String, bool> {
-    #[expect(clippy::expect_used, reason = "`build.rs` generates the descriptors, and a test decodes them")]
+    #[expect(
+        clippy::expect_used,
+        reason = "`build.rs` generates the descriptors, and a test decodes them"
+    )]
     let files = FileDescriptorSet::decode(DESCRIPTORS)
         .expect("the descriptors that build.rs generated should be valid")
         .file;
@@ -175,7 +178,10 @@ fn parse_list<T, U>(
 
 fn check_length(field: &'static str, length: usize) -> Result<(), ValidationError> {
     if length > LIST_MAX {
-        return Err(ValidationError::new(field, format!("must have at most {LIST_MAX} items")));
+        return Err(ValidationError::new(
+            field,
+            format!("must have at most {LIST_MAX} items"),
+        ));
     }
     Ok(())
 }

@@ -53,7 +53,12 @@ pub(crate) fn bounded(
 ///
 /// Invisible characters could make one name look like another. Free text, such as a justification,
 /// may contain them and is escaped when it is displayed.
-pub(crate) fn visible_name(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), ValidationError> {
+pub(crate) fn visible_name(
+    field: &'static str,
+    text: &str,
+    min: usize,
+    max: usize,
+) -> Result<(), ValidationError> {
     bounded(field, text, min, max)?;
     if text.chars().all(is_visible) {
         Ok(())
@@ -72,7 +77,11 @@ pub fn is_visible(c: char) -> bool {
     let hidden = |category| {
         matches!(
             category,
-            Category::Control | Category::Format | Category::SpaceSeparator | Category::LineSeparator | Category::ParagraphSeparator
+            Category::Control
+                | Category::Format
+                | Category::SpaceSeparator
+                | Category::LineSeparator
+                | Category::ParagraphSeparator
         )
     };
     c == ' ' || !hidden(c.general_category())
@@ -99,7 +108,10 @@ pub(crate) fn bounded_pairs<'a>(
     pairs: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
 ) -> Result<(), ValidationError> {
     if pairs.len() > PAIRS_MAX {
-        return Err(ValidationError::new(field, format!("must have at most {PAIRS_MAX} entries")));
+        return Err(ValidationError::new(
+            field,
+            format!("must have at most {PAIRS_MAX} entries"),
+        ));
     }
     for (key, value) in pairs {
         visible_name(field, key, 1, PAIR_KEY_BYTES_MAX)?;
@@ -131,9 +143,6 @@ pub(crate) fn optional<T>(
 }
 
 /// Converts the error from parsing an ID into a [`ValidationError`] for `field`.
-pub(crate) fn id<T>(
-    field: &'static str,
-    parsed: Result<T, decision::IdError>,
-) -> Result<T, ValidationError> {
+pub(crate) fn id<T>(field: &'static str, parsed: Result<T, decision::IdError>) -> Result<T, ValidationError> {
     parsed.map_err(|error| ValidationError::new(field, format!("must be {}", error.rule)))
 }

@@ -36,17 +36,16 @@ pub fn negotiate(offered: &str) -> Result<Version, RpcError> {
         return Ok(DEFAULT_VERSION);
     }
     let offered = parse(offered).ok_or_else(|| {
-        ValidationError::new(
-            "protocol_version",
-            "must be empty or a version such as 1.0.0",
-        )
+        ValidationError::new("protocol_version", "must be empty or a version such as 1.0.0")
     })?;
     if offered.major == SERVER_VERSION.major {
         Ok(offered.min(SERVER_VERSION))
     } else {
         Err(RpcError::new(
             Code::ProtocolVersionMismatch,
-            format!("protocol version {offered} is not supported; this server implements SP/{SERVER_VERSION} and requires major version 1"),
+            format!(
+                "protocol version {offered} is not supported; this server implements SP/{SERVER_VERSION} and requires major version 1"
+            ),
         ))
     }
 }

@@ -53,7 +53,9 @@ fn halt_requests_report_invalid_field() {
         (Some("reason"), |engage| engage.reason = String::new()),
         (Some("reason"), |engage| engage.reason = "r".repeat(1_025)),
         (Some("incident_id"), |engage| engage.incident_id = "t".repeat(257)),
-        (Some("incident_id"), |engage| engage.incident_id = "INC\n7".to_owned()),
+        (Some("incident_id"), |engage| {
+            engage.incident_id = "INC\n7".to_owned()
+        }),
         (Some("request_id"), |engage| engage.request_id = String::new()),
     ];
     for (field, change) in rows {
@@ -79,7 +81,10 @@ fn halt_requests_report_invalid_field() {
 fn budget_limit_is_positive_unlimited_or_suspended() {
     use proto::budgets_set_request::Limit as ProtoLimit;
     let rows = [
-        (Some(ProtoLimit::AmountNanos(1)), Ok(Limit::Amount(NanoUsd::new(1)))),
+        (
+            Some(ProtoLimit::AmountNanos(1)),
+            Ok(Limit::Amount(NanoUsd::new(1))),
+        ),
         (Some(ProtoLimit::Unlimited(())), Ok(Limit::Unlimited)),
         (Some(ProtoLimit::Suspended(())), Ok(Limit::Suspended)),
         (Some(ProtoLimit::AmountNanos(0)), Err("amount_nanos")),
@@ -158,7 +163,11 @@ fn only_circuit_reset_requires_justification() {
             session_id: "s",
             justification: "",
         };
-        assert_eq!(admin::session_command(command, root()).is_ok(), is_valid, "{act:?}");
+        assert_eq!(
+            admin::session_command(command, root()).is_ok(),
+            is_valid,
+            "{act:?}"
+        );
     }
 }
 

@@ -276,7 +276,9 @@ fn parameters_are_classified_and_hashed() {
     for (params_json, claimed_digest, params, digest) in rows {
         let message = proto::PreExecRequest {
             params_json: params_json.to_vec(),
-            tool_params_hash: claimed_digest.map(|digest| digest.as_bytes().to_vec()).unwrap_or_default(),
+            tool_params_hash: claimed_digest
+                .map(|digest| digest.as_bytes().to_vec())
+                .unwrap_or_default(),
             ..call()
         };
         let parsed = agent::pre_exec(&message, bot()).unwrap();

@@ -121,7 +121,10 @@ fn variant_spellings_are_rejected_or_limited() {
         };
         let rules = [rule(Effect::Deny { trips: false }), rule(Effect::Ask)];
         let matched = evaluate(&rules, &input);
-        assert!(matched.denied.is_some() && matched.approval_rule.is_some(), "{name:?}");
+        assert!(
+            matched.denied.is_some() && matched.approval_rule.is_some(),
+            "{name:?}"
+        );
         limited += 1;
     }
     println!("{rejected} rejected, {limited} limited");

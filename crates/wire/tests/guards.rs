@@ -1,7 +1,10 @@
 //! Tests that a guard is the same as a message, as a file and as a domain type, and that invalid
 //! guards are rejected.
 
-#![expect(clippy::unwrap_used, reason = "a failed unwrap in a test reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "a failed unwrap in a test reports its location"
+)]
 
 use decision::RuleSet;
 use decision::breaker::limits::Rate;
@@ -383,7 +386,12 @@ fn malformed_guard_reports_invalid_field() {
     ];
     for (field, change) in rows {
         let mut config = guard_config(&Guard {
-            breakers: Breakers { storm: Some(Default::default()), cycle: Some(Default::default()), result_aware: true, ..Breakers::off() },
+            breakers: Breakers {
+                storm: Some(Default::default()),
+                cycle: Some(Default::default()),
+                result_aware: true,
+                ..Breakers::off()
+            },
             ..Guard::default()
         });
         change(&mut config);

@@ -3,7 +3,10 @@
 //! The test reads the list of messages and fields from the protobuf descriptors. It therefore fails
 //! if a new field, or a new message with a `request_id`, has no entry here.
 
-#![expect(clippy::unwrap_used, reason = "a failed unwrap in a test reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "a failed unwrap in a test reports its location"
+)]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -133,10 +136,16 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request,
         &[
             ("agent_id", Changed, |message| message.agent_id = text("bot-2")),
-            ("agent_version", Changed, |message| message.agent_version = text("2")),
+            ("agent_version", Changed, |message| {
+                message.agent_version = text("2")
+            }),
             ("framework", Changed, |message| message.framework = text("2")),
-            ("session_id", Changed, |message| message.session_id = text("ses_1")),
-            ("organization_id", Changed, |message| message.organization_id = text("globex")),
+            ("session_id", Changed, |message| {
+                message.session_id = text("ses_1")
+            }),
+            ("organization_id", Changed, |message| {
+                message.organization_id = text("globex")
+            }),
             ("runtime", Changed, |message| message.runtime = text("2")),
             ("metadata", Changed, |message| {
                 message.metadata = HashMap::from([(text("a"), text("b"))])
@@ -145,7 +154,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("protocol_version", Changed, |message| {
                 message.protocol_version = text("1.0.1")
             }),
-            ("session_key", Changed, |message| message.session_key = text("run")),
+            ("session_key", Changed, |message| {
+                message.session_key = text("run")
+            }),
             ("shared_session", Changed, |message| message.shared_session = true),
         ],
     );
@@ -166,28 +177,50 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         &base,
         request,
         &[
-            ("session_id", Unchanged, |message| message.session_id = text("ses_2")),
+            ("session_id", Unchanged, |message| {
+                message.session_id = text("ses_2")
+            }),
             ("call_number", Changed, |message| message.call_number = 2),
             ("tool_name", Changed, |message| message.tool_name = text("write")),
-            ("tool_params_hash", Changed, |message| message.tool_params_hash = vec![1; 32]),
-            ("estimated_cost_usd", Changed, |message| message.estimated_cost_usd = 1.0),
-            ("parent_guard_id", Changed, |message| message.parent_guard_id = text("team")),
+            ("tool_params_hash", Changed, |message| {
+                message.tool_params_hash = vec![1; 32]
+            }),
+            ("estimated_cost_usd", Changed, |message| {
+                message.estimated_cost_usd = 1.0
+            }),
+            ("parent_guard_id", Changed, |message| {
+                message.parent_guard_id = text("team")
+            }),
             ("nonce", Changed, |message| message.nonce = 2),
             ("tags", Changed, |message| {
                 message.tags = HashMap::from([(text("a"), text("b"))])
             }),
-            ("params_json", Changed, |message| message.params_json = b"{\"a\":1}".to_vec()),
-            ("params_json", Changed, |message| message.params_json = b"[1]".to_vec()),
-            ("params_json", Changed, |message| message.params_json = b"[2]".to_vec()),
-            ("params_json", Unchanged, |message| message.params_json = b" { } ".to_vec()),
+            ("params_json", Changed, |message| {
+                message.params_json = b"{\"a\":1}".to_vec()
+            }),
+            ("params_json", Changed, |message| {
+                message.params_json = b"[1]".to_vec()
+            }),
+            ("params_json", Changed, |message| {
+                message.params_json = b"[2]".to_vec()
+            }),
+            ("params_json", Unchanged, |message| {
+                message.params_json = b" { } ".to_vec()
+            }),
             ("estimated_cost_nanos", Changed, |message| {
                 message.estimated_cost_nanos = Some(0)
             }),
             ("dry_run", Changed, |message| message.dry_run = true),
             // A pending call is sent again with the ID of its approval.
-            ("approval_id", Unchanged, |message| message.approval_id = text("apr_1")),
-            ("follow_approval", Unchanged, |message| message.follow_approval = true),
-            ("estimated_tokens", Changed, |message| message.estimated_tokens = 1),
+            ("approval_id", Unchanged, |message| {
+                message.approval_id = text("apr_1")
+            }),
+            ("follow_approval", Unchanged, |message| {
+                message.follow_approval = true
+            }),
+            ("estimated_tokens", Changed, |message| {
+                message.estimated_tokens = 1
+            }),
             ("model", Changed, |message| message.model = text("large")),
         ],
     );
@@ -206,24 +239,36 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         &base,
         request,
         &[
-            ("session_id", Unchanged, |message| message.session_id = text("ses_2")),
+            ("session_id", Unchanged, |message| {
+                message.session_id = text("ses_2")
+            }),
             ("call_number", Changed, |message| message.call_number = 2),
-            ("actual_cost_usd", Changed, |message| message.actual_cost_usd = 1.0),
+            ("actual_cost_usd", Changed, |message| {
+                message.actual_cost_usd = 1.0
+            }),
             ("success", Changed, |message| message.success = true),
             ("error_message", Unchanged, |message| {
                 message.error_message = text("in other words")
             }),
-            ("error_message", Changed, |message| message.error_message = text("timeout")),
+            ("error_message", Changed, |message| {
+                message.error_message = text("timeout")
+            }),
             ("duration_ms", Unchanged, |message| message.duration_ms = 2),
             ("tokens_in", Changed, |message| message.tokens_in = 2),
             ("tokens_out", Changed, |message| message.tokens_out = 2),
             ("tokens_cached", Changed, |message| message.tokens_cached = 1),
-            ("model_used", Changed, |message| message.model_used = text("small")),
-            ("actual_cost_nanos", Changed, |message| message.actual_cost_nanos = Some(2)),
+            ("model_used", Changed, |message| {
+                message.model_used = text("small")
+            }),
+            ("actual_cost_nanos", Changed, |message| {
+                message.actual_cost_nanos = Some(2)
+            }),
             ("cost_known", Changed, |message| message.cost_known = Some(false)),
             ("cost_known", Changed, |message| message.cost_known = Some(true)),
             ("labels", Changed, |message| message.labels = vec![text("a")]),
-            ("result_hash", Changed, |message| message.result_hash = vec![1; 32]),
+            ("result_hash", Changed, |message| {
+                message.result_hash = vec![1; 32]
+            }),
             ("partial", Changed, |message| message.partial = true),
             ("call_request_id", Changed, |message| {
                 (message.call_number, message.call_request_id) = (0, text("call-1"));
@@ -256,7 +301,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         "RedeemRequest",
         &base,
         request,
-        &[("authorization", Changed, |message| message.authorization = vec![2])],
+        &[("authorization", Changed, |message| {
+            message.authorization = vec![2]
+        })],
     );
 }
 
@@ -288,8 +335,12 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         &base,
         request,
         &[
-            ("session_id", Changed, |message| message.session_id = text("ses_2")),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("session_id", Changed, |message| {
+                message.session_id = text("ses_2")
+            }),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
             ("scope", Changed, |message| {
                 (message.session_id, message.scope) = (String::new(), text("org/acme/agent/a"));
             }),
@@ -347,7 +398,9 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
         ("scope", Changed, |message| message.scope = text("org/globex")),
         ("guard_id", Changed, |message| message.guard_id = text("b")),
         ("amount_nanos", Changed, |message| message.amount_nanos = 2),
-        ("justification", Changed, |message| message.justification = text("other")),
+        ("justification", Changed, |message| {
+            message.justification = text("other")
+        }),
     ];
     let request = |message: &_| wire::admin::allocate(message, by()).unwrap().request;
     check_fields(unchecked, "BudgetsAllocateRequest", &base, request, &rows);
@@ -357,8 +410,12 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
         justification: text("so"),
     };
     let rows: [Row<admin::BudgetsReturnRequest>; 2] = [
-        ("scope", Changed, |message| message.scope = text("org/acme/guard/b")),
-        ("justification", Changed, |message| message.justification = text("other")),
+        ("scope", Changed, |message| {
+            message.scope = text("org/acme/guard/b")
+        }),
+        ("justification", Changed, |message| {
+            message.justification = text("other")
+        }),
     ];
     let request = |message: &_| wire::admin::return_allocation(message, by()).unwrap().request;
     check_fields(unchecked, "BudgetsReturnRequest", &base, request, &rows);
@@ -383,15 +440,27 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request,
         &[
             ("scope", Changed, |message| message.scope = text("org/globex")),
-            ("amount_nanos", Changed, |message| message.limit = Some(Limit::AmountNanos(2))),
-            ("unlimited", Changed, |message| message.limit = Some(Limit::Unlimited(()))),
-            ("suspended", Changed, |message| message.limit = Some(Limit::Suspended(()))),
-            ("meter", Changed, |message| message.limit = Some(Limit::Meter(meter(1)))),
-            ("meter", Changed, |message| message.limit = Some(Limit::Meter(meter(2)))),
+            ("amount_nanos", Changed, |message| {
+                message.limit = Some(Limit::AmountNanos(2))
+            }),
+            ("unlimited", Changed, |message| {
+                message.limit = Some(Limit::Unlimited(()))
+            }),
+            ("suspended", Changed, |message| {
+                message.limit = Some(Limit::Suspended(()))
+            }),
+            ("meter", Changed, |message| {
+                message.limit = Some(Limit::Meter(meter(1)))
+            }),
+            ("meter", Changed, |message| {
+                message.limit = Some(Limit::Meter(meter(2)))
+            }),
             ("remove_meter", Changed, |message| {
                 message.limit = Some(Limit::RemoveMeter(text("m")))
             }),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 
@@ -410,7 +479,9 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         &[
             ("scope", Changed, |message| message.scope = text("org/globex")),
             ("amount_nanos", Changed, |message| message.amount_nanos = 2),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 
@@ -429,7 +500,9 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         &[
             ("scope", Changed, |message| message.scope = text("org/globex")),
             ("amount_nanos", Changed, |message| message.amount_nanos = -1),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 }
@@ -494,9 +567,13 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request,
         &[
             ("scope", Changed, |message| message.scope = text("global")),
-            ("mode", Changed, |message| message.mode = admin::HaltMode::Pause.into()),
+            ("mode", Changed, |message| {
+                message.mode = admin::HaltMode::Pause.into()
+            }),
             ("reason", Changed, |message| message.reason = text("other")),
-            ("incident_id", Changed, |message| message.incident_id = text("other")),
+            ("incident_id", Changed, |message| {
+                message.incident_id = text("other")
+            }),
             ("ttl_seconds", Changed, |message| message.ttl_seconds = 1),
             ("two_person", Changed, |message| message.two_person = true),
         ],
@@ -516,8 +593,12 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request,
         &[
             ("scope", Changed, |message| message.scope = text("global")),
-            ("justification", Changed, |message| message.justification = text("other")),
-            ("incident_id", Changed, |message| message.incident_id = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
+            ("incident_id", Changed, |message| {
+                message.incident_id = text("other")
+            }),
         ],
     );
 
@@ -534,7 +615,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         &base,
         revoke,
         &[
-            ("identity", Changed, |message| message.identity = text("org/acme/agent/b")),
+            ("identity", Changed, |message| {
+                message.identity = text("org/acme/agent/b")
+            }),
             ("reason", Changed, |message| message.reason = text("other")),
             ("two_person", Changed, |message| message.two_person = true),
         ],
@@ -552,8 +635,12 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         &reinstate,
         request,
         &[
-            ("identity", Changed, |message| message.identity = text("org/acme/agent/b")),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("identity", Changed, |message| {
+                message.identity = text("org/acme/agent/b")
+            }),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
     assert_ne!(revoke(&base).payload, request(&reinstate).payload);
@@ -581,7 +668,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
             ("authorities", Changed, |message| {
                 message.authorities.as_mut().unwrap().require_signed_commands = false
             }),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 
@@ -598,7 +687,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request,
         &[
             ("key_id", Changed, |message| message.key_id = text("other")),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 
@@ -624,7 +715,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
             ("config", Changed, |message| {
                 message.config = Some(proto::GuardConfig::default())
             }),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 
@@ -638,7 +731,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
             ("guards", Changed, |message| {
                 message.guards.first_mut().unwrap().scope = text("default")
             }),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
             ("signature", Changed, |message| message.signature = vec![1; 64]),
         ],
     );
@@ -656,9 +751,13 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         &base,
         request,
         &[
-            ("session_id", Changed, |message| message.session_id = text("ses_2")),
+            ("session_id", Changed, |message| {
+                message.session_id = text("ses_2")
+            }),
             ("labels", Changed, |message| message.labels = vec![text("a")]),
-            ("justification", Changed, |message| message.justification = text("other")),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 
@@ -685,15 +784,23 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         &base,
         request,
         &[
-            ("approval_id", Changed, |message| message.approval_id = text("apr_2")),
-            ("decision", Changed, |message| message.decision = admin::ApprovalDecision::Reject.into()),
-            ("info_digest", Changed, |message| message.info_digest = vec![2; 32]),
+            ("approval_id", Changed, |message| {
+                message.approval_id = text("apr_2")
+            }),
+            ("decision", Changed, |message| {
+                message.decision = admin::ApprovalDecision::Reject.into()
+            }),
+            ("info_digest", Changed, |message| {
+                message.info_digest = vec![2; 32]
+            }),
             ("note", Changed, |message| message.note = text("other")),
             ("successor", Changed, |message| modified(message, 1, b"{}")),
             ("successor", Changed, |message| modified(message, 2, b"{}")),
             ("successor", Changed, |message| modified(message, 1, b"{\"a\":1}")),
             // The node checks this flag before it proposes the command.
-            ("without_params", Unchanged, |message| message.without_params = true),
+            ("without_params", Unchanged, |message| {
+                message.without_params = true
+            }),
         ],
     );
 }

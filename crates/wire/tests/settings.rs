@@ -5,7 +5,11 @@
 //! limit, that a smaller value is tighter, and that `true` is tighter. Any other setting needs an
 //! entry in `values`.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic in a test reports its location")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "a panic in a test reports its location"
+)]
 
 use machine::{Guard, ToolLimit};
 use serde_json::{Map, Value, json};
@@ -48,11 +52,17 @@ fn values(key: &str) -> (Combination, Value) {
         "default_tokens" => (Tighter, json!([0, 10, 500])),
         "follow_approvals" | "shared_session" => (Tighter, json!([null, true, false])),
         "budget_usd" => (Independent, json!([0.0, 1.0, 2.0])),
-        "budget_scope" => (Independent, json!(["per_session", "per_agent", "per_organization"])),
+        "budget_scope" => (
+            Independent,
+            json!(["per_session", "per_agent", "per_organization"]),
+        ),
         "mode" => (Independent, json!(["enforce", "observe"])),
         "allowed_tools" => (Independent, json!([null, [], ["a"], ["a", "b"]])),
         "tool_prices" => (Independent, json!([[], [{ "tool": "a", "cost_usd": 1.0 }]])),
-        "model_prices" => (Independent, json!([[], [{ "model": "a", "price": token_price(1.0) }]])),
+        "model_prices" => (
+            Independent,
+            json!([[], [{ "model": "a", "price": token_price(1.0) }]]),
+        ),
         "other_models" => (Independent, json!([token_price(0.0), token_price(1.0)])),
         "rules" => {
             let given = json!({
@@ -63,11 +73,13 @@ fn values(key: &str) -> (Combination, Value) {
                 "id": "a", "effect": "note", "signals": ["sql.*"], "expr": "args.a > 1", "given": given,
                 "labels": ["m"], "points": 3, "level": 4,
             });
-            (Independent, json!([[], [{ "id": "a", "effect": "ask" }], [complete]]))
+            (
+                Independent,
+                json!([[], [{ "id": "a", "effect": "ask" }], [complete]]),
+            )
         }
         "tools" => {
-            let inspect =
-                json!({ "path": ["q"], "as": "sql", "allowlist": ["f"], "dialect": "mysql", "optional": true });
+            let inspect = json!({ "path": ["q"], "as": "sql", "allowlist": ["f"], "dialect": "mysql", "optional": true });
             let row = json!({
                 "tool": "a", "type": "t", "operation": "o", "target": ["x"], "adds_labels": ["l"], "sinks": ["spend"],
                 "blast_radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
@@ -96,7 +108,7 @@ fn values(key: &str) -> (Combination, Value) {
             json!(["on_deny", "never", "on_budget_threshold", "always"]),
         ),
         "unsettled_policy" => (Tighter, json!(["release", "charge"])),
-        "trip_policy" => (Tighter, json!(["never", "behaviour", "every_denial"])),
+        "trip_policy" => (Tighter, json!(["never", "behavior", "every_denial"])),
         "pause_scope" => (Tighter, json!(["call", "session"])),
         "latch_scope" => (Tighter, json!(["session", "agent"])),
         "on_deny_rules" => (Tighter, json!([["R5", "R6"], ["R6"], []])),

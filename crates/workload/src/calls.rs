@@ -108,7 +108,13 @@ pub struct Calls {
 impl Calls {
     /// Creates the generator for the zero-based `connection` out of `connections`. `repeat` numbers
     /// the repetition from 1. If `hot` is set, all healthy calls use one session.
-    pub fn new(connection: u64, connections: u64, repeat: u64, hot: bool, shared: Arc<SharedCounters>) -> Self {
+    pub fn new(
+        connection: u64,
+        connections: u64,
+        repeat: u64,
+        hot: bool,
+        shared: Arc<SharedCounters>,
+    ) -> Self {
         let state = repeat.wrapping_mul(0x9E37_79B9_7F4A_7C15)
             ^ connection.wrapping_add(1).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -137,7 +143,10 @@ impl Calls {
     }
 
     /// Generates the next call.
-    #[expect(clippy::should_implement_trait, reason = "the sequence is infinite, so an Option would always be Some")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "the sequence is infinite, so an Option would always be Some"
+    )]
     pub fn next(&mut self) -> Call {
         let (x, y) = (self.next_random(), self.next_random());
         self.sequence = self.sequence.wrapping_add(1);

@@ -34,7 +34,12 @@ pub struct Verdict {
 }
 
 /// Sends calls one at a time until `end`. Calls that are sent before `start` are the warm-up.
-pub async fn run_closed_loop(decider: &mut impl Decider, calls: &mut Calls, start: Instant, end: Instant) -> Measurements {
+pub async fn run_closed_loop(
+    decider: &mut impl Decider,
+    calls: &mut Calls,
+    start: Instant,
+    end: Instant,
+) -> Measurements {
     let mut measured = Measurements::default();
     loop {
         let (call, due) = (calls.next(), Instant::now());

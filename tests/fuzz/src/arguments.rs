@@ -17,7 +17,10 @@ static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
         let inspect = |&dialect| Inspect {
             path: vec!["it".to_owned()],
             kind,
-            allowlist: allowlist.split(", ").map(|pattern| Pattern::parse(pattern).unwrap()).collect(),
+            allowlist: allowlist
+                .split(", ")
+                .map(|pattern| Pattern::parse(pattern).unwrap())
+                .collect(),
             dialect,
             optional: false,
         };

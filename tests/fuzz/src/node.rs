@@ -50,7 +50,9 @@ pub fn log_entry(bytes: &[u8]) -> Option<()> {
 
 /// Decodes a command as a peer would forward it.
 pub fn command(bytes: &[u8]) -> Option<()> {
-    minicbor::decode::<machine::Command>(bytes).ok().map(assert_round_trips)
+    minicbor::decode::<machine::Command>(bytes)
+        .ok()
+        .map(assert_round_trips)
 }
 
 /// Decodes a state row, or an audit entry as it is archived and sent between peers.
@@ -59,7 +61,9 @@ pub fn row(bytes: &[u8]) -> Option<()> {
         interpret_entry(&entry);
         assert_round_trips(entry);
     }
-    minicbor::decode::<machine::row::Row>(bytes).ok().map(assert_round_trips)
+    minicbor::decode::<machine::row::Row>(bytes)
+        .ok()
+        .map(assert_round_trips)
 }
 
 fn interpret_entry(entry: &Entry) {
@@ -173,11 +177,19 @@ pub fn signed_command(bytes: &[u8]) -> Option<()> {
     });
     _ = audit::signed_command::revocation_keys(bytes);
     let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*KNOWN);
-    if let Some(set) = AdminCommand::parse(text).as_ref().and_then(TrustStore::from_command) {
+    if let Some(set) = AdminCommand::parse(text)
+        .as_ref()
+        .and_then(TrustStore::from_command)
+    {
         _ = set.check_form();
     }
     let proof = Proof::parse(text)?;
     authorities.check(&proof).ok()?;
-    assert!(proof.signed.iter().all(|(statement, _)| *statement == signed.signed[0].0));
+    assert!(
+        proof
+            .signed
+            .iter()
+            .all(|(statement, _)| *statement == signed.signed[0].0)
+    );
     Some(())
 }

@@ -109,7 +109,8 @@ impl Generator<'_> {
     }
 
     fn digest(&mut self) -> Option<Digest> {
-        self.choose(&[None, Some([0; 32]), Some([1; 32])]).map(Digest::new)
+        self.choose(&[None, Some([0; 32]), Some([1; 32])])
+            .map(Digest::new)
     }
 
     /// Generates facts in which all of Haltgate's extensions to SP/1.0 are unset.

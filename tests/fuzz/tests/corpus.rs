@@ -8,6 +8,10 @@ fn corpus_passes_and_exercises_every_parser() {
             println!("{name}: {line}");
             target(&Vec::from_iter(percent_encoding::percent_decode_str(line)))
         });
-        assert_ne!(accepted.count(), 0, "the target {name} rejects every input in its corpus");
+        assert_ne!(
+            accepted.count(),
+            0,
+            "the target {name} rejects every input in its corpus"
+        );
     }
 }

@@ -19,7 +19,10 @@ pub fn no_nonce_is_allowed_twice(chain: &[Entry]) -> SimResult {
             .ok_or_else(|| format!("entry {} is an ALLOW without a nonce", entry.sequence))?;
         if let Some(earlier) = seen.insert((&entry.session_id, nonce), entry.sequence) {
             let (session, sequence) = (&entry.session_id, entry.sequence);
-            return violated("I3", format!("nonce {nonce} of {session} was allowed at {earlier} and {sequence}"));
+            return violated(
+                "I3",
+                format!("nonce {nonce} of {session} was allowed at {earlier} and {sequence}"),
+            );
         }
     }
     Ok(())
@@ -38,7 +41,10 @@ pub fn calls_without_id_are_not_resent(history: &History, organization: &str) ->
                 .is_some_and(|id| id.as_str() == organization)
             && response.reason == Reason::DuplicateNonce
         {
-            return violated("I3", format!("call {} was sent twice: {response:?}", call.call_number));
+            return violated(
+                "I3",
+                format!("call {} was sent twice: {response:?}", call.call_number),
+            );
         }
     }
     Ok(())
@@ -69,7 +75,10 @@ pub fn retries_agree(history: &History) -> SimResult<usize> {
                 let first_allowed = *allowed.entry(key.clone()).or_insert(sequence);
                 let was_denied = denied.get(&key).is_some_and(|denied| *denied < sequence);
                 if first_allowed != sequence || was_denied {
-                    return violated("I3", format!("{key:?} was allowed at {first_allowed}, then {response:?}"));
+                    return violated(
+                        "I3",
+                        format!("{key:?} was allowed at {first_allowed}, then {response:?}"),
+                    );
                 }
             }
             Verdict::Deny if is_permanent(&response.reason) => {

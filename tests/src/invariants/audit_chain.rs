@@ -18,16 +18,13 @@ pub fn chain(reader: &StateReader) -> SimResult<Vec<Entry>> {
 pub fn chain_verifies(reader: &StateReader) -> SimResult<u64> {
     let mut keys = KeyRing::default();
     for key in reader.keys()?.iter() {
-        keys
-            .trust(key.public, &key.node)?;
+        keys.trust(key.public, &key.node)?;
     }
     let mut verifier = Verifier::new(Start::Genesis, keys);
     for entry in chain(reader)? {
         verifier.push_entry(&entry)?;
     }
-    for seal in reader
-        .seals_from(1, usize::MAX)?
-    {
+    for seal in reader.seals_from(1, usize::MAX)? {
         verifier.push_seal(&seal)?;
     }
     Ok(verifier.finish(Unsealed::Allow)?.entries)
@@ -42,9 +39,10 @@ impl ChainAgreement {
     pub fn observe(&mut self, node: &str, reader: &StateReader) -> SimResult {
         let progress = *reader.progress().borrow();
         match self.0.insert(progress.head_sequence, progress.head_hash) {
-            Some(hash) if hash != progress.head_hash => {
-                violated("I7", format!("{node} has a different hash for entry {}", progress.head_sequence))
-            }
+            Some(hash) if hash != progress.head_hash => violated(
+                "I7",
+                format!("{node} has a different hash for entry {}", progress.head_sequence),
+            ),
             Some(_) | None => Ok(()),
         }
     }

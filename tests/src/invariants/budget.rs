@@ -22,7 +22,10 @@ pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organizatio
     let account = account?.ok_or("the organization has no account")?;
     let used = account.spent.saturating_add(account.held);
     if used > limit {
-        return violated("I2", format!("{organization} has spent and held {used} of {limit}"));
+        return violated(
+            "I2",
+            format!("{organization} has spent and held {used} of {limit}"),
+        );
     }
     Ok(())
 }
@@ -44,12 +47,10 @@ pub fn allows_fit_the_limit(
                 allowed += 1;
                 price
             }
-            (Kind::Settlement | Kind::HoldExpired, _) => {
-                match Detail::from_entry(entry)? {
-                    Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => charged,
-                    _ => continue,
-                }
-            }
+            (Kind::Settlement | Kind::HoldExpired, _) => match Detail::from_entry(entry)? {
+                Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => charged,
+                _ => continue,
+            },
             _ => continue,
         };
         let before = amounts
@@ -57,7 +58,10 @@ pub fn allows_fit_the_limit(
             .unwrap_or_default();
         used = used.saturating_sub(before).saturating_add(amount);
         if used > limit {
-            return violated("I2", format!("{used} of {limit} is held or charged at entry {}", entry.sequence));
+            return violated(
+                "I2",
+                format!("{used} of {limit} is held or charged at entry {}", entry.sequence),
+            );
         }
     }
     Ok(allowed)

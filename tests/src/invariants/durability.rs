@@ -33,7 +33,10 @@ pub fn verdicts_are_in_the_chain(history: &History, chain: &[Entry]) -> SimResul
             && entry.verdict == Some(response.verdict)
             && (entry.reason == response.reason.code() || response.replayed);
         if !matches {
-            return violated("I1", format!("the client received {response:?}, but the chain has {entry:?}"));
+            return violated(
+                "I1",
+                format!("the client received {response:?}, but the chain has {entry:?}"),
+            );
         }
         checked += 1;
     }

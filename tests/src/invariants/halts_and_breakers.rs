@@ -21,7 +21,10 @@ pub fn no_allow_while_engaged_in_the_chain(chain: &[Entry], organization: &str) 
                 && entry.organization_id == organization
                 && entry.verdict == Some(Verdict::Allow) =>
             {
-                return violated("I4", format!("entry {} is an ALLOW during a halt", entry.sequence));
+                return violated(
+                    "I4",
+                    format!("entry {} is an ALLOW during a halt", entry.sequence),
+                );
             }
             _ => {}
         }
@@ -52,7 +55,10 @@ pub fn no_allow_once_latched(chain: &[Entry], organization: &str) -> SimResult<u
     let after = entries.skip_while(|entry| entry.kind != Kind::CircuitTripped);
     let mut verdicts = after.filter(|entry| entry.kind == Kind::Verdict);
     verdicts.try_fold(0, |denials, entry| match entry.verdict {
-        Some(Verdict::Allow) => violated("I4", format!("entry {} is an ALLOW for a latched agent", entry.sequence)),
+        Some(Verdict::Allow) => violated(
+            "I4",
+            format!("entry {} is an ALLOW for a latched agent", entry.sequence),
+        ),
         _ => Ok(denials + 1),
     })
 }

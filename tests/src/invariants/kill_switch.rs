@@ -46,7 +46,13 @@ pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> 
             .as_ref()
             .is_some_and(|id| id.as_str() == organization);
         if response.verdict == Verdict::Allow && during_halt && is_in_scope {
-            return violated("I5", format!("ALLOW at {:?}, after Engage returned: {response:?}", attempt.returned));
+            return violated(
+                "I5",
+                format!(
+                    "ALLOW at {:?}, after Engage returned: {response:?}",
+                    attempt.returned
+                ),
+            );
         }
     }
     Ok(intervals.len())

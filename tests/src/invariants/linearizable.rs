@@ -31,7 +31,10 @@ pub fn history_is_linearizable(history: &History) -> SimResult<usize> {
             && !response.replayed
             && response.position.log_index <= answered_before(attempt.invoked)
         {
-            return violated("I9", format!("a verdict is ordered before an earlier response: {attempt:?}"));
+            return violated(
+                "I9",
+                format!("a verdict is ordered before an earlier response: {attempt:?}"),
+            );
         }
     }
     match history

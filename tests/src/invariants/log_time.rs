@@ -15,7 +15,13 @@ pub fn log_time_is_bounded(node: &str, reader: &StateReader, median: Timestamp) 
     let log_time = reader.progress().borrow().log_time;
     let ahead = log_time.since(median);
     if ahead > MAX_AHEAD {
-        return violated("I10", format!("the log time {log_time} of {node} is {} ms ahead", ahead.millis_up()));
+        return violated(
+            "I10",
+            format!(
+                "the log time {log_time} of {node} is {} ms ahead",
+                ahead.millis_up()
+            ),
+        );
     }
     Ok(())
 }

@@ -67,13 +67,14 @@ async fn store_pending_params(node: &Node, reply: &Reply) {
     };
     let organization = node.reader().at(|view| view.session(session));
     if let Ok(Ok(Some(session))) = organization {
-        node.pending_params().put(
-            session.organization,
-            approval.clone(),
-            ParamsKind::Call,
-            vec![b' '; PARAMS_BYTES],
-        )
-        .await;
+        node.pending_params()
+            .put(
+                session.organization,
+                approval.clone(),
+                ParamsKind::Call,
+                vec![b' '; PARAMS_BYTES],
+            )
+            .await;
     }
 }
 
@@ -109,7 +110,9 @@ impl Client {
     /// Returns a reader for the most advanced node. This bypasses the network and takes no
     /// simulated time.
     pub fn reader(&self) -> Option<StateReader> {
-        self.shared.readers.lock()
+        self.shared
+            .readers
+            .lock()
             .values()
             .max_by_key(|reader| reader.progress().borrow().applied_index)
             .cloned()

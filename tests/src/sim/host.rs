@@ -51,7 +51,10 @@ impl Host {
             *start += 1;
             *start
         };
-        let disk = self.shared.disks.lock()
+        let disk = self
+            .shared
+            .disks
+            .lock()
             .get(&self.name)
             .cloned()
             .ok_or("no disk")?;
@@ -62,7 +65,8 @@ impl Host {
         let store = Store::in_memory(&disk, options)?;
         let raft_id = store.identity.identity().raft_id;
         let machine_version = self.shared.newest_version(&self.name);
-        let rng = StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.initial_raft_id << 32) ^ start);
+        let rng =
+            StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.initial_raft_id << 32) ^ start);
         let node = Node::start(Setup {
             member: member(&self.name),
             configured_members: self.names.iter().map(|name| member(name)).collect(),
@@ -82,7 +86,10 @@ impl Host {
             signer: Signer::from_seed(&[u8::try_from(raft_id)?; 32]),
         })
         .await?;
-        self.shared.readers.lock().insert(self.name.clone(), node.reader().clone());
+        self.shared
+            .readers
+            .lock()
+            .insert(self.name.clone(), node.reader().clone());
         self.shared.nodes.lock().insert(self.name.clone(), node.clone());
 
         let peers = serve_peers(&node).await?;
@@ -163,7 +170,9 @@ async fn serve_peers(node: &Node) -> io::Result<impl Future<Output = Result<(), 
                 if stream.read_exact(&mut name).await.is_ok() {
                     let name = String::from_utf8_lossy(&name).into_owned();
                     // If the server has stopped, the connection is dropped.
-                    let _closed = connections.send(Ok::<_, io::Error>(PeerStream { stream, name })).await;
+                    let _closed = connections
+                        .send(Ok::<_, io::Error>(PeerStream { stream, name }))
+                        .await;
                 }
             });
         }

@@ -13,8 +13,8 @@ use tests::sim::{Client, SimResult};
 use crate::generator::{Generator, Rows};
 use crate::names::GUARDS;
 use crate::rare_commands::rare_command;
-use crate::step::{Step, step};
 use crate::scripted_clients::FAULT_PHASE;
+use crate::step::{Step, step};
 
 /// How long the client waits for the effect of a command to become visible on a node.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -23,7 +23,10 @@ use tests::nemesis::Nemesis;
 use tests::sim::{Sim, SimResult};
 
 use crate::random_client::random_client;
-use crate::scripted_clients::{BUSY_ORGANIZATION, LATCHED_ORGANIZATION, LIMIT, ORGANIZATION, PRICE, FAULT_PHASE, agent, busy_agent, latched_agent, operator};
+use crate::scripted_clients::{
+    BUSY_ORGANIZATION, FAULT_PHASE, LATCHED_ORGANIZATION, LIMIT, ORGANIZATION, PRICE, agent, busy_agent,
+    latched_agent, operator,
+};
 
 const AGENTS: usize = 3;
 /// How long the cluster may take to elect a leader after the last fault is repaired.
@@ -142,7 +145,9 @@ impl Run {
 
     /// Checks liveness. Returns the members, all of which have applied the same entries.
     fn recover(&mut self) -> SimResult<Vec<Node>> {
-        self.wait_until(ELECTION_TIMEOUT, |sim| Ok(sim.leader().ok_or("there is no leader")?))?;
+        self.wait_until(ELECTION_TIMEOUT, |sim| {
+            Ok(sim.leader().ok_or("there is no leader")?)
+        })?;
         let members = self.wait_until(RECOVERY_TIMEOUT, quiescent_members)?;
         let remaining = Arc::new(AtomicUsize::new(members.len()));
         for member in members {
@@ -188,10 +193,7 @@ impl Run {
         let activations = chain.iter().filter(|entry| entry.kind == Kind::VersionActivated);
         counts.insert("activations", activations.count());
         counts.extend([
-            (
-                "verdicts",
-                invariants::verdicts_are_in_the_chain(history, chain)?,
-            ),
+            ("verdicts", invariants::verdicts_are_in_the_chain(history, chain)?),
             (
                 "allows",
                 invariants::allows_fit_the_limit(chain, LIMIT, ORGANIZATION, PRICE)?,
@@ -202,7 +204,10 @@ impl Run {
                 invariants::no_allow_after_engage_returned(history, ORGANIZATION)?,
             ),
             ("reads", invariants::history_is_linearizable(history)?),
-            ("latched", invariants::no_allow_once_latched(chain, LATCHED_ORGANIZATION)?),
+            (
+                "latched",
+                invariants::no_allow_once_latched(chain, LATCHED_ORGANIZATION)?,
+            ),
         ]);
         if !counts.contains_key("clock") && !counts.contains_key("leap") {
             invariants::reads_use_current_time(history)?;
@@ -220,7 +225,11 @@ impl Run {
 
 /// Returns whether a node can commit through both queues and perform a read.
 async fn is_serving(node: &Node) -> bool {
-    let commits = async |priority| node.propose(Command::FireTimers, priority, REQUEST_TIMEOUT).await.is_ok();
+    let commits = async |priority| {
+        node.propose(Command::FireTimers, priority, REQUEST_TIMEOUT)
+            .await
+            .is_ok()
+    };
     commits(Priority::Call).await
         && commits(Priority::Urgent).await
         && node.read(REQUEST_TIMEOUT, |_| ()).await.is_ok()

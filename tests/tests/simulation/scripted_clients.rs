@@ -53,13 +53,19 @@ pub async fn agent(mut client: Client) -> SimResult {
         };
         if key.is_some() {
             register.request = Some(request(&mut client)?);
-            let again = client.send_with_retry(&Command::Register(register), FAULT_PHASE).await;
+            let again = client
+                .send_with_retry(&Command::Register(register), FAULT_PHASE)
+                .await;
             if let Some(Reply::Registered(again)) = again
                 && again.session != registered.session
                 // A time jump expires the session, so the key may then open a new one.
                 && !client.has_time_jumped()
             {
-                return Err(format!("session key {key:?} opened two sessions: {} and {}", registered.session, again.session).into());
+                return Err(format!(
+                    "session key {key:?} opened two sessions: {} and {}",
+                    registered.session, again.session
+                )
+                .into());
             }
         }
         let mut first_nonce = None;
@@ -132,7 +138,11 @@ pub async fn busy_agent(mut client: Client) -> SimResult {
         };
         for number in (1..16).take_while(|_| turmoil::sim_elapsed().unwrap_or_default() < FAULT_PHASE) {
             client
-                .attempt(&Command::PreExec(call_without_id(&by, &registered.session, number)?))
+                .attempt(&Command::PreExec(call_without_id(
+                    &by,
+                    &registered.session,
+                    number,
+                )?))
                 .await;
         }
     }
@@ -141,7 +151,10 @@ pub async fn busy_agent(mut client: Client) -> SimResult {
 /// An agent that trips a breaker that latches at agent scope, and then tries to evade the latch by
 /// opening new sessions.
 pub async fn latched_agent(mut client: Client) -> SimResult {
-    let (organization, agent) = (OrganizationId::parse(LATCHED_ORGANIZATION)?, AgentId::parse("bot")?);
+    let (organization, agent) = (
+        OrganizationId::parse(LATCHED_ORGANIZATION)?,
+        AgentId::parse("bot")?,
+    );
     let by = Principal::agent(&organization, &agent);
     fund(&mut client, &organization, Limit::Unlimited).await?;
     let put = Command::PutGuard(PutGuard {
@@ -175,11 +188,7 @@ pub async fn latched_agent(mut client: Client) -> SimResult {
     }
 }
 
-fn registration(
-    client: &mut Client,
-    organization: &OrganizationId,
-    agent: &AgentId,
-) -> SimResult<Register> {
+fn registration(client: &mut Client, organization: &OrganizationId, agent: &AgentId) -> SimResult<Register> {
     Ok(Register {
         by: Principal::agent(organization, agent),
         organization: organization.clone(),
@@ -224,7 +233,10 @@ async fn fund(client: &mut Client, organization: &OrganizationId, limit: Limit) 
         request: request(client)?,
         justification: String::new(),
     });
-    while !matches!(client.send_with_retry(&fund, FAULT_PHASE).await, Some(Reply::Account(..)) | None) {
+    while !matches!(
+        client.send_with_retry(&fund, FAULT_PHASE).await,
+        Some(Reply::Account(..)) | None
+    ) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())

@@ -3,8 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use crate::source::{directories, markdown_files, mentions, root, rust_files, rust_files_under, relative_path, strip_comments};
-use crate::markdown::{parse_amounts, anchors, defined_values, is_path, is_property_id, links, code_spans, table_rows, words, words_after};
+use crate::markdown::{
+    anchors, code_spans, defined_values, is_path, is_property_id, links, parse_amounts, table_rows, words,
+    words_after,
+};
+use crate::source::{
+    directories, markdown_files, mentions, relative_path, root, rust_files, rust_files_under, strip_comments,
+};
 
 /// Checks the code spans that contain a path from the repository root, such as `crates/machine`.
 #[test]
@@ -14,7 +19,10 @@ fn documented_paths_exist() {
         for path in code_spans(&fs::read_to_string(&file).unwrap()).filter(|text| is_path(text)) {
             let top_level = ["crates/", "tests/", "chaos/", "docs/", "proto/", "scripts/"];
             if top_level.iter().any(|prefix| path.starts_with(prefix)) && !root().join(&path).exists() {
-                problems.push(format!("{} mentions {path}, which does not exist", relative_path(&file)));
+                problems.push(format!(
+                    "{} mentions {path}, which does not exist",
+                    relative_path(&file)
+                ));
             }
         }
     }
@@ -33,7 +41,10 @@ fn links_point_to_existing_files_and_headings() {
             };
             let has_anchor = || anchors(&fs::read_to_string(&target).unwrap()).contains(anchor);
             if !target.exists() || !anchor.is_empty() && !has_anchor() {
-                problems.push(format!("{} links to {link}, which does not exist", relative_path(&file)));
+                problems.push(format!(
+                    "{} links to {link}, which does not exist",
+                    relative_path(&file)
+                ));
             }
         }
     }
@@ -83,7 +94,10 @@ fn cited_tests_exist() {
             }
         }
     }
-    assert!(numbers.len() > 10, "section 19 of {SPEC} has too few properties: {numbers:?}");
+    assert!(
+        numbers.len() > 10,
+        "section 19 of {SPEC} has too few properties: {numbers:?}"
+    );
     // Comments may cite a property by its ID, which must exist.
     for file in rust_files().unwrap() {
         let text = fs::read_to_string(&file).unwrap();
@@ -112,9 +126,13 @@ fn specified_limits_match_the_code() {
     let mut code = BTreeMap::new();
     for name in directories(&root().join("crates")).unwrap() {
         let files = rust_files_under(&root().join("crates").join(&name).join("src")).unwrap();
-        let shipped = files
-            .iter()
-            .filter(|file| !file.with_extension("").iter().skip(root().iter().count()).any(|part| part == "tests"));
+        let shipped = files.iter().filter(|file| {
+            !file
+                .with_extension("")
+                .iter()
+                .skip(root().iter().count())
+                .any(|part| part == "tests")
+        });
         let texts = shipped.map(|file| strip_comments(&fs::read_to_string(file).unwrap()));
         code.insert(name, texts.collect::<Vec<_>>().join("\n"));
     }
@@ -127,7 +145,11 @@ fn specified_limits_match_the_code() {
         let names: Vec<_> = code_spans(sources).collect();
         let values = parse_amounts(values);
         if !names.is_empty() && names.len() != values.len() {
-            problems.push(format!("{limit}: {} numbers, {} names", values.len(), names.len()));
+            problems.push(format!(
+                "{limit}: {} numbers, {} names",
+                values.len(),
+                names.len()
+            ));
         }
         for (name, value) in names.iter().zip(values) {
             let (crate_name, name) = match (name.split_once("::"), name.split_once('.')) {
@@ -140,7 +162,9 @@ fn specified_limits_match_the_code() {
                 .map(|code| defined_values(code, name))
                 .unwrap_or_default();
             if found != BTreeSet::from([value]) {
-                problems.push(format!("{limit}: the specification has {value}, but {crate_name}::{name} is {found:?}"));
+                problems.push(format!(
+                    "{limit}: the specification has {value}, but {crate_name}::{name} is {found:?}"
+                ));
             }
             checked += 1;
         }
@@ -151,8 +175,16 @@ fn specified_limits_match_the_code() {
 
 #[test]
 fn every_metric_is_documented_and_every_documented_metric_exists() {
-    let [code, document] = ["crates/daemon/src/telemetry/metrics.rs", "docs/reference/metrics.md"].map(read);
-    let exported = words_after(&strip_comments(&code), &format!("\"{METRIC_PREFIX}"), METRIC_PREFIX);
+    let [code, document] = [
+        "crates/daemon/src/telemetry/metrics.rs",
+        "docs/reference/metrics.md",
+    ]
+    .map(read);
+    let exported = words_after(
+        &strip_comments(&code),
+        &format!("\"{METRIC_PREFIX}"),
+        METRIC_PREFIX,
+    );
     let described = words_after(&document, &format!("`{METRIC_PREFIX}"), METRIC_PREFIX);
     assert!(
         !exported.is_empty(),

@@ -184,7 +184,11 @@ pub(crate) fn anchors(document: &str) -> BTreeSet<String> {
     let headings = document.lines().filter(|line| line.starts_with('#'));
     headings
         .map(|heading| {
-            let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+            let title = heading
+                .trim_start_matches('#')
+                .trim()
+                .to_lowercase()
+                .replace(' ', "-");
             title.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "")
         })
         .collect()

@@ -37,7 +37,10 @@ fn key_bytes_are_read_with_their_group() {
 fn mentions_ignores_comments_and_longer_names() {
     assert!(mentions("use rand::Rng;", "rand::"));
     assert!(!mentions("operand::new()", "rand::"));
-    assert!(!mentions(strip_comment("let x = 1; // std::time is banned"), "std::time"));
+    assert!(!mentions(
+        strip_comment("let x = 1; // std::time is banned"),
+        "std::time"
+    ));
     assert!(mentions(
         strip_comment("let url = \"http://x\"; std::time::Instant::now()"),
         "std::time"

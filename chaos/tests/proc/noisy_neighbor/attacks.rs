@@ -85,7 +85,8 @@ pub async fn headers(cluster: Arc<Cluster>, node: usize) {
             loop {
                 let mut request = Request::new(state_request("ses_none"));
                 for number in 0..2_700 {
-                    let key = AsciiMetadataKey::from_bytes(format!("x-{number}").as_bytes()).expect("the header name should be valid");
+                    let key = AsciiMetadataKey::from_bytes(format!("x-{number}").as_bytes())
+                        .expect("the header name should be valid");
                     request
                         .metadata_mut()
                         .insert(key, AsciiMetadataValue::from_static("v"));
@@ -136,7 +137,9 @@ pub fn client_hello_for(key_exchange: &'static dyn SupportedKxGroup) -> Vec<u8> 
     let name = "localhost".try_into().expect("the server name should be valid");
     let mut client = ClientConnection::new(Arc::new(config), name).expect("the client should be created");
     let mut hello = Vec::new();
-    client.write_tls(&mut hello).expect("the ClientHello should be written");
+    client
+        .write_tls(&mut hello)
+        .expect("the ClientHello should be written");
     hello
 }
 
@@ -249,8 +252,9 @@ async fn repeat_forever<F: Future>(concurrency: usize, action: impl Fn(u64) -> F
 pub async fn half_messages(cluster: Arc<Cluster>, node: usize) {
     let channels = Vec::from_iter((0..8).map(|_| cluster.pool_on(node, "agent").channel()));
     repeat_forever(2_048 / 3, |number| {
-        let mut grpc =
-            tonic::client::Grpc::new(channels[usize::try_from(number % 8).expect("the index should fit in usize")].clone());
+        let mut grpc = tonic::client::Grpc::new(
+            channels[usize::try_from(number % 8).expect("the index should fit in usize")].clone(),
+        );
         async move {
             let codec = ProstCodec::<sp::PreExecRequest, sp::PreExecResponse>::default();
             let (never, path) = (Request::new(futures::stream::pending()), Rpc::PreExec.route());
@@ -343,8 +347,12 @@ fn large_params(number: u64) -> String {
 /// Sends maximum-size calls to the HTTP API with an API key, each over a new connection.
 pub async fn http(cluster: Arc<Cluster>, node: usize) {
     let issued = cluster.json("hostile", &["api-key", "issue", "org/acme/agent/bot-1"]);
-    let key = format!("Bearer {}", issued["key"].as_str().expect("the API key should be a string"));
-    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true).expect("the CA certificate should load");
+    let key = format!(
+        "Bearer {}",
+        issued["key"].as_str().expect("the API key should be a string")
+    );
+    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true)
+        .expect("the CA certificate should load");
     let send = |number| {
         let call = format!(
             r#"{{"session_key":"run-{}","tool":"pay","params":{}}}"#,
@@ -355,25 +363,38 @@ pub async fn http(cluster: Arc<Cluster>, node: usize) {
             .header("authorization", &key)
             .header("content-type", "application/json")
             .header("idempotency-key", request_id());
-        client.send(request.body(call.into_bytes()).expect("the request should be valid"))
+        client.send(
+            request
+                .body(call.into_bytes())
+                .expect("the request should be valid"),
+        )
     };
     repeat_forever(16, send).await;
 }
 
 /// Requests the console's session list with one browser's cookie.
 pub async fn console(cluster: Arc<Cluster>, node: usize) {
-    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true).expect("the CA certificate should load");
+    let client = HttpClient::new(Some(&cluster.credentials("agent").ca), true)
+        .expect("the CA certificate should load");
     let get = |url: &str, cookie: &str| {
         let request = web::Request::get(url).header("cookie", cookie);
         client.send(request.body(Vec::new()).expect("the request should be valid"))
     };
     let link = cluster.json_on(node, "hostile", &["console"]);
-    let opened = get(link["url"].as_str().expect("the sign-in URL should be a string"), "")
-        .await
-        .expect("the sign-in URL should open");
-    let cookie = opened.headers()["set-cookie"].to_str().expect("the cookie should be ASCII");
+    let opened = get(
+        link["url"].as_str().expect("the sign-in URL should be a string"),
+        "",
+    )
+    .await
+    .expect("the sign-in URL should open");
+    let cookie = opened.headers()["set-cookie"]
+        .to_str()
+        .expect("the cookie should be ASCII");
     let page = format!("https://{}/console/sessions", cluster.https(node));
-    assert_eq!(get(&page, cookie).await.expect("the page should load").status(), 200);
+    assert_eq!(
+        get(&page, cookie).await.expect("the page should load").status(),
+        200
+    );
     repeat_forever(32, |_| get(&page, cookie)).await;
 }
 

@@ -80,9 +80,14 @@ async fn expensive_key_exchange_is_rejected() {
     let cluster = Cluster::form(1, "");
     for (key_exchange, record_type) in [(X25519, HANDSHAKE), (SECP256R1, HANDSHAKE), (SECP384R1, ALERT)] {
         for port in [cluster.endpoint(0), cluster.peer(0)] {
-            let mut stream = TcpStream::connect(port).await.expect("the connection should open");
+            let mut stream = TcpStream::connect(port)
+                .await
+                .expect("the connection should open");
             let hello = client_hello_for(key_exchange);
-            stream.write_all(&hello).await.expect("the ClientHello should be sent");
+            stream
+                .write_all(&hello)
+                .await
+                .expect("the ClientHello should be sent");
             assert_eq!(stream.read_u8().await.ok(), Some(record_type), "{key_exchange:?}");
         }
     }
@@ -104,11 +109,19 @@ fn assert_halts_stay_fast(name: &str, flood: Flood) {
         sent: AtomicU32::new(0),
     });
     let (started, flooding) = (Instant::now(), attacker.spawn(Arc::clone(&flooder).flood(flood)));
-    let round = |_| (operator.block_on(engage_halts(&cluster)), memory_mib(cluster.pid(0)));
+    let round = |_| {
+        (
+            operator.block_on(engage_halts(&cluster)),
+            memory_mib(cluster.pid(0)),
+        )
+    };
     let (longest, memory_by_round): (Vec<_>, Vec<_>) = (0..ROUNDS).map(round).unzip();
     let rate = f64::from(flooder.sent.load(Ordering::Relaxed)) / started.elapsed().as_secs_f64();
     println!("| {name} | {rate:.0} per second | engage {longest:.0?} | MiB {memory_by_round:?} |");
-    assert!(!flooding.is_finished() && rate >= 100.0, "the flood stopped or was too slow");
+    assert!(
+        !flooding.is_finished() && rate >= 100.0,
+        "the flood stopped or was too slow"
+    );
     assert!(longest.iter().all(|longest| *longest <= Duration::from_secs(1)));
     assert!(memory_by_round[ROUNDS - 1] <= memory_by_round[0] + GROWTH_MIB);
 }
@@ -182,10 +195,19 @@ impl Flooder {
 
 fn write_forged_chain(files: &Credentials, cyclic: usize, unrelated: usize) {
     let issue = |name: &str, is_ca| {
-        let (key, mut params) = (KeyPair::generate().expect("the key should be generated"), CertificateParams::default());
+        let (key, mut params) = (
+            KeyPair::generate().expect("the key should be generated"),
+            CertificateParams::default(),
+        );
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = is_ca;
-        (params.self_signed(&key).expect("the certificate should be signed").pem(), key)
+        (
+            params
+                .self_signed(&key)
+                .expect("the certificate should be signed")
+                .pem(),
+            key,
+        )
     };
     let (mut chain, key) = issue("circle", IsCa::NoCa);
     let names = repeat_n("circle", cyclic).chain(repeat_n("other", unrelated));

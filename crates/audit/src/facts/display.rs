@@ -3,8 +3,8 @@
 use decision::facts::{Mode, Shortfall};
 use decision::policy::Hits;
 use decision::{
-    BudgetFacts, Digest, HaltScope, HitlRule, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule, RuleSet,
-    Signals, Status, Terminal, Transition, Keyword,
+    BudgetFacts, Digest, HaltScope, HitlRule, Keyword, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule,
+    RuleSet, Signals, Status, Terminal, Transition,
 };
 
 pub(super) trait Describe {

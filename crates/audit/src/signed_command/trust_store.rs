@@ -85,7 +85,9 @@ pub enum TrustStoreError {
     #[error("expected one or more valid CA certificates of at most {AUTHORITIES_BYTES_MAX} bytes in total")]
     Certificates,
     /// There are too many exemptions, or one of them does not name a user or a role.
-    #[error("expected at most {SIGNING_EXEMPT_MAX} signing exemptions, such as org/acme/approver/ada or org/acme/approver/*")]
+    #[error(
+        "expected at most {SIGNING_EXEMPT_MAX} signing exemptions, such as org/acme/approver/ada or org/acme/approver/*"
+    )]
     Exemptions,
     /// The trust domain is empty or too long.
     #[error("the trust domain must be 1 to {NAME_BYTES_MAX} bytes")]
@@ -112,7 +114,9 @@ impl TrustStore {
         if self.signing_exempt.len() > SIGNING_EXEMPT_MAX || !self.signing_exempt.iter().all(is_user) {
             return Err(TrustStoreError::Exemptions);
         }
-        is_short(&self.trust_domain).then_some(()).ok_or(TrustStoreError::TrustDomain)
+        is_short(&self.trust_domain)
+            .then_some(())
+            .ok_or(TrustStoreError::TrustDomain)
     }
 
     /// Returns whether the user `by` must sign this kind of command. If not, it is enough that a
@@ -136,7 +140,10 @@ impl TrustStore {
     /// A command that replaces the CAs must also verify against the `next` ones, so that admins
     /// cannot lock themselves out. If the `current` trust store does not require signatures, such a
     /// command is verified against `next` only.
-    pub fn applicable<'a>(current: Option<&'a Self>, next: Option<&'a Self>) -> impl Iterator<Item = &'a Self> {
+    pub fn applicable<'a>(
+        current: Option<&'a Self>,
+        next: Option<&'a Self>,
+    ) -> impl Iterator<Item = &'a Self> {
         let current = current.filter(|current| current.required || next.is_none());
         current.into_iter().chain(next)
     }
@@ -159,10 +166,10 @@ impl TrustStore {
         let leaf = EndEntityCert::try_from(der).map_err(|_| SignatureError::Unreadable)?;
         self.check_certificate(&leaf, intermediates, last)?;
         let text = first.to_string();
-        if !ALGORITHMS
-            .iter()
-            .any(|algorithm| leaf.verify_signature(*algorithm, text.as_bytes(), signature).is_ok())
-        {
+        if !ALGORITHMS.iter().any(|algorithm| {
+            leaf.verify_signature(*algorithm, text.as_bytes(), signature)
+                .is_ok()
+        }) {
             return Err(SignatureError::Signature);
         }
         if proof.signed.len() > STATEMENTS_MAX {
@@ -192,8 +199,16 @@ impl TrustStore {
         let known = parse_chain(&self.certificates);
         let anchors = Vec::from_iter(known.iter().filter_map(|der| anchor_from_trusted_cert(der).ok()));
         let at = UnixTime::since_unix_epoch(Duration::from_nanos(statement.at.nanos()));
-        leaf.verify_for_usage(ALGORITHMS, &anchors, intermediates, at, KeyUsage::client_auth(), None, None)
-            .map_err(|_| SignatureError::Untrusted)?;
+        leaf.verify_for_usage(
+            ALGORITHMS,
+            &anchors,
+            intermediates,
+            at,
+            KeyUsage::client_auth(),
+            None,
+            None,
+        )
+        .map_err(|_| SignatureError::Untrusted)?;
         let name = format!("spiffe://{}/{}", self.trust_domain, statement.by);
         match leaf.valid_uri_names().eq([name.as_str()]) {
             true => Ok(()),

@@ -146,10 +146,18 @@ impl Checkpoint {
         if note.len() > NOTE_BYTES_MAX {
             return Err(malformed("the note is too long"));
         }
-        let (body, signatures) = note.split_once("\n\n").ok_or(malformed("missing empty line after the body"))?;
+        let (body, signatures) = note
+            .split_once("\n\n")
+            .ok_or(malformed("missing empty line after the body"))?;
         let mut lines = body.split('\n');
-        let mut line = || lines.next().ok_or(malformed("the body has fewer than four lines"));
-        let chain_id = line()?.strip_prefix(ORIGIN).ok_or(malformed("the origin does not start with haltgate/"))?;
+        let mut line = || {
+            lines
+                .next()
+                .ok_or(malformed("the body has fewer than four lines"))
+        };
+        let chain_id = line()?
+            .strip_prefix(ORIGIN)
+            .ok_or(malformed("the origin does not start with haltgate/"))?;
         let size = line()?
             .parse()
             .map_err(|_| malformed("the size is not a number"))?;

@@ -92,8 +92,8 @@ pub fn node_hash(left: &[u8; 32], right: &[u8; 32]) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
-    use decision::hex;
     use super::{Frontier, leaf_hash, node_hash};
+    use decision::hex;
 
     pub const LEAVES: [&[u8]; 8] = [
         &[],

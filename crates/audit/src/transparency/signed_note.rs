@@ -121,7 +121,11 @@ impl WitnessKey {
         NoteSignature {
             name: self.name.clone(),
             key_hash: self.hash(),
-            signature: [time.to_be_bytes().as_slice(), &signer.sign(&cosigned_message(time, body))].concat(),
+            signature: [
+                time.to_be_bytes().as_slice(),
+                &signer.sign(&cosigned_message(time, body)),
+            ]
+            .concat(),
         }
     }
 
@@ -170,7 +174,10 @@ mod tests {
             b"This is an example message.\n",
             &line.signature
         ));
-        assert!(key.parse::<WitnessKey>().is_err(), "a log's key must not parse as a witness key");
+        assert!(
+            key.parse::<WitnessKey>().is_err(),
+            "a log's key must not parse as a witness key"
+        );
     }
 
     /// The body comes from the example in C2SP tlog-cosignature, which does not include a key.

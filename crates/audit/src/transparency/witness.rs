@@ -70,7 +70,11 @@ impl fmt::Display for Inclusion {
         if !self.extra.is_empty() {
             writeln!(f, "extra {}", Base64::encode_string(&self.extra))?;
         }
-        write!(f, "index {}", format_proof(self.index, &self.hashes, &self.checkpoint))
+        write!(
+            f,
+            "index {}",
+            format_proof(self.index, &self.hashes, &self.checkpoint)
+        )
     }
 }
 

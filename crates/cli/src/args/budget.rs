@@ -29,7 +29,13 @@ pub enum Budget {
         /// An amount in US dollars such as `5.00`, or `unlimited` or `suspended`.
         limit: String,
         /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
+        #[arg(
+            long,
+            value_name = "TEXT",
+            default_value = "",
+            hide_default_value = true,
+            alias = "reason"
+        )]
         justification: String,
     },
     /// Raise an account's spending limit by an amount.
@@ -42,7 +48,13 @@ pub enum Budget {
         /// Amount in US dollars, such as `2.50`.
         amount: String,
         /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
+        #[arg(
+            long,
+            value_name = "TEXT",
+            default_value = "",
+            hide_default_value = true,
+            alias = "reason"
+        )]
         justification: String,
     },
     /// Correct the amount that an account has spent.
@@ -90,7 +102,13 @@ pub struct AccountArgs {
     /// Scope of the account, such as `org/ORG` or `org/ORG/guard/GUARD`.
     pub scope: String,
     /// Reason to record in the audit log.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true,
+        alias = "reason"
+    )]
     pub justification: String,
 }
 

@@ -20,7 +20,13 @@ pub enum Guard {
         /// Guard file (TOML).
         file: PathBuf,
         /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
+        #[arg(
+            long,
+            value_name = "TEXT",
+            default_value = "",
+            hide_default_value = true,
+            alias = "reason"
+        )]
         justification: String,
         /// Signature that `haltgate guard bundle sign` printed for this single guard.
         #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
@@ -100,7 +106,13 @@ pub enum Bundle {
         #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
         guards: Vec<(String, String)>,
         /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
+        #[arg(
+            long,
+            value_name = "TEXT",
+            default_value = "",
+            hide_default_value = true,
+            alias = "reason"
+        )]
         justification: String,
         /// Signature printed by `haltgate guard bundle sign`.
         #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]

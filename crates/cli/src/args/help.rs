@@ -9,11 +9,20 @@ use super::Cli;
 /// The headings of `haltgate --help` and their commands. Each command is in exactly one group.
 pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Getting started", &["demo", "dev"]),
-    ("Agents and approvals", &["call", "session", "approvals", "console", "hook"]),
-    ("Policies and budgets", &["guard", "policy", "check", "breakers", "budget"]),
+    (
+        "Agents and approvals",
+        &["call", "session", "approvals", "console", "hook"],
+    ),
+    (
+        "Policies and budgets",
+        &["guard", "policy", "check", "breakers", "budget"],
+    ),
     ("Emergencies", &["kill", "emergency-stop"]),
     ("Auditing", &["audit", "explain", "witness"]),
-    ("Identity and access", &["api-key", "identity", "pki", "command-signing"]),
+    (
+        "Identity and access",
+        &["api-key", "identity", "pki", "command-signing"],
+    ),
     (
         "Cluster administration",
         &[
@@ -30,7 +39,17 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
             "restore",
         ],
     ),
-    ("Developer tools", &["local-cluster", "bench", "conformance", "openapi", "completions", "man"]),
+    (
+        "Developer tools",
+        &[
+            "local-cluster",
+            "bench",
+            "conformance",
+            "openapi",
+            "completions",
+            "man",
+        ],
+    ),
 ];
 
 /// The meaning of each exit status, starting at 0. See [`crate::error::ExitStatus`].
@@ -47,7 +66,10 @@ pub(super) const EXIT_STATUSES: [&str; 7] = [
 /// Returns the definition of the command line, including the grouped help page.
 pub fn command() -> clap::Command {
     let command = Cli::command();
-    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let (header, literal) = (
+        command.get_styles().get_header(),
+        command.get_styles().get_literal(),
+    );
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
@@ -72,12 +94,15 @@ pub(super) mod tests {
     use super::{Cli, GROUPS, command};
 
     /// The variables that the examples assume to be set, as they are after sourcing `DIR/env`.
-    const CREDENTIAL_VARIABLES: [&str; 4] = ["HALTGATE_CA", "HALTGATE_CERT", "HALTGATE_KEY", "HALTGATE_API_KEY"];
+    const CREDENTIAL_VARIABLES: [&str; 4] =
+        ["HALTGATE_CA", "HALTGATE_CERT", "HALTGATE_KEY", "HALTGATE_API_KEY"];
 
     /// Returns `command` and all of its descendants, each with its full name.
     pub fn walk<'c>(parent: &str, command: &'c Command) -> Vec<(String, &'c Command)> {
         let path = format!("{parent} {}", command.get_name());
-        let children = command.get_subcommands().filter(|child| child.get_name() != "help");
+        let children = command
+            .get_subcommands()
+            .filter(|child| child.get_name() != "help");
         let mut commands = vec![(path.clone(), command)];
         commands.extend(children.flat_map(|child| walk(&path, child)));
         commands
@@ -86,7 +111,11 @@ pub(super) mod tests {
     /// Returns the command lines in the "Examples" section of a command's help.
     pub fn examples(command: &Command) -> Vec<String> {
         let section = command.get_after_help().unwrap_or_default().to_string();
-        section.lines().skip(1).map(|line| line.trim().to_owned()).collect()
+        section
+            .lines()
+            .skip(1)
+            .map(|line| line.trim().to_owned())
+            .collect()
     }
 
     fn all_commands(root: &Command) -> impl Iterator<Item = (String, &Command)> {
@@ -108,7 +137,11 @@ pub(super) mod tests {
         assert_eq!(grouped, defined);
         let help = command().render_help().to_string();
         for name in defined {
-            assert_eq!(help.matches(&format!("\n  {name} ")).count(), 1, "{name}:\n{help}");
+            assert_eq!(
+                help.matches(&format!("\n  {name} ")).count(),
+                1,
+                "{name}:\n{help}"
+            );
         }
     }
 
@@ -141,12 +174,22 @@ pub(super) mod tests {
         for (path, command) in all_commands(&root) {
             assert!(!examples(command).is_empty(), "{path} has no example");
             for example in examples(command) {
-                assert!(format!("{example} ").starts_with(&format!("{path} ")), "{path}: {example}");
-                let words = shlex::split(&example.replace("WITNESS_KEY", &witness_key)).unwrap().into_iter();
+                assert!(
+                    format!("{example} ").starts_with(&format!("{path} ")),
+                    "{path}: {example}"
+                );
+                let words = shlex::split(&example.replace("WITNESS_KEY", &witness_key))
+                    .unwrap()
+                    .into_iter();
                 let mut words: Vec<String> = words.take_while(|word| !word.starts_with('>')).collect();
-                let leaf = words.iter().fold(&root, |parent, word| parent.find_subcommand(word).unwrap_or(parent));
+                let leaf = words.iter().fold(&root, |parent, word| {
+                    parent.find_subcommand(word).unwrap_or(parent)
+                });
                 for argument in leaf.get_arguments() {
-                    if argument.get_env().is_some_and(|name| CREDENTIAL_VARIABLES.iter().any(|known| name == *known)) {
+                    if argument
+                        .get_env()
+                        .is_some_and(|name| CREDENTIAL_VARIABLES.iter().any(|known| name == *known))
+                    {
                         words.push(format!("--{}=placeholder", argument.get_long().unwrap()));
                     }
                 }

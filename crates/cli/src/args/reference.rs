@@ -49,7 +49,10 @@ fn render() -> String {
     for (heading, names) in GROUPS {
         page += &format!("\n| {heading} | |\n|---|---|\n");
         for name in names {
-            page += &format!("| [`{name}`](#haltgate-{name}) | {} |\n", find(name).get_about().unwrap());
+            page += &format!(
+                "| [`{name}`](#haltgate-{name}) | {} |\n",
+                find(name).get_about().unwrap()
+            );
         }
     }
     page += "\n## Exit status\n\n| Status | Meaning |\n|---|---|\n";
@@ -58,7 +61,11 @@ fn render() -> String {
     }
     page += "\n`haltgate hook` is an exception: it exits with status 2 whenever the tool must not run.\n";
     page += CONNECTION_INTRODUCTION;
-    page += &argument_table(find("status").get_arguments().filter(|argument| is_connection_option(argument)));
+    page += &argument_table(
+        find("status")
+            .get_arguments()
+            .filter(|argument| is_connection_option(argument)),
+    );
     for (heading, names) in GROUPS {
         page += &format!("\n## {heading}\n");
         for (path, command) in names.iter().flat_map(|name| walk("haltgate", find(name))) {
@@ -69,10 +76,22 @@ fn render() -> String {
 }
 
 fn section(path: &str, command: &Command) -> String {
-    let level = if path.split(' ').count() == 2 { "###" } else { "####" };
-    let description = command.get_long_about().or(command.get_about()).unwrap().to_string();
+    let level = if path.split(' ').count() == 2 {
+        "###"
+    } else {
+        "####"
+    };
+    let description = command
+        .get_long_about()
+        .or(command.get_about())
+        .unwrap()
+        .to_string();
     let usage = command.clone().render_usage().to_string();
-    let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+    let usage: Vec<&str> = usage
+        .trim_start_matches("Usage:")
+        .lines()
+        .map(str::trim)
+        .collect();
     let mut section = format!(
         "\n{level} `{path}`\n\n{}\n\n```text\n{}\n```\n",
         wrap(&sentence(&description)),
@@ -103,17 +122,26 @@ fn argument_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
 fn describe(argument: &Arg) -> String {
     let mut parts = vec![sentence(&argument.get_help().unwrap().to_string())];
     if argument.get_action().takes_values() {
-        let values = Vec::from_iter(argument.get_possible_values().iter().map(|value| match value.get_help() {
-            Some(help) => format!("`{}` ({help})", value.get_name()),
-            None => format!("`{}`", value.get_name()),
-        }));
+        let values = Vec::from_iter(argument.get_possible_values().iter().map(
+            |value| match value.get_help() {
+                Some(help) => format!("`{}` ({help})", value.get_name()),
+                None => format!("`{}`", value.get_name()),
+            },
+        ));
         if !values.is_empty() {
             parts.push(format!("Values: {}.", values.join(", ")));
         }
-        let default = argument.get_default_values().first().filter(|value| !value.is_empty());
+        let default = argument
+            .get_default_values()
+            .first()
+            .filter(|value| !value.is_empty());
         parts.extend(default.map(|value| format!("Default: `{}`.", value.display())));
     }
-    parts.extend(argument.get_env().map(|name| format!("Environment variable: `{}`.", name.display())));
+    parts.extend(
+        argument
+            .get_env()
+            .map(|name| format!("Environment variable: `{}`.", name.display())),
+    );
     parts.join(" ")
 }
 

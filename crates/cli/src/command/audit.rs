@@ -45,11 +45,7 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
                 return Err(CliError::usage("the audit log cannot be filtered by guard")
                     .with_hint("pass the scope of an organization, an agent or a session"));
             }
-            let filter = scope.map(|scope| {
-                scope
-                    .parse::<Scope>()
-                    .map_err(CliError::usage)
-            });
+            let filter = scope.map(|scope| scope.parse::<Scope>().map_err(CliError::usage));
             tail(
                 &Remote::open(&remote)?,
                 from,
@@ -113,7 +109,11 @@ async fn tail(
         None => checkpoint::fetch(remote, 0)
             .await?
             .size
-            .saturating_sub(if filter.is_some() { TAIL_SEARCH_ENTRIES } else { TAIL_ENTRIES })
+            .saturating_sub(if filter.is_some() {
+                TAIL_SEARCH_ENTRIES
+            } else {
+                TAIL_ENTRIES
+            })
             .saturating_add(1),
     };
     let to_sequence = if follow {
@@ -155,8 +155,10 @@ async fn tail(
 fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
     let entry = wire::audit::entry(message).map_err(CliError::failure)?;
     if entry.sequence != entries.saturating_add(1) {
-        return Err(CliError::failure("this certificate can read only its own organization's audit entries")
-            .with_hint("use a cluster auditor's certificate to read the entire log"));
+        return Err(
+            CliError::failure("this certificate can read only its own organization's audit entries")
+                .with_hint("use a cluster auditor's certificate to read the entire log"),
+        );
     }
     Ok(entry)
 }
@@ -285,8 +287,10 @@ async fn unsigned_size(remote: &Remote) -> Option<u64> {
 }
 
 fn not_sealed(entries: u64, written: &str) -> CliError {
-    CliError::unavailable(format!("no node has signed the last {entries} entries; {written}"))
-        .with_hint("check the signing keys with `haltgate audit key list`")
+    CliError::unavailable(format!(
+        "no node has signed the last {entries} entries; {written}"
+    ))
+    .with_hint("check the signing keys with `haltgate audit key list`")
 }
 
 fn to_json(line: &impl serde::Serialize) -> Result<Value, CliError> {

@@ -37,7 +37,9 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             let before = remote.pool.call(&before, remote.timeout).await;
             let set = remote.call(request).await?.account;
             if before.is_err_and(|status| status.code() == Code::NotFound) {
-                output::warning(&format!("created a new account for {scope}; check that the name is correct"));
+                output::warning(&format!(
+                    "created a new account for {scope}; check that the name is correct"
+                ));
             }
             set
         }
@@ -77,7 +79,11 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             Remote::open(&remote)?.call(request).await?.account
         }
         Budget::Meter(command) => return meter(command, output).await,
-        Budget::Allocate { account: target, guard, amount } => {
+        Budget::Allocate {
+            account: target,
+            guard,
+            amount,
+        } => {
             let request = admin::BudgetsAllocateRequest {
                 request_id: request_id(),
                 scope: target.scope,
@@ -105,7 +111,10 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
 async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
     let (limit, target) = match command {
         Meter::Set(set) => (Limit::Meter(build_meter(&set)?), set.account),
-        Meter::Remove { account: target, name } => (Limit::RemoveMeter(name), target),
+        Meter::Remove {
+            account: target,
+            name,
+        } => (Limit::RemoveMeter(name), target),
         Meter::Show { remote, scope } => {
             let request = admin::BudgetsListRequest {
                 scope: scope.unwrap_or_default(),
@@ -128,7 +137,12 @@ async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
 }
 
 fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
-    let invalid = |_| CliError::usage(format!("invalid amount {:?}: expected a whole number of {}", set.amount, set.unit));
+    let invalid = |_| {
+        CliError::usage(format!(
+            "invalid amount {:?}: expected a whole number of {}",
+            set.amount, set.unit
+        ))
+    };
     Ok(admin::Meter {
         name: set.name.clone(),
         unit: wire::admin::meter::unit(set.unit).into(),
@@ -149,8 +163,8 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     let mut rows = Vec::new();
     for account in accounts {
         rows.extend(wire::admin::meter::account_meters(account).map(|(meter, state)| {
-            let [amount, spent, held, available] =
-                [meter.amount, state.spent, state.held, state.available].map(|value| meter.unit.format(value));
+            let [amount, spent, held, available] = [meter.amount, state.spent, state.held, state.available]
+                .map(|value| meter.unit.format(value));
             let [tools, models] = [&meter.tools, &meter.models]
                 .map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
             json!({
@@ -189,7 +203,8 @@ fn parse_limit(text: &str) -> Result<Limit, CliError> {
 }
 
 fn parse_adjustment(text: &str) -> Result<NanoUsd, CliError> {
-    let invalid = |reason: &dyn std::fmt::Display| CliError::usage(format!("invalid amount {text:?}: {reason}"));
+    let invalid =
+        |reason: &dyn std::fmt::Display| CliError::usage(format!("invalid amount {text:?}: {reason}"));
     match text.parse::<NanoUsd>() {
         Ok(NanoUsd::ZERO) => Err(invalid(&"an adjustment must not be zero")),
         Ok(amount) => Ok(amount),

@@ -25,8 +25,15 @@ pub async fn init(args: Init, output: Output) -> Result<(), CliError> {
         .map(|member| member.grpc_addr.clone())
         .collect();
     let message = match response.created {
-        true => format!("initialized a cluster with {} members: {}", members.len(), members.join(", ")),
-        false => format!("the cluster is already initialized, with members {}", members.join(", ")),
+        true => format!(
+            "initialized a cluster with {} members: {}",
+            members.len(),
+            members.join(", ")
+        ),
+        false => format!(
+            "the cluster is already initialized, with members {}",
+            members.join(", ")
+        ),
     };
     let value = json!({ "cluster_id": response.cluster_id, "created": response.created, "members": members });
     output::summary(output, &value, &message);
@@ -55,7 +62,10 @@ pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(),
         to_raft_id: args.to.unwrap_or(0),
     };
     let response = Remote::open(&args.remote)?.call(request).await?;
-    let message = format!("leadership transferred to the member with Raft ID {}", response.leader_id);
+    let message = format!(
+        "leadership transferred to the member with Raft ID {}",
+        response.leader_id
+    );
     output::summary(
         output,
         &json!({ "leader_id": response.leader_id, "term": response.term }),

@@ -22,8 +22,16 @@ pub fn run(args: &EmergencyStop, output: Output) -> Result<(), CliError> {
         ErrorKind::TimedOut => CliError::unavailable(error).context(format!("node {}", config.node.id)),
         _ => file_error(data_dir)(error),
     })?;
-    let state = if engaged { "engaged; the node denies all calls" } else { "not engaged" };
-    let remark = if running { "" } else { " (the node is not running, so this applies when it starts)" };
+    let state = if engaged {
+        "engaged; the node denies all calls"
+    } else {
+        "not engaged"
+    };
+    let remark = if running {
+        ""
+    } else {
+        " (the node is not running, so this applies when it starts)"
+    };
     output::summary(
         output,
         &json!({"node": config.node.id, "stopped": engaged, "confirmed_by_node": running}),

@@ -9,7 +9,8 @@ use client::{error_detail, request_id};
 use serde_json::{Value, json};
 use tonic::Status;
 use wire::admin::halt_text::{
-    engaged_messages, has_confirmed, mode_name, not_confirmed, released_messages, confirmation_status, describe_mode,
+    confirmation_status, describe_mode, engaged_messages, has_confirmed, mode_name, not_confirmed,
+    released_messages,
 };
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
@@ -95,8 +96,9 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
     );
     if response.scope_not_found {
         let message = format!("the halt was recorded, but {scope} matches no session, account or guard");
-        return Err(CliError::new(ExitStatus::ScopeNotFound, message)
-            .with_hint("check the spelling; if it is wrong, the agents that you meant to stop are still running"));
+        return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint(
+            "check the spelling; if it is wrong, the agents that you meant to stop are still running",
+        ));
     }
     Ok(())
 }
@@ -175,8 +177,7 @@ async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
         output::headline(Style::Good, "no active halts");
         return Ok(());
     }
-    let columns =
-        "scope state not_confirmed_by reason incident_id engaged_by engaged_at until two_person release_requested_by";
+    let columns = "scope state not_confirmed_by reason incident_id engaged_by engaged_at until two_person release_requested_by";
     output::list(output, &rows, columns);
     Ok(())
 }
@@ -187,7 +188,10 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
     };
     // This quick request selects a responsive node. The slow drill request then goes to that node.
     let members = remote.call(admin::ClusterMembersRequest {}).await?.members;
-    let response = remote.pool.call(&request, remote.timeout.max(DRILL_TIMEOUT)).await;
+    let response = remote
+        .pool
+        .call(&request, remote.timeout.max(DRILL_TIMEOUT))
+        .await;
     let mut response = response.map_err(|status| drill_error(status, &members))?;
     response.nodes.sort_by_key(|node| node.node_id);
     let rows: Vec<Value> = response
@@ -220,7 +224,8 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
     if passed {
         Ok(())
     } else {
-        Err(CliError::failure(message).with_hint("run `haltgate status`, and check the logs of the affected nodes"))
+        Err(CliError::failure(message)
+            .with_hint("run `haltgate status`, and check the logs of the affected nodes"))
     }
 }
 
@@ -262,7 +267,10 @@ fn drill_summary(response: &admin::HaltsDrillResponse) -> (bool, String) {
             node.answer
         ),
         (false, _) if failed.is_empty() => "drill FAILED: no node is reachable".to_owned(),
-        (false, _) => format!("drill FAILED: node {} did not deny the probe call", failed.join(", ")),
+        (false, _) => format!(
+            "drill FAILED: node {} did not deny the probe call",
+            failed.join(", ")
+        ),
     };
     if !unreachable.is_empty() && unreachable.len() < response.nodes.len() {
         message.push_str(&format!("; unreachable nodes: {}", unreachable.join(", ")));
@@ -340,7 +348,9 @@ fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
         })
         .collect();
     let missing = not_confirmed(nodes, halt.epoch);
-    let behind = nodes.iter().any(|node| node.reachable && !has_confirmed(node, halt.epoch));
+    let behind = nodes
+        .iter()
+        .any(|node| node.reachable && !has_confirmed(node, halt.epoch));
     let state = match (halt.mode(), behind, missing.as_slice()) {
         (_, true, _) => "engaged, not confirmed by every node",
         (HaltMode::Halt | HaltMode::Unspecified, false, [_, ..]) => "stopped on every reachable node",
@@ -370,12 +380,20 @@ mod tests {
     fn engage_error_starts_with_the_consequence() {
         let unavailable = engage_error(Status::unavailable("no route"));
         assert_eq!(unavailable.status(), ExitStatus::Unavailable);
-        assert!(unavailable.hint().unwrap().ends_with("agents may still be running"));
+        assert!(
+            unavailable
+                .hint()
+                .unwrap()
+                .ends_with("agents may still be running")
+        );
         let denied = engage_error(Status::permission_denied("wrong role"));
         assert_eq!(denied.status(), ExitStatus::Failure);
         assert!(denied.to_string().ends_with("wrong role"));
         for error in [unavailable, denied] {
-            assert!(error.to_string().starts_with("the kill switch was NOT engaged: "), "{error}");
+            assert!(
+                error.to_string().starts_with("the kill switch was NOT engaged: "),
+                "{error}"
+            );
         }
     }
 
@@ -403,7 +421,11 @@ mod tests {
             (true, 1, "DENY run_halted:global"),
         );
         let rows = [
-            (true, vec![own, own], "drill passed: every reachable node denied the probe call"),
+            (
+                true,
+                vec![own, own],
+                "drill passed: every reachable node denied the probe call",
+            ),
             (
                 true,
                 vec![own, (false, 0, "timed out")],

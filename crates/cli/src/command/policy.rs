@@ -74,7 +74,10 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
 pub fn verdict_result(verdict: Verdict) -> Result<(), CliError> {
     match verdict {
         Verdict::Allow => Ok(()),
-        Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsApproval, "the call would require approval")),
+        Verdict::Hitl => Err(CliError::new(
+            ExitStatus::NeedsApproval,
+            "the call would require approval",
+        )),
         Verdict::Deny | Verdict::Unspecified => Err(CliError::failure("the call would be denied")),
     }
 }

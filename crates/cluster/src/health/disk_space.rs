@@ -86,7 +86,10 @@ impl DiskAdmission {
             // emergencies.
             let _done = tokio::task::spawn_blocking(move || local.create_reserve()).await;
             let status = self.replica.status();
-            let levels: Vec<_> = status.voters().map(|voter| self.pressure_of(voter.raft_id)).collect();
+            let levels: Vec<_> = status
+                .voters()
+                .map(|voter| self.pressure_of(voter.raft_id))
+                .collect();
             *self.quorum.lock() = quorum_pressure(&levels);
             tokio::time::sleep(DISK_POLL_INTERVAL).await;
         }
@@ -178,7 +181,7 @@ fn quorum_pressure(levels: &[Option<DiskPressure>]) -> Option<DiskPressure> {
 
 #[cfg(test)]
 mod tests {
-    use store::DiskPressure::{self, Everything, NoCalls, AdminOnly};
+    use store::DiskPressure::{self, AdminOnly, Everything, NoCalls};
 
     use super::quorum_pressure;
 
@@ -187,7 +190,10 @@ mod tests {
         type Levels<'a> = &'a [Option<DiskPressure>];
         let rows: &[(Levels<'_>, Option<DiskPressure>)] = &[
             (&[Some(Everything)], Some(Everything)),
-            (&[Some(AdminOnly), Some(Everything), Some(Everything)], Some(Everything)),
+            (
+                &[Some(AdminOnly), Some(Everything), Some(Everything)],
+                Some(Everything),
+            ),
             (&[Some(AdminOnly), Some(Everything), Some(NoCalls)], Some(NoCalls)),
             (&[Some(AdminOnly), Some(Everything), None], Some(AdminOnly)),
             (&[Some(Everything), Some(Everything), None], Some(Everything)),

@@ -83,7 +83,8 @@ impl FastFailover {
         let mut updates = self.replica.watch_status();
         while self.replica.is_running() {
             let status = updates.borrow_and_update().clone();
-            let Some((raft_id, leader)) = status.leader.as_ref().filter(|(id, _)| *id != status.raft_id) else {
+            let Some((raft_id, leader)) = status.leader.as_ref().filter(|(id, _)| *id != status.raft_id)
+            else {
                 if updates.changed().await.is_err() {
                     return;
                 }
@@ -142,9 +143,14 @@ impl FastFailover {
         // A changed vote means that an election is already in progress.
         let is_obsolete = || vote.leader_id().term != status.term || self.current_vote() != vote;
         *self.observed_exit.lock() = Some((status.term, Instant::now()));
-        let others = || status.voters().filter(|voter| ![old_leader, local_id].contains(&voter.raft_id));
+        let others = || {
+            status
+                .voters()
+                .filter(|voter| ![old_leader, local_id].contains(&voter.raft_id))
+        };
         while !is_obsolete() && started.elapsed() < AGREEMENT_TIMEOUT {
-            let requests = others().map(async |voter| (voter.raft_id, self.peers.hello(&voter.member, POLL_TIMEOUT).await));
+            let requests = others()
+                .map(async |voter| (voter.raft_id, self.peers.hello(&voter.member, POLL_TIMEOUT).await));
             let responses = futures::future::join_all(requests).await;
             let agrees = |hello: &peer::HelloResponse| hello.leader_ended_in_term == status.term;
             let agreeing: Vec<u64> = responses
@@ -159,7 +165,10 @@ impl FastFailover {
             let rank = agreeing.iter().filter(|other| **other < local_id).count();
             tokio::time::sleep(ELECTION_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
             if !is_obsolete() && self.is_fit_to_lead() && status.is_voter() {
-                tracing::info!(old_leader, "the leader's process has exited; starting an election");
+                tracing::info!(
+                    old_leader,
+                    "the leader's process has exited; starting an election"
+                );
                 let request = TransferLeaderRequest::new(vote, local_id, None);
                 let _best_effort = self.replica.raft.handle_transfer_leader(request).await;
             }
@@ -172,6 +181,8 @@ impl FastFailover {
     }
 
     fn is_fit_to_lead(&self) -> bool {
-        self.health.check_in_service().is_ok() && !self.disk.has_less_space_than_quorum() && !self.clock.is_skewed()
+        self.health.check_in_service().is_ok()
+            && !self.disk.has_less_space_than_quorum()
+            && !self.clock.is_skewed()
     }
 }

@@ -52,7 +52,9 @@ impl LeaderTransfer {
         match status.members.iter().find(|member| member.raft_id == to) {
             None => return Err(MemberError::Unknown(format!("Raft ID {to}"))),
             // A learner cannot be elected, so it cannot be the target.
-            Some(learner) if !learner.voter => return Err(Rejection::NotVoter(learner.member.name.clone()).into()),
+            Some(learner) if !learner.voter => {
+                return Err(Rejection::NotVoter(learner.member.name.clone()).into());
+            }
             Some(_) => {}
         }
         let triggered = self.replica.raft.trigger().transfer_leader(to).await;
@@ -99,7 +101,8 @@ impl LeaderTransfer {
         let pressure = |voter: &MemberStatus| self.disk.pressure_of(voter.raft_id).unwrap_or_default();
         let keys = self.replica.reader.keys().ok()?;
         let can_sign = |voter: &MemberStatus| {
-            keys.iter().any(|key| key.retired_at.is_none() && key.node == voter.member.name)
+            keys.iter()
+                .any(|key| key.retired_at.is_none() && key.node == voter.member.name)
         };
         status
             .voters()

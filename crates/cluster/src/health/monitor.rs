@@ -82,7 +82,8 @@ impl Monitor {
             self.health.set_out_of_service(self.evaluate(round));
             let out_of_service = self.health.check_in_service().is_err();
             let unfit = self.is_skewed_after_resync() || self.disk.has_less_space_than_quorum();
-            let last_resort = leader_seen.elapsed() > self.replica.options.election_max * LAST_RESORT_ELECTIONS;
+            let last_resort =
+                leader_seen.elapsed() > self.replica.options.election_max * LAST_RESORT_ELECTIONS;
             let may_elect = !out_of_service && (!unfit || last_resort);
             self.replica.raft.runtime_config().elect(may_elect);
             if (unfit || out_of_service)
@@ -93,7 +94,12 @@ impl Monitor {
                 self.step_down().await;
             }
             let has_median = self.clock.skew().is_some();
-            tokio::time::sleep(if has_median { PEER_POLL_INTERVAL } else { FAST_POLL_INTERVAL }).await;
+            tokio::time::sleep(if has_median {
+                PEER_POLL_INTERVAL
+            } else {
+                FAST_POLL_INTERVAL
+            })
+            .await;
         }
     }
 
@@ -139,7 +145,8 @@ impl Monitor {
             if hello.raft_id == other.raft_id && hello.cluster_id == self.replica.identity.cluster_id() {
                 let reported = Timestamp::from_nanos(hello.clock_ns);
                 self.clock.clocks.record(other.raft_id, reported, sent);
-                self.disk.record_report(other.raft_id, disk_space::from_wire(hello.disk_pressure()));
+                self.disk
+                    .record_report(other.raft_id, disk_space::from_wire(hello.disk_pressure()));
             }
             self.add_response(&mut round, other, &hello);
         }
@@ -147,8 +154,13 @@ impl Monitor {
         // leadership is therefore ignored if most peers are in another cluster. At least two must
         // be, because a single peer could be the misconfigured one.
         let status = self.replica.status();
-        let is_sole_voter = status.voters().all(|voter| voter.raft_id == self.replica.raft_id());
-        let was_misplaced = matches!(self.health.out_of_service(), Some(OutOfService::OtherCluster { .. }));
+        let is_sole_voter = status
+            .voters()
+            .all(|voter| voter.raft_id == self.replica.raft_id());
+        let was_misplaced = matches!(
+            self.health.out_of_service(),
+            Some(OutOfService::OtherCluster { .. })
+        );
         let is_outnumbered = round.other_cluster > 1 && round.other_cluster > others.len() / 2;
         if is_sole_voter && (was_misplaced || is_outnumbered) {
             round.has_leader = false;
@@ -204,7 +216,12 @@ impl Monitor {
         // These two states persist until a leader of this node's cluster lists it as a member, so
         // that they do not depend on which peers happen to respond in a round.
         let current = self.health.out_of_service();
-        if !round.has_leader && matches!(current, Some(OutOfService::OtherCluster { .. } | OutOfService::Removed)) {
+        if !round.has_leader
+            && matches!(
+                current,
+                Some(OutOfService::OtherCluster { .. } | OutOfService::Removed)
+            )
+        {
             return current;
         }
         if !round.has_leader && round.same_cluster == 0 && round.other_cluster > 0 {
@@ -232,7 +249,12 @@ impl Monitor {
             );
             return;
         };
-        tracing::warn!(skew_ms, ?disk_pressure, to, "this leader is unhealthy; transferring leadership");
+        tracing::warn!(
+            skew_ms,
+            ?disk_pressure,
+            to,
+            "this leader is unhealthy; transferring leadership"
+        );
         self.transfer_to(to).await;
     }
 
@@ -267,7 +289,10 @@ impl Monitor {
                 Leading::Yes if isolated_since.is_some_and(|since| now - since > MAX_ISOLATION) => {
                     match self.transfer.successor() {
                         Some(to) => {
-                            tracing::warn!(to, "transferring leadership after a long isolation to restart session timeouts");
+                            tracing::warn!(
+                                to,
+                                "transferring leadership after a long isolation to restart session timeouts"
+                            );
                             self.transfer_to(to).await;
                             None
                         }

@@ -108,7 +108,11 @@ mod tests {
             (0, 4, diverged),
         ];
         for (same, different, expected) in rows {
-            let comparison = Comparison { same, different, index: 9 };
+            let comparison = Comparison {
+                same,
+                different,
+                index: 9,
+            };
             assert_eq!(comparison.out_of_service(), expected, "{comparison:?}");
         }
     }

@@ -89,7 +89,9 @@ impl Bootstrapper {
             nodes.insert(hello.raft_id, member.clone());
         }
         // The cluster starts with the newest state machine version that all members support.
-        self.submitter.queues.set_initial_version(version.max(machine::version::OLDEST));
+        self.submitter
+            .queues
+            .set_initial_version(version.max(machine::version::OLDEST));
         self.replica.identity.set_cluster_id(&cluster_id)?;
         for member in others() {
             self.peers.hello_until(member, true, deadline).await?;
@@ -119,7 +121,8 @@ impl Bootstrapper {
         contacts.retain(|member| member.name != identity.member.name);
         loop {
             let status = self.replica.status();
-            let is_old_self = |known: &MemberStatus| known.member.name == identity.member.name && known.raft_id != raft_id;
+            let is_old_self =
+                |known: &MemberStatus| known.member.name == identity.member.name && known.raft_id != raft_id;
             if status.member(raft_id).is_some() && !status.members.iter().any(is_old_self) {
                 return Ok(Rejoined::Member);
             }
@@ -136,7 +139,9 @@ impl Bootstrapper {
                 }
                 found_cluster = true;
                 match self.request_join(&member).await {
-                    Ok(accepted) if accepted.leader_node.is_empty() => identity.set_cluster_id(&accepted.cluster_id)?,
+                    Ok(accepted) if accepted.leader_node.is_empty() => {
+                        identity.set_cluster_id(&accepted.cluster_id)?
+                    }
                     Ok(redirect) => {
                         if !contacts.iter().any(|member| member.name == redirect.leader_node) {
                             contacts.push(Member {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::command::{ActivateVersion, RecordMembership, Principal};
+use machine::command::{ActivateVersion, Principal, RecordMembership};
 use machine::{Command, Refusal, Reply};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
@@ -45,7 +45,10 @@ pub enum Force {
 }
 
 /// Adds, promotes, removes and polls the members of the cluster.
-#[expect(missing_debug_implementations, reason = "holds the Raft instance and connections")]
+#[expect(
+    missing_debug_implementations,
+    reason = "holds the Raft instance and connections"
+)]
 pub struct Membership {
     replica: Arc<Replica>,
     peers: Peers,
@@ -82,15 +85,29 @@ impl Membership {
         self.add_learner_locked(by, raft_id, member).await
     }
 
-    async fn add_learner_locked(&self, by: &Principal, raft_id: u64, member: Member) -> Result<(), MemberError> {
+    async fn add_learner_locked(
+        &self,
+        by: &Principal,
+        raft_id: u64,
+        member: Member,
+    ) -> Result<(), MemberError> {
         // The node must adopt the cluster ID before it accepts log entries.
-        let hello = self.peers.hello_until(&member, true, Instant::now() + STEP_TIMEOUT).await?;
+        let hello = self
+            .peers
+            .hello_until(&member, true, Instant::now() + STEP_TIMEOUT)
+            .await?;
         if hello.raft_id != raft_id {
             let (actual, expected) = (hello.raft_id, raft_id);
-            return Err(Rejection::RaftIdMismatch { member, actual, expected }.into());
+            return Err(Rejection::RaftIdMismatch {
+                member,
+                actual,
+                expected,
+            }
+            .into());
         }
         self.check_can_join(raft_id, &member, hello.applied_index, hello.machine_version)?;
-        self.record(by, RecordMembership::adding(member.name.clone(), raft_id)).await?;
+        self.record(by, RecordMembership::adding(member.name.clone(), raft_id))
+            .await?;
         retry_while_in_progress(|| self.replica.raft.add_learner(raft_id, member.clone(), false)).await?;
         self.wait_until_caught_up(raft_id).await
     }
@@ -106,7 +123,12 @@ impl Membership {
     ) -> Result<(), MemberError> {
         let (member, required) = (member.clone(), self.replica.progress().version);
         if supported < required {
-            return Err(Rejection::UnsupportedVersion { member, supported, required }.into());
+            return Err(Rejection::UnsupportedVersion {
+                member,
+                supported,
+                required,
+            }
+            .into());
         }
         // A node that has a log but is not a member was removed. Its Raft ID is never reused,
         // because its votes and acknowledgments belong to a membership that no longer includes it.
@@ -159,7 +181,8 @@ impl Membership {
         voters.insert(raft_id);
         self.check_quorum(&voters).await?;
         let change = ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]));
-        self.change(by, change, RecordMembership::promoting(raft_id)).await
+        self.change(by, change, RecordMembership::promoting(raft_id))
+            .await
     }
 
     /// Removes a voter or a learner. The audit log records `reason`.
@@ -168,7 +191,13 @@ impl Membership {
     /// Fails if this node is not the leader or the change is not committed. Unless the removal is
     /// forced, it also fails if only one voter would remain, if the remaining voters could not form
     /// a quorum, or if most of them lack part of the audit log.
-    pub async fn remove(&self, by: &Principal, raft_id: u64, force: Force, reason: &str) -> Result<(), MemberError> {
+    pub async fn remove(
+        &self,
+        by: &Principal,
+        raft_id: u64,
+        force: Force,
+        reason: &str,
+    ) -> Result<(), MemberError> {
         let _lock = self.change_lock.lock().await;
         let removed = BTreeSet::from([raft_id]);
         let mut voters = self.voter_ids();
@@ -184,14 +213,22 @@ impl Membership {
         } else {
             ChangeMembers::RemoveNodes(removed)
         };
-        self.change(by, change, RecordMembership::removing(raft_id, force == Force::Yes, reason)).await
+        self.change(
+            by,
+            change,
+            RecordMembership::removing(raft_id, force == Force::Yes, reason),
+        )
+        .await
     }
 
     /// Checks that `voters` could commit the next entry, which requires a majority of them to be
     /// both reachable and caught up.
     async fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), MemberError> {
         let status = self.replica.status();
-        let members = status.members.iter().filter(|member| voters.contains(&member.raft_id));
+        let members = status
+            .members
+            .iter()
+            .filter(|member| voters.contains(&member.raft_id));
         let checks = members.map(async |known| {
             if known.raft_id == self.replica.raft_id() {
                 return None;
@@ -203,18 +240,31 @@ impl Membership {
                 None => Some(format!("node {} is unreachable", known.member.name)),
             }
         });
-        let problems: Vec<String> = futures::future::join_all(checks).await.into_iter().flatten().collect();
+        let problems: Vec<String> = futures::future::join_all(checks)
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
         let (voters, available) = (voters.len(), voters.len().saturating_sub(problems.len()));
         if available > voters / 2 {
             return Ok(());
         }
         let problems = problems.join(", ");
-        Err(Rejection::NoQuorum { available, voters, problems }.into())
+        Err(Rejection::NoQuorum {
+            available,
+            voters,
+            problems,
+        }
+        .into())
     }
 
     /// Checks that a majority of `voters` has the complete audit log, if the leaving node has it. A
     /// node that joined recently may still be fetching old entries.
-    async fn check_audit_log_survives(&self, voters: &BTreeSet<u64>, leaving: u64) -> Result<(), MemberError> {
+    async fn check_audit_log_survives(
+        &self,
+        voters: &BTreeSet<u64>,
+        leaving: u64,
+    ) -> Result<(), MemberError> {
         let reports = self.poll(HELLO_TIMEOUT).await;
         let is_complete = |raft_id: &u64| {
             let mut responders = reports.iter().filter(|report| report.halt_epoch.is_some());
@@ -250,7 +300,10 @@ impl Membership {
             }
             Leader::Isolated | Leader::Unknown => return Err(Unavailable::NoLeader.into()),
         }
-        let same_name = status.members.iter().filter(|known| known.member.name == member.name);
+        let same_name = status
+            .members
+            .iter()
+            .filter(|known| known.member.name == member.name);
         let mut old_ids: BTreeSet<u64> = same_name.map(|known| known.raft_id).collect();
         if old_ids.is_empty() {
             return Err(MemberError::Unknown(member.name));
@@ -285,10 +338,17 @@ impl Membership {
 
     /// Adds a wiped node as a learner and, once it has caught up, swaps it for its old Raft IDs in
     /// a single change. It becomes a voter only if it was one before.
-    async fn replace(&self, raft_id: u64, member: Member, old_ids: &BTreeSet<u64>) -> Result<(), MemberError> {
+    async fn replace(
+        &self,
+        raft_id: u64,
+        member: Member,
+        old_ids: &BTreeSet<u64>,
+    ) -> Result<(), MemberError> {
         // If two machines use the same certificate by mistake, the running member stays.
         for known in self.replica.status().members {
-            if old_ids.contains(&known.raft_id) && self.peers.hello_member(&known, HELLO_TIMEOUT).await.is_some() {
+            if old_ids.contains(&known.raft_id)
+                && self.peers.hello_member(&known, HELLO_TIMEOUT).await.is_some()
+            {
                 return Err(Rejection::DuplicateName(known.member, known.raft_id).into());
             }
         }
@@ -302,7 +362,8 @@ impl Membership {
             voters.insert(raft_id);
             ChangeMembers::ReplaceAllVoters(voters)
         };
-        self.change(&by, change, format!("replace {old_ids:?} by {raft_id}")).await
+        self.change(&by, change, format!("replace {old_ids:?} by {raft_id}"))
+            .await
     }
 
     /// Completes interrupted changes while this node is the leader. A cluster must not stay in
@@ -327,7 +388,12 @@ impl Membership {
         let voters = {
             let metrics = self.replica.raft.metrics();
             let metrics = metrics.borrow_watched();
-            match metrics.membership_config.membership().get_joint_config().as_slice() {
+            match metrics
+                .membership_config
+                .membership()
+                .get_joint_config()
+                .as_slice()
+            {
                 [_, .., target] => target.clone(),
                 [] | [_] => return Ok(()),
             }
@@ -335,7 +401,8 @@ impl Membership {
         let by = Principal::cluster_wide(format!("node/{}", self.replica.member().name));
         let description = format!("finish change to {voters:?}");
         tracing::warn!(?voters, "completing an interrupted membership change");
-        self.change(&by, ChangeMembers::ReplaceAllVoters(voters), description).await
+        self.change(&by, ChangeMembers::ReplaceAllVoters(voters), description)
+            .await
     }
 
     /// Activates a newer state machine version after checking that every member supports it. The
@@ -345,7 +412,11 @@ impl Membership {
     /// # Errors
     /// Fails if a member is unreachable or does not support the version, or if the membership
     /// changes concurrently.
-    pub async fn activate_version(&self, by: &Principal, version: Option<u32>) -> Result<(u32, u64), MemberError> {
+    pub async fn activate_version(
+        &self,
+        by: &Principal,
+        version: Option<u32>,
+    ) -> Result<(u32, u64), MemberError> {
         let _lock = self.change_lock.lock().await;
         let version = version.unwrap_or(self.replica.options.machine_version);
         let members = self.replica.status().members;
@@ -353,14 +424,26 @@ impl Membership {
             if known.raft_id == self.replica.raft_id() {
                 return Some(self.replica.options.machine_version);
             }
-            Some(self.peers.hello_member(known, HELLO_TIMEOUT).await?.machine_version)
+            Some(
+                self.peers
+                    .hello_member(known, HELLO_TIMEOUT)
+                    .await?
+                    .machine_version,
+            )
         });
         let responses = futures::future::join_all(requests).await;
         for (known, supported) in members.iter().zip(responses) {
             let (member, required) = (known.member.clone(), version);
             match supported {
                 Some(supported) if supported >= version || injected_bug!(VersionGateOff) => {}
-                Some(supported) => return Err(Rejection::UnsupportedVersion { member, supported, required }.into()),
+                Some(supported) => {
+                    return Err(Rejection::UnsupportedVersion {
+                        member,
+                        supported,
+                        required,
+                    }
+                    .into());
+                }
                 None => {
                     let reason = format!("cannot confirm that it supports state machine version {version}");
                     return Err(MemberError::Unreachable { member, reason });
@@ -374,7 +457,11 @@ impl Membership {
             version,
             members,
         });
-        match self.submitter.propose(activate, Priority::Urgent, STEP_TIMEOUT).await? {
+        match self
+            .submitter
+            .propose(activate, Priority::Urgent, STEP_TIMEOUT)
+            .await?
+        {
             Reply::Done(position) => Ok((version, position.log_index)),
             Reply::Refused(refusal) => Err(Rejection::StateMachine(refusal).into()),
             other => Err(Rejection::UnexpectedReply(Box::new(other)).into()),
@@ -402,7 +489,11 @@ impl Membership {
     }
 
     fn voter_ids(&self) -> BTreeSet<u64> {
-        self.replica.status().voters().map(|voter| voter.raft_id).collect()
+        self.replica
+            .status()
+            .voters()
+            .map(|voter| voter.raft_id)
+            .collect()
     }
 
     /// Records a change in the audit log and then has Raft perform it.
@@ -418,10 +509,15 @@ impl Membership {
 
     /// Records a change in the audit log. The change must not proceed if this fails.
     async fn record(&self, by: &Principal, change: String) -> Result<(), MemberError> {
-        let command = Command::RecordMembership(RecordMembership { by: by.clone(), change });
+        let command = Command::RecordMembership(RecordMembership {
+            by: by.clone(),
+            change,
+        });
         match propose_with_retry(&self.submitter, &command).await? {
             // A cluster that is still being bootstrapped has no audit log.
-            Reply::Refused(refusal) if refusal != Refusal::NotInitialized => Err(Rejection::StateMachine(refusal).into()),
+            Reply::Refused(refusal) if refusal != Refusal::NotInitialized => {
+                Err(Rejection::StateMachine(refusal).into())
+            }
             _ => Ok(()),
         }
     }
@@ -447,10 +543,16 @@ where
 
 /// Proposes a command and retries on any error. Immediately after a membership change, the leader
 /// may not have reached a quorum of the new voters yet.
-pub(crate) async fn propose_with_retry(submitter: &Submitter, command: &Command) -> Result<Reply, Unavailable> {
+pub(crate) async fn propose_with_retry(
+    submitter: &Submitter,
+    command: &Command,
+) -> Result<Reply, Unavailable> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        match submitter.propose(command.clone(), Priority::Urgent, STEP_TIMEOUT).await {
+        match submitter
+            .propose(command.clone(), Priority::Urgent, STEP_TIMEOUT)
+            .await
+        {
             Ok(reply) => return Ok(reply),
             Err(unavailable) if Instant::now() > deadline => return Err(unavailable),
             Err(_) => tokio::time::sleep(MEMBERSHIP_RETRY_INTERVAL).await,

@@ -93,11 +93,17 @@ impl PeerAuthorizer {
     /// Accepts only a sender whose Raft ID and name are in this node's membership. This is not too
     /// strict for forwarded commands and reads, because they go to the leader, which always has the
     /// current membership.
-    pub fn check_member(&self, identity: Option<&PeerIdentity>, sender: Option<&peer::Sender>) -> Result<(), Status> {
+    pub fn check_member(
+        &self,
+        identity: Option<&PeerIdentity>,
+        sender: Option<&peer::Sender>,
+    ) -> Result<(), Status> {
         let sender = self.check_destination(identity, sender)?;
         match self.replica.borrow_status().member(sender.raft_id) {
             Some(member) if member.name == sender.node => Ok(()),
-            Some(_) | None => Err(Status::permission_denied("the sender is not a member of this cluster")),
+            Some(_) | None => Err(Status::permission_denied(
+                "the sender is not a member of this cluster",
+            )),
         }
     }
 
@@ -119,7 +125,9 @@ impl PeerAuthorizer {
         };
         match is_allowed {
             true => Ok(()),
-            false => Err(Status::permission_denied("the sender is not a member of this cluster as far as this node knows")),
+            false => Err(Status::permission_denied(
+                "the sender is not a member of this cluster as far as this node knows",
+            )),
         }
     }
 
@@ -152,7 +160,9 @@ impl PeerAuthorizer {
             // A node without a membership has no data to protect yet.
             None if status.members.is_empty() => SenderStatus::Known,
             // A wiped node returns with a new Raft ID, so the name is sufficient.
-            None if self.configured.contains(&sender.node) || names.any(|name| *name == sender.node) => SenderStatus::Known,
+            None if self.configured.contains(&sender.node) || names.any(|name| *name == sender.node) => {
+                SenderStatus::Known
+            }
             None => SenderStatus::Unknown,
         }
     }
@@ -171,10 +181,14 @@ impl PeerAuthorizer {
             return true;
         }
         let others = self.replica.other_members();
-        let requests = others.iter().map(|other| self.peers.hello(&other.member, CONFIRMATION_TIMEOUT));
+        let requests = others
+            .iter()
+            .map(|other| self.peers.hello(&other.member, CONFIRMATION_TIMEOUT));
         let responses = futures::future::join_all(requests).await;
         let is_confirmed = responses.into_iter().flatten().any(|hello| {
-            hello.cluster_id == sender.cluster_id && hello.leader_id == sender.raft_id && hello.leader_node == sender.node
+            hello.cluster_id == sender.cluster_id
+                && hello.leader_id == sender.raft_id
+                && hello.leader_node == sender.node
         });
         if is_confirmed {
             *cached = Some((claimed, Instant::now() + CONFIRMATION_TTL));

@@ -108,7 +108,11 @@ impl Queues {
             Priority::Urgent | Priority::Call | Priority::RetryIfFull => &self.calls,
         };
         let reply = queue.push(authenticated_by, command, bytes)?;
-        Ok(async move { reply.await.unwrap_or_else(|_closed| Err(stopped("the batcher exited"))) })
+        Ok(async move {
+            reply
+                .await
+                .unwrap_or_else(|_closed| Err(stopped("the batcher exited")))
+        })
     }
 }
 
@@ -125,7 +129,11 @@ pub(crate) struct Batcher {
 }
 
 impl Batcher {
-    pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>, entropy: &Arc<dyn Entropy>) -> (Queues, Self) {
+    pub fn new(
+        replica: &Arc<Replica>,
+        clock: &Arc<ClusterClock>,
+        entropy: &Arc<dyn Entropy>,
+    ) -> (Queues, Self) {
         let options = &replica.options;
         let max_entry_bytes = match injected_bug!(BatchBoundOff) {
             true => usize::MAX >> 16,

@@ -103,7 +103,10 @@ impl ForwardQueue {
     /// Closes the queue if its connection is unresponsive, and returns whether it did. A caller
     /// uses this after its own call received no response.
     pub fn close_if_unresponsive(&self) -> bool {
-        let closed = self.0.lock().take_if(|sender| sender.connection.is_unresponsive());
+        let closed = self
+            .0
+            .lock()
+            .take_if(|sender| sender.connection.is_unresponsive());
         closed.is_some()
     }
 }

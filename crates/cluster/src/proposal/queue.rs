@@ -216,7 +216,11 @@ mod tests {
         .collect()
     }
 
-    fn organizations(receiver: &mut QueueReceiver, batch: &mut BatchBuilder, per_organization: usize) -> Vec<String> {
+    fn organizations(
+        receiver: &mut QueueReceiver,
+        batch: &mut BatchBuilder,
+        per_organization: usize,
+    ) -> Vec<String> {
         batch.fill(receiver, per_organization);
         let organization_of = |command: &Command| command.by().unwrap().organization.clone().unwrap();
         batch
@@ -283,7 +287,11 @@ mod tests {
         assert_eq!(first, ["acme", "globex", "initech", "acme", "initech"]);
         let mut batch = BatchBuilder::new(6, 25);
         let second = organizations(&mut receiver, &mut batch, 9);
-        assert_eq!(second, ["acme", "initech"], "a third command would exceed the size limit");
+        assert_eq!(
+            second,
+            ["acme", "initech"],
+            "a third command would exceed the size limit"
+        );
         drop(waiting);
         let mut batch = BatchBuilder::new(6, 1_000);
         assert!(

@@ -116,7 +116,11 @@ mod tests {
             (Some(1), 1, 2)
         );
         (0..2 * IDLE_TICKS).for_each(|_| queue.tick());
-        assert_eq!((queue.active_owners(), queue.owners().count()), (1, 1), "an owner with a queued item is retained");
+        assert_eq!(
+            (queue.active_owners(), queue.owners().count()),
+            (1, 1),
+            "an owner with a queued item is retained"
+        );
         assert_eq!(queue.pop(), Some(2));
         (0..IDLE_TICKS).for_each(|_| queue.tick());
         assert_eq!(queue.owners().count(), 0);

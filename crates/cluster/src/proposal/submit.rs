@@ -64,7 +64,12 @@ impl Submitter {
     }
 
     /// Implements [`Node::propose`](crate::Node::propose).
-    pub async fn propose(&self, command: Command, priority: Priority, timeout: Duration) -> Result<Reply, Unavailable> {
+    pub async fn propose(
+        &self,
+        command: Command,
+        priority: Priority,
+        timeout: Duration,
+    ) -> Result<Reply, Unavailable> {
         let deadline = Instant::now() + timeout;
         self.health.check_in_service()?;
         let encoded = Bytes::from(machine::row::bytes(&command));
@@ -77,7 +82,9 @@ impl Submitter {
                 Err(error) => error,
             };
             let retryable = match error {
-                ProposeError::NotLeader if self.replica.leadership.is_leaderless() => return Err(Unavailable::NoLeader),
+                ProposeError::NotLeader if self.replica.leadership.is_leaderless() => {
+                    return Err(Unavailable::NoLeader);
+                }
                 ProposeError::NotLeader => Unavailable::NoLeader,
                 ProposeError::LeaderChanged if is_idempotent(&command) => Unavailable::LeaderChanged,
                 ProposeError::LeaderChanged => return Err(Unavailable::LeaderChanged),
@@ -173,7 +180,9 @@ impl Submitter {
     ) -> Result<Reply, ProposeError> {
         // The reply is computed from this node's state, so a node with suspect data must not act as
         // the leader, even for forwarded commands.
-        self.health.check_in_service().map_err(|_| ProposeError::NotLeader)?;
+        self.health
+            .check_in_service()
+            .map_err(|_| ProposeError::NotLeader)?;
         let leadership = &self.replica.leadership;
         match leadership.leader() {
             Leader::Local => leadership.publish(Leading::Yes),
@@ -259,8 +268,9 @@ impl Submitter {
         };
         leadership.mark_reachable();
         match response.outcome {
-            Some(Outcome::Reply(reply)) => minicbor::decode(&reply)
-                .map_err(|error| Unavailable::Storage(format!("failed to decode the leader's reply: {error}")).into()),
+            Some(Outcome::Reply(reply)) => minicbor::decode(&reply).map_err(|error| {
+                Unavailable::Storage(format!("failed to decode the leader's reply: {error}")).into()
+            }),
             Some(Outcome::Unavailable(code)) => Err(ProposeError::from_wire(code)),
             Some(Outcome::Error(_)) | None => Err(ProposeError::LeaderChanged),
         }
@@ -305,9 +315,10 @@ fn check_forwardable(command: &Command, from: &str) -> Result<(), Refusal> {
     let error = match command {
         // The key ring has a fixed capacity and never forgets a key, so a node may only use its own
         // share.
-        Command::RegisterKey(key) if key.node != from => {
-            InvalidError::ForeignSigningKey { from: from.to_owned(), owner: key.node.clone() }
-        }
+        Command::RegisterKey(key) if key.node != from => InvalidError::ForeignSigningKey {
+            from: from.to_owned(),
+            owner: key.node.clone(),
+        },
         // The first set of CAs cannot be verified against an earlier one, so the leader itself must
         // have seen the client's certificate.
         Command::SetAuthorities(_) => InvalidError::ForwardedTrustStore,

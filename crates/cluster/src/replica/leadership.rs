@@ -89,7 +89,11 @@ impl Leadership {
                 None => self.time_since_election(metrics.current_term),
             };
             let is_isolated = membership.voter_ids().count() > 1 && unconfirmed_for > self.election_max;
-            return if is_isolated { Leader::Isolated } else { Leader::Local };
+            return if is_isolated {
+                Leader::Isolated
+            } else {
+                Leader::Local
+            };
         }
         let is_recent = |contact: Instant| contact.elapsed() <= self.election_max * 2;
         let remote = metrics.current_leader.filter(|leader| *leader != metrics.id);

@@ -128,11 +128,14 @@ impl AuditArchiver {
                 revalidate()?;
                 let range = archive.sealed(to).await;
                 let range = range.map_err(|error| Status::internal(error.to_string()))?;
-                let (seal, entries) = range.ok_or_else(|| Status::not_found("this node does not have the requested entries"))?;
+                let (seal, entries) = range
+                    .ok_or_else(|| Status::not_found("this node does not have the requested entries"))?;
                 Ok(Some((encode_range(&seal, &entries), seal.from.saturating_sub(1))))
             }
         });
-        ranges.map_ok(|messages| stream::iter(messages).map(Ok)).try_flatten()
+        ranges
+            .map_ok(|messages| stream::iter(messages).map(Ok))
+            .try_flatten()
     }
 }
 
@@ -167,7 +170,10 @@ async fn receive_range(
             return Err(malformed("the sealed range exceeds the size limit"));
         }
         if !message.seal.is_empty() {
-            return Ok(Some((minicbor::decode(&message.seal).map_err(malformed)?, entries)));
+            return Ok(Some((
+                minicbor::decode(&message.seal).map_err(malformed)?,
+                entries,
+            )));
         }
     }
     Ok(None)

@@ -33,7 +33,12 @@ impl HeartbeatBuffer {
 
     /// Flushes the buffer periodically until the node stops. Sessions stay in the buffer if disk
     /// space is low or the proposal fails.
-    pub async fn run(self: Arc<Self>, replica: Arc<Replica>, disk: Arc<DiskAdmission>, submitter: Arc<Submitter>) {
+    pub async fn run(
+        self: Arc<Self>,
+        replica: Arc<Replica>,
+        disk: Arc<DiskAdmission>,
+        submitter: Arc<Submitter>,
+    ) {
         while replica.is_running() {
             tokio::time::sleep(FLUSH_INTERVAL).await;
             while disk.check(WriteClass::Maintenance).is_ok() {
@@ -44,7 +49,11 @@ impl HeartbeatBuffer {
                 let command = Command::RecordHeartbeats(RecordHeartbeats {
                     sessions: sessions.clone(),
                 });
-                if submitter.propose(command, Priority::Call, FLUSH_TIMEOUT).await.is_err() {
+                if submitter
+                    .propose(command, Priority::Call, FLUSH_TIMEOUT)
+                    .await
+                    .is_err()
+                {
                     self.0.lock().extend(sessions);
                     break;
                 }
@@ -54,6 +63,8 @@ impl HeartbeatBuffer {
 
     fn take_batch(&self) -> Vec<SessionId> {
         let mut sessions = self.0.lock();
-        std::iter::from_fn(|| sessions.pop_first()).take(MAX_SESSIONS_PER_COMMAND).collect()
+        std::iter::from_fn(|| sessions.pop_first())
+            .take(MAX_SESSIONS_PER_COMMAND)
+            .collect()
     }
 }

@@ -36,7 +36,11 @@ const MAX_ENDORSEMENT_TRANSFERS: u32 = 3;
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fires expired timers while this node is the leader.
-pub(crate) async fn run_timer_loop(replica: Arc<Replica>, clock: Arc<ClusterClock>, submitter: Arc<Submitter>) {
+pub(crate) async fn run_timer_loop(
+    replica: Arc<Replica>,
+    clock: Arc<ClusterClock>,
+    submitter: Arc<Submitter>,
+) {
     let has_expired = |now| replica.reader.is_due(now).unwrap_or(false);
     while replica.is_running() {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -44,7 +48,9 @@ pub(crate) async fn run_timer_loop(replica: Arc<Replica>, clock: Arc<ClusterCloc
             let started = Instant::now();
             // After a failure, the timers are still expired at the next poll.
             match submitter.propose_as_leader(Command::FireTimers).await {
-                Ok(Reply::TimersFired(true)) => tokio::time::sleep(started.elapsed() * TIMER_PAUSE_FACTOR).await,
+                Ok(Reply::TimersFired(true)) => {
+                    tokio::time::sleep(started.elapsed() * TIMER_PAUSE_FACTOR).await
+                }
                 Ok(_) | Err(_) => break,
             }
         }
@@ -76,7 +82,10 @@ pub(crate) async fn run_seal_loop(
         }
         if replica.leadership.is_leader() && key.is_retired() {
             // The server soon generates a replacement, unless the key is managed externally.
-            if tokio::time::timeout(STEP_TIMEOUT, key_changes.changed()).await.is_err() {
+            if tokio::time::timeout(STEP_TIMEOUT, key_changes.changed())
+                .await
+                .is_err()
+            {
                 tracing::warn!("this leader's signing key was retired; transferring leadership");
                 // If no other node can take over, new entries remain unsealed for now.
                 let _best_effort = transfer.transfer(None, STEP_TIMEOUT).await;
@@ -121,7 +130,9 @@ fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal>
     // A seal is invalid if it ends before its key was registered, so a key's first seal must extend
     // to its registration.
     let until_registration = key.registered_at.saturating_sub(chain.sealed_to);
-    let max = usize::try_from(until_registration.min(SEAL_ENTRIES_MAX)).ok()?.max(SEAL_BATCH_SIZE);
+    let max = usize::try_from(until_registration.min(SEAL_ENTRIES_MAX))
+        .ok()?
+        .max(SEAL_BATCH_SIZE);
     let entries = reader.entries(chain.sealed_to.saturating_add(1), max).ok()?;
     audit::seal(signer, &entries).ok()
 }

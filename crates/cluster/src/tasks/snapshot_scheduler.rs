@@ -34,7 +34,10 @@ pub(crate) enum SnapshotState {
 }
 
 /// Builds snapshots on a schedule and on request.
-#[expect(missing_debug_implementations, reason = "holds the Raft instance and connections")]
+#[expect(
+    missing_debug_implementations,
+    reason = "holds the Raft instance and connections"
+)]
 pub struct SnapshotScheduler {
     replica: Arc<Replica>,
     peers: Peers,
@@ -67,7 +70,10 @@ impl SnapshotScheduler {
         let trigger = self.replica.raft.trigger();
         trigger.snapshot().await.map_err(Unavailable::raft_stopped)?;
         if is_long && previous > 0 {
-            trigger.purge_log(previous).await.map_err(Unavailable::raft_stopped)?;
+            trigger
+                .purge_log(previous)
+                .await
+                .map_err(Unavailable::raft_stopped)?;
         }
         Ok(())
     }
@@ -169,7 +175,9 @@ impl SnapshotScheduler {
     /// Polls the other members and returns whether any response satisfies `predicate`.
     async fn any_peer(&self, predicate: impl Fn(u64, &peer::HelloResponse) -> bool) -> bool {
         let others = self.replica.other_members();
-        let requests = others.iter().map(|other| self.peers.hello(&other.member, PEER_TIMEOUT));
+        let requests = others
+            .iter()
+            .map(|other| self.peers.hello(&other.member, PEER_TIMEOUT));
         let responses = futures::future::join_all(requests).await;
         let mut responses = others.iter().zip(responses);
         responses.any(|(other, response)| response.is_ok_and(|hello| predicate(other.raft_id, &hello)))

@@ -126,7 +126,10 @@ mod tests {
         for second in 0..40_000 {
             let clocks = at(100_000 + second * 1_000);
             let stamp = slew.advance(clocks, applied, started + Duration::from_secs(second));
-            assert!(stamp >= applied && stamp >= clocks, "log time never decreases or lags behind the clocks");
+            assert!(
+                stamp >= applied && stamp >= clocks,
+                "log time never decreases or lags behind the clocks"
+            );
             if second > 0 && stamp > clocks {
                 let moved = stamp.since(applied).nanos();
                 assert_eq!(moved, 900_000_000, "second {second}");
@@ -219,7 +222,11 @@ mod tests {
         ];
         for (local, [two, three], expected) in rows {
             let median = Median::new(3, &exact(&[local, two, three])).unwrap();
-            assert_eq!(median.clamp_clock(at(local)), at(expected), "{local} with peers at {two}, {three}");
+            assert_eq!(
+                median.clamp_clock(at(local)),
+                at(expected),
+                "{local} with peers at {two}, {three}"
+            );
         }
     }
 

@@ -93,7 +93,10 @@ impl Clocks {
     pub fn log_time(&self, voters: &Voters, applied: Timestamp) -> Option<(Timestamp, Timestamp)> {
         let local = self.local();
         let clock_time = self.median(voters, local)?.clamp_clock(local);
-        Some((self.slew.lock().advance(clock_time, applied, Instant::now()), clock_time))
+        Some((
+            self.slew.lock().advance(clock_time, applied, Instant::now()),
+            clock_time,
+        ))
     }
 
     /// Returns the median of the voters' clocks, given that the local clock shows `local`.
@@ -116,7 +119,14 @@ impl Clocks {
     /// Stores the time that a peer reported in response to a request that was sent at `sent`.
     pub fn record(&self, raft_id: u64, reported: Timestamp, sent: Instant) {
         let received = Instant::now();
-        self.samples.lock().insert(raft_id, ClockSample { reported, sent, received });
+        self.samples.lock().insert(
+            raft_id,
+            ClockSample {
+                reported,
+                sent,
+                received,
+            },
+        );
     }
 
     /// Discards the samples of nodes that are no longer members.

@@ -96,7 +96,7 @@ mod tests {
     use decision::Timestamp;
     use parking_lot::Mutex;
 
-    use super::{Clock, Anchor, SystemClock};
+    use super::{Anchor, Clock, SystemClock};
 
     #[test]
     fn resync_corrects_a_wrong_clock() {

@@ -109,7 +109,9 @@ impl PeerConnection {
     }
 
     pub fn is_unresponsive(&self) -> bool {
-        self.waiting_since.lock().is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER)
+        self.waiting_since
+            .lock()
+            .is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER)
     }
 }
 
@@ -188,7 +190,10 @@ impl ConnectionPool {
     pub fn drop_if_unresponsive(&self, peer: &Member, class: TrafficClass) -> bool {
         let mut channels = self.channels.lock();
         let key = (peer.name.clone(), peer.peer.clone(), class);
-        let is_unresponsive = channels.open.get(&key).is_none_or(PeerConnection::is_unresponsive);
+        let is_unresponsive = channels
+            .open
+            .get(&key)
+            .is_none_or(PeerConnection::is_unresponsive);
         if is_unresponsive {
             channels.open.remove(&key);
         }
@@ -283,7 +288,10 @@ mod tests {
         let connection = pool.connection(&peer, TrafficClass::Calls);
         connection.record_request();
         tokio::time::advance(UNRESPONSIVE_AFTER / 2).await;
-        assert!(!pool.drop_if_unresponsive(&peer, TrafficClass::Calls), "the threshold has not been reached");
+        assert!(
+            !pool.drop_if_unresponsive(&peer, TrafficClass::Calls),
+            "the threshold has not been reached"
+        );
         connection.record_response();
         connection.record_request();
         tokio::time::advance(UNRESPONSIVE_AFTER * 2 / 3).await;
@@ -298,7 +306,11 @@ mod tests {
             !pool.connection(&peer, TrafficClass::Calls).is_same(&connection),
             "the next request opens a new connection"
         );
-        let separate = [TrafficClass::Raft, TrafficClass::Snapshots].map(|class| pool.connection(&peer, class));
-        assert!(!separate[0].is_same(&separate[1]), "Raft and snapshot traffic use separate connections");
+        let separate =
+            [TrafficClass::Raft, TrafficClass::Snapshots].map(|class| pool.connection(&peer, class));
+        assert!(
+            !separate[0].is_same(&separate[1]),
+            "Raft and snapshot traffic use separate connections"
+        );
     }
 }

@@ -60,7 +60,9 @@ impl Peers {
     /// Sends a `Hello` for an admin operation. Returns `None` unless the node responds in time and
     /// has the expected Raft ID.
     pub async fn hello_member(&self, known: &MemberStatus, timeout: Duration) -> Option<peer::HelloResponse> {
-        let hello = self.send_hello(TrafficClass::Urgent, &known.member, false, timeout).await;
+        let hello = self
+            .send_hello(TrafficClass::Urgent, &known.member, false, timeout)
+            .await;
         hello.ok().filter(|hello| hello.raft_id == known.raft_id)
     }
 
@@ -73,7 +75,10 @@ impl Peers {
         deadline: Instant,
     ) -> Result<peer::HelloResponse, MemberError> {
         loop {
-            let reason = match self.send_hello(TrafficClass::Urgent, member, bootstrap, HELLO_TIMEOUT).await {
+            let reason = match self
+                .send_hello(TrafficClass::Urgent, member, bootstrap, HELLO_TIMEOUT)
+                .await
+            {
                 Ok(hello) => return Ok(hello),
                 Err(status) => status.message().to_owned(),
             };

@@ -64,10 +64,16 @@ struct EntryStream {
 impl EntryStream {
     /// Opens a stream and returns the response to its first message. That message is sent with the
     /// opening request, because a heartbeat cannot afford an extra round trip.
-    async fn open(connection: &PeerConnection, first: peer::ReplicateRequest) -> Result<(Self, Bytes), Status> {
+    async fn open(
+        connection: &PeerConnection,
+        first: peer::ReplicateRequest,
+    ) -> Result<(Self, Bytes), Status> {
         let (messages, outgoing) = mpsc::channel(1);
         messages.try_send(first).map_err(|_full| stream_closed())?;
-        let opened = connection.client().replicate(ReceiverStream::new(outgoing)).await?;
+        let opened = connection
+            .client()
+            .replicate(ReceiverStream::new(outgoing))
+            .await?;
         let mut stream = Self {
             connection: connection.clone(),
             messages,
@@ -79,7 +85,10 @@ impl EntryStream {
 
     async fn send(&mut self, message: peer::ReplicateRequest) -> Result<Bytes, Status> {
         self.connection.record_request();
-        self.messages.send(message).await.map_err(|_closed| stream_closed())?;
+        self.messages
+            .send(message)
+            .await
+            .map_err(|_closed| stream_closed())?;
         self.response().await
     }
 
@@ -125,9 +134,14 @@ impl RaftNetworkV2<Raft> for Target {
         let payload = encode(&rpc)?;
         let connection = self.connection();
         // The stream is put back only after a response, so a failure or a cancellation closes it.
-        let mut open = self.entries.take().filter(|open| open.connection.is_same(&connection));
+        let mut open = self
+            .entries
+            .take()
+            .filter(|open| open.connection.is_same(&connection));
         let exchange = self.exchange(&connection, &mut open, &payload);
-        let response = self.await_response(RPCTypes::AppendEntries, option, &connection, exchange).await;
+        let response = self
+            .await_response(RPCTypes::AppendEntries, option, &connection, exchange)
+            .await;
         if response.is_ok() {
             self.entries = open;
         }
@@ -218,7 +232,8 @@ impl RaftNetworkV2<Raft> for Target {
                     })?
                 }
             };
-            let response = response.map_err(|status| StreamingError::Unreachable(Unreachable::new(&status)))?;
+            let response =
+                response.map_err(|status| StreamingError::Unreachable(Unreachable::new(&status)))?;
             decode(&response.into_inner().payload).map_err(to_streaming_error)
         };
         tokio::select! {
@@ -379,7 +394,10 @@ impl Target {
                 Ok(Err(status)) => return Err(RPCError::Unreachable(Unreachable::new(&status))),
                 Err(_elapsed) => {
                     // Another caller may already have replaced this connection in the pool.
-                    let is_unresponsive = self.peers.pool.drop_if_unresponsive(&self.member, TrafficClass::Raft)
+                    let is_unresponsive = self
+                        .peers
+                        .pool
+                        .drop_if_unresponsive(&self.member, TrafficClass::Raft)
                         || connection.is_unresponsive();
                     if is_unresponsive || started.elapsed() >= SLOW_PEER_TIMEOUT {
                         return Err(RPCError::Timeout(self.timeout(action, started.elapsed())));

@@ -8,22 +8,19 @@ use wire::{RpcError, ValidationError};
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, all, tag, url};
-use crate::layout::{Notice, Refresh, hidden, button, property_list, field, collapsible, next_page_link, reason_field, rows, text, time};
+use crate::layout::{
+    Notice, Refresh, button, collapsible, field, hidden, next_page_link, property_list, reason_field, rows,
+    text, time,
+};
 
 const PAGE_SIZE: u32 = 50;
 const SECONDS_PER_DAY: u32 = 86_400;
 
-pub async fn list(
-    query: QueryParams,
-    ctx: PageContext,
-) -> Response {
+pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     page(&ctx, query_param(&query, "after"), None).await
 }
 
-pub async fn submit(
-    ctx: PageContext,
-    fields: CsrfForm,
-) -> Response {
+pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     let notice = match fields.has("key") {
         true => revoke(&ctx, &fields).await,
         false => issue(&ctx, &fields).await,
@@ -72,11 +69,7 @@ async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Notice {
     }
 }
 
-async fn page(
-    ctx: &PageContext,
-    page_token: String,
-    notice: Option<Notice>,
-) -> Response {
+async fn page(ctx: &PageContext, page_token: String, notice: Option<Notice>) -> Response {
     let request = admin::CredentialsListRequest {
         page_size: PAGE_SIZE,
         page_token,
@@ -89,8 +82,7 @@ async fn page(
                 "No API keys have been issued."
             ),
             next_page_link(url("/console/keys"), &response.next_page_token),
-            ctx
-                .can_call(Rpc::CredentialsIssue)
+            ctx.can_call(Rpc::CredentialsIssue)
                 .then(|| collapsible("Issue a key…", issue_form(ctx))),
         ]
     });

@@ -12,39 +12,30 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::CsrfForm;
-use crate::html::{Url, Html, all, tag, url};
-use crate::layout::{Notice, Refresh, hidden, button, dollars, property_list, field, collapsible, incomplete_response, text, time};
-use crate::pages::approvals::{is_open, status, time_left, reason_text};
+use crate::html::{Html, Url, all, tag, url};
+use crate::layout::{
+    Notice, Refresh, button, collapsible, dollars, field, hidden, incomplete_response, property_list, text,
+    time,
+};
+use crate::pages::approvals::{is_open, reason_text, status, time_left};
 use crate::params_view;
 
 /// The phrase that an approver must type to approve a call whose arguments are unavailable.
 const WITHOUT_PARAMS_PHRASE: &str = "approve without reviewing";
 
-pub async fn show(
-    Path(id): Path<String>,
-    ctx: PageContext,
-) -> Response {
+pub async fn show(Path(id): Path<String>, ctx: PageContext) -> Response {
     page(&ctx, &id, None, "").await
 }
 
-pub async fn decide(
-    Path(id): Path<String>,
-    ctx: PageContext,
-    fields: CsrfForm,
-) -> Response {
+pub async fn decide(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) -> Response {
     let decided = match parse_decision(&fields, &id) {
         Ok(request) => submit_decision(&ctx, request).await,
         Err(failure) => Err(failure),
     };
-    let notice = decided.unwrap_or_else(|failure| Notice::change_failed("Your decision was not recorded.", &failure));
+    let notice =
+        decided.unwrap_or_else(|failure| Notice::change_failed("Your decision was not recorded.", &failure));
     // Keep the edited arguments in the form, so that the approver can correct them after an error.
-    page(
-        &ctx,
-        &id,
-        Some(notice),
-        &fields.text("params"),
-    )
-    .await
+    page(&ctx, &id, Some(notice), &fields.text("params")).await
 }
 
 async fn submit_decision(
@@ -56,8 +47,7 @@ async fn submit_decision(
     let approval_id = ctx.call(request).await?.approval_id;
     // The RPC also succeeds if another approver already made the same decision. In that case, this
     // user's decision and note were not recorded.
-    let current = ctx.call(admin::ApprovalsGetRequest { approval_id })
-        .await;
+    let current = ctx.call(admin::ApprovalsGetRequest { approval_id }).await;
     if let Some(current) = current.ok().and_then(|response| response.approval)
         && current.decided_by != ctx.name()
     {
@@ -91,7 +81,8 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
         _ => return Err(ValidationError::new("decision", "is required").into()),
     };
     if decision == ApprovalDecision::Approve && !typed.is_empty() && typed != WITHOUT_PARAMS_PHRASE {
-        let message = format!("type {WITHOUT_PARAMS_PHRASE:?} to approve a call whose arguments are unavailable");
+        let message =
+            format!("type {WITHOUT_PARAMS_PHRASE:?} to approve a call whose arguments are unavailable");
         return Err(RpcError::new(Code::FailedPrecondition, message));
     }
     Ok(admin::ApprovalsDecideRequest {
@@ -108,12 +99,7 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
     })
 }
 
-async fn page(
-    ctx: &PageContext,
-    id: &str,
-    notice: Option<Notice>,
-    edited: &str,
-) -> Response {
+async fn page(ctx: &PageContext, id: &str, notice: Option<Notice>, edited: &str) -> Response {
     let request = admin::ApprovalsGetRequest {
         approval_id: id.to_owned(),
     };
@@ -127,11 +113,7 @@ async fn page(
     ctx.page("Approval", Refresh::OnApprovalChange, notice, body)
 }
 
-async fn body(
-    ctx: &PageContext,
-    approval: &admin::Approval,
-    edited: &str,
-) -> Result<Html, RpcError> {
+async fn body(ctx: &PageContext, approval: &admin::Approval, edited: &str) -> Result<Html, RpcError> {
     let open = is_open(approval);
     // Recompute the digest, so that the form confirms exactly the values that this page displays.
     if open && wire::admin::approval::info_digest(approval)?.as_bytes() != approval.info_digest.as_slice() {
@@ -145,11 +127,17 @@ async fn body(
             .class("path")
             .children(tag("a").to(&url("/console/approvals")).children("All approvals")),
         tag("h1").children(&approval.tool_name),
-        tag("p").class("summary").attr("data-announce", &announcement).children(all![
-            format!("Request from {} ({}): ", approval.agent_id, approval.organization_id),
-            tag("b").children(status(approval)),
-            open.then(|| all![", ", time_left(approval.expires_at_ns), " left"]),
-        ]),
+        tag("p")
+            .class("summary")
+            .attr("data-announce", &announcement)
+            .children(all![
+                format!(
+                    "Request from {} ({}): ",
+                    approval.agent_id, approval.organization_id
+                ),
+                tag("b").children(status(approval)),
+                open.then(|| all![", ", time_left(approval.expires_at_ns), " left"]),
+            ]),
         decision_summary(approval),
         property_list([
             ("Estimated cost", dollars(approval.estimate_nanos)),
@@ -202,10 +190,7 @@ async fn budget(ctx: &PageContext, approval: &admin::Approval, open: bool) -> Ht
         scope: format!("org/{}", approval.organization_id),
     };
     // The value is omitted if the organization has no account or no limit.
-    let account = ctx.call(request)
-        .await
-        .ok()
-        .and_then(|response| response.account);
+    let account = ctx.call(request).await.ok().and_then(|response| response.account);
     let Some(remaining) = account
         .filter(|_| open)
         .and_then(|account| account.available_nanos)
@@ -238,9 +223,9 @@ fn arguments_section(approval: &admin::Approval) -> Html {
     let content = match approval.params_json.is_empty() {
         false => params_view::render(&approval.params_json),
         true => all![
-            tag("p").class("notice bad").children(
-                "The arguments of this call cannot be shown because no reachable node has them."
-            ),
+            tag("p")
+                .class("notice bad")
+                .children("The arguments of this call cannot be shown because no reachable node has them."),
             tag("p").children(all![
                 "SHA-256 digest of the arguments: ",
                 tag("code").children(hex(&approval.params_hash))
@@ -281,7 +266,12 @@ fn forms(ctx: &PageContext, approval: &admin::Approval, edited: &str) -> Html {
         true => rule("approve", "good", "Approve this call"),
         false => rule("approve", "bad", "Approve without reviewing"),
     };
-    let typed = (!has_params).then(|| field("To approve anyway, type: approve without reviewing", text("without_params")));
+    let typed = (!has_params).then(|| {
+        field(
+            "To approve anyway, type: approve without reviewing",
+            text("without_params"),
+        )
+    });
     let decide = ctx.form(
         &to,
         all![

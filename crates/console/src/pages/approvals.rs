@@ -14,20 +14,13 @@ use crate::layout::{Refresh, dollars, property_list, rows};
 /// indicates that the guard needs changing.
 const PAGE_SIZE: u32 = 1_000;
 
-pub async fn list(
-    query: QueryParams,
-    ctx: PageContext,
-) -> Response {
+pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let (filter, include_closed) = (query_param(&query, "filter"), query_param(&query, "all") == "yes");
     let body = body(&ctx, &filter, include_closed).await;
     ctx.page("Approvals", Refresh::OnApprovalChange, None, body)
 }
 
-async fn body(
-    ctx: &PageContext,
-    filter: &str,
-    include_closed: bool,
-) -> Result<Html, RpcError> {
+async fn body(ctx: &PageContext, filter: &str, include_closed: bool) -> Result<Html, RpcError> {
     let request = admin::ApprovalsListRequest {
         all: include_closed,
         page_size: PAGE_SIZE,
@@ -54,12 +47,16 @@ async fn body(
         more => format!("{more} calls are waiting for a decision."),
     };
     let more = (!response.next_page_token.is_empty()).then(|| {
-        let message = format!("Only the first {PAGE_SIZE} requests are shown. Decide some of them to see the rest.");
+        let message =
+            format!("Only the first {PAGE_SIZE} requests are shown. Decide some of them to see the rest.");
         tag("p").class("none").children(message)
     });
     Ok(all![
         tag("h1").children("Approvals"),
-        tag("p").attr("data-announce", &summary).class("summary").children(&summary),
+        tag("p")
+            .attr("data-announce", &summary)
+            .class("summary")
+            .children(&summary),
         search(filter, include_closed),
         rows(
             approvals.iter().map(row).collect(),
@@ -157,5 +154,7 @@ pub fn time_left(expires_at_ns: i64) -> Html {
         (0, seconds) => format!("{seconds} s"),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
     };
-    tag("span").attr("data-left", seconds.to_string()).children(message)
+    tag("span")
+        .attr("data-left", seconds.to_string())
+        .children(message)
 }

@@ -15,7 +15,7 @@ use wire::{Code, RpcError, ValidationError};
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, all, tag, url};
-use crate::layout::{Notice, Refresh, property_list, incomplete_response, rows, time};
+use crate::layout::{Notice, Refresh, incomplete_response, property_list, rows, time};
 
 const PAGE_SIZE: u64 = 50;
 
@@ -26,10 +26,7 @@ const SESSION_ENTRIES_MAX: usize = 200;
 /// The number of recent entries that are verified.
 const VERIFY_ENTRIES: u64 = 1_000;
 
-pub async fn list(
-    query: QueryParams,
-    ctx: PageContext,
-) -> Response {
+pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let session = query_param(&query, "of");
     let body = match session.is_empty() {
         true => recent_entries(&ctx, query_param(&query, "before").parse().ok()).await,
@@ -38,10 +35,7 @@ pub async fn list(
     ctx.page("Audit", Refresh::Never, None, body)
 }
 
-pub async fn verify(
-    ctx: PageContext,
-    _: CsrfForm,
-) -> Response {
+pub async fn verify(ctx: PageContext, _: CsrfForm) -> Response {
     let notice = match verify_recent(&ctx).await {
         Ok(message) => Notice::success(message),
         Err(failure) => Notice::failed("Verification failed.", &failure),
@@ -50,9 +44,8 @@ pub async fn verify(
     ctx.page("Audit", Refresh::Never, Some(notice), body)
 }
 
-async fn size(ctx: &PageContext,) -> Result<u64, RpcError> {
-    let response = ctx.call(audit::AuditGetCheckpointRequest::default())
-        .await?;
+async fn size(ctx: &PageContext) -> Result<u64, RpcError> {
+    let response = ctx.call(audit::AuditGetCheckpointRequest::default()).await?;
     Ok(response.checkpoint.ok_or_else(incomplete_response)?.size)
 }
 
@@ -76,10 +69,7 @@ async fn read_range(
     Ok(())
 }
 
-async fn recent_entries(
-    ctx: &PageContext,
-    before: Option<u64>,
-) -> Result<Html, RpcError> {
+async fn recent_entries(ctx: &PageContext, before: Option<u64>) -> Result<Html, RpcError> {
     let size = size(ctx).await?;
     let to = before
         .map_or(size, |before| before.saturating_sub(1))
@@ -147,14 +137,16 @@ async fn session_entries(ctx: &PageContext, session: &str) -> Result<Html, RpcEr
 
 /// Verifies the most recent entries in the same way as `haltgate audit verify`. It trusts the
 /// public keys that the cluster reports.
-async fn verify_recent(ctx: &PageContext,) -> Result<String, RpcError> {
+async fn verify_recent(ctx: &PageContext) -> Result<String, RpcError> {
     let invalid = |error: &dyn std::fmt::Display| RpcError::new(Code::FailedPrecondition, error.to_string());
     let mut ring = KeyRing::default();
     for key in &ctx.call(audit::AuditListKeysRequest {}).await?.keys {
         let key = wire::audit::key(key)?;
-        ring.trust(key.public, key.node).map_err(|error| invalid(&error))?;
+        ring.trust(key.public, key.node)
+            .map_err(|error| invalid(&error))?;
         if let Some(sequence) = key.retired_at {
-            ring.retire(&key.key_id, sequence).map_err(|error| invalid(&error))?;
+            ring.retire(&key.key_id, sequence)
+                .map_err(|error| invalid(&error))?;
         }
     }
     let size = size(ctx).await?;
@@ -172,7 +164,9 @@ async fn verify_recent(ctx: &PageContext,) -> Result<String, RpcError> {
         .map_err(|error| invalid(&error))
     };
     read_range(ctx, sequence, size, visit).await?;
-    let report = verifier.finish(Unsealed::Allow).map_err(|error| invalid(&error))?;
+    let report = verifier
+        .finish(Unsealed::Allow)
+        .map_err(|error| invalid(&error))?;
     let unsigned = match report.unsealed {
         0 => String::new(),
         count => format!(", except for the last {count}, which are not signed yet"),
@@ -205,18 +199,12 @@ fn kind(entry: &AuditEntry) -> String {
     entry.kind.replace('_', " ")
 }
 
-pub async fn show(
-    Path(sequence): Path<String>,
-    ctx: PageContext,
-) -> Response {
+pub async fn show(Path(sequence): Path<String>, ctx: PageContext) -> Response {
     let sequence = sequence
         .parse()
         .map_err(|_| RpcError::from(ValidationError::new("sequence", "must be a number")));
     let body = match sequence {
-        Ok(sequence) => {
-            ctx.call(audit::AuditGetEntryRequest { sequence })
-                .await
-        }
+        Ok(sequence) => ctx.call(audit::AuditGetEntryRequest { sequence }).await,
         Err(failure) => Err(failure),
     };
     let body = body.and_then(|response| {

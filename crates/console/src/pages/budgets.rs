@@ -10,14 +10,14 @@ use wire::{RpcError, ValidationError};
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, all, tag, url};
-use crate::layout::{Notice, Refresh, action_button, dollars, property_list, field, collapsible, next_page_link, reason_field, rows, text, time};
+use crate::layout::{
+    Notice, Refresh, action_button, collapsible, dollars, field, next_page_link, property_list, reason_field,
+    rows, text, time,
+};
 
 const PAGE_SIZE: u32 = 50;
 
-pub async fn list(
-    query: QueryParams,
-    ctx: PageContext,
-) -> Response {
+pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     page(
         &ctx,
         &query_param(&query, "scope"),
@@ -27,10 +27,7 @@ pub async fn list(
     .await
 }
 
-pub async fn change(
-    ctx: PageContext,
-    fields: CsrfForm,
-) -> Response {
+pub async fn change(ctx: PageContext, fields: CsrfForm) -> Response {
     let scope = fields.text("scope");
     let notice = match apply_change(&ctx, &fields).await {
         Ok(message) => Notice::success(format!("{scope}: {message}.")),
@@ -39,10 +36,7 @@ pub async fn change(
     page(&ctx, &scope, String::new(), Some(notice)).await
 }
 
-async fn apply_change(
-    ctx: &PageContext,
-    fields: &CsrfForm,
-) -> Result<&'static str, RpcError> {
+async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, RpcError> {
     let (request_id, scope) = (fields.request_id(), fields.text("scope"));
     let justification = fields.text("justification");
     match fields.text("act").as_str() {
@@ -87,12 +81,7 @@ async fn apply_change(
     }
 }
 
-async fn page(
-    ctx: &PageContext,
-    scope: &str,
-    page_token: String,
-    notice: Option<Notice>,
-) -> Response {
+async fn page(ctx: &PageContext, scope: &str, page_token: String, notice: Option<Notice>) -> Response {
     let request = admin::BudgetsListRequest {
         scope: scope.to_owned(),
         page_size: PAGE_SIZE,

@@ -8,12 +8,12 @@ use crate::auth::PageContext;
 use crate::html::{Html, all, tag};
 use crate::layout::{Refresh, property_list, rows};
 
-pub async fn show(ctx: PageContext,) -> Response {
+pub async fn show(ctx: PageContext) -> Response {
     let body = body(&ctx).await;
     ctx.page("Cluster", Refresh::Every(5), None, body)
 }
 
-async fn body(ctx: &PageContext,) -> Result<Html, RpcError> {
+async fn body(ctx: &PageContext) -> Result<Html, RpcError> {
     let status = ctx.call(admin::ClusterStatusRequest::default()).await?;
     let members = ctx.call(admin::ClusterMembersRequest {}).await?;
     let reachable = members.members.iter().filter(|node| node.reachable).count();
@@ -21,7 +21,10 @@ async fn body(ctx: &PageContext,) -> Result<Html, RpcError> {
         0 => "There is no leader, so calls cannot be decided.",
         _ => "",
     };
-    let summary = format!("{reachable} of {} nodes are reachable. {leader_warning}", members.members.len());
+    let summary = format!(
+        "{reachable} of {} nodes are reachable. {leader_warning}",
+        members.members.len()
+    );
     let row = |node: &admin::Member| {
         let role = match (node.raft_id == members.leader_id, node.voter) {
             (true, _) => "leader",
@@ -58,7 +61,10 @@ async fn body(ctx: &PageContext,) -> Result<Html, RpcError> {
     let warnings: Vec<Html> = warnings.collect();
     Ok(all![
         tag("h1").children("Cluster"),
-        tag("p").class("summary").attr("data-announce", &summary).children(&summary),
+        tag("p")
+            .class("summary")
+            .attr("data-announce", &summary)
+            .children(&summary),
         rows(
             members.members.iter().map(row).collect(),
             "The cluster has not been bootstrapped."
@@ -74,7 +80,11 @@ async fn body(ctx: &PageContext,) -> Result<Html, RpcError> {
             ("Software version", status.version.into()),
             (
                 "State machine version",
-                format!("{} (newest supported: {})", status.active_version, status.newest_version).into()
+                format!(
+                    "{} (newest supported: {})",
+                    status.active_version, status.newest_version
+                )
+                .into()
             ),
             ("Applied log index", status.applied_index.into()),
             ("Halt epoch", status.halt_epoch.into()),

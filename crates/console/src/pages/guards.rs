@@ -16,24 +16,19 @@ use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, all, tag, url};
 use crate::layout::{
-    Notice, Refresh, action_button, dollars, property_list, field, collapsible, incomplete_response, next_page_link, reason_field, rows, text, time,
+    Notice, Refresh, action_button, collapsible, dollars, field, incomplete_response, next_page_link,
+    property_list, reason_field, rows, text, time,
 };
 use crate::pages::approvals::reason_text;
 
 const PAGE_SIZE: u32 = 20;
 
-pub async fn list(
-    query: QueryParams,
-    ctx: PageContext,
-) -> Response {
+pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let after = query_param(&query, "after");
     page(&ctx, after, None, Html::default()).await
 }
 
-pub async fn submit(
-    ctx: PageContext,
-    fields: CsrfForm,
-) -> Response {
+pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     // After an error or a preview, show the form again with the submitted text.
     let draft_form = || {
         let scope = fields.text("scope");
@@ -52,11 +47,17 @@ pub async fn submit(
         },
         "compare" => match preview_changes(&ctx, &fields).await {
             Ok(changes) => (None, all![changes, draft_form()]),
-            Err(failure) => (Some(Notice::failed("Could not preview the changes.", &failure)), draft_form()),
+            Err(failure) => (
+                Some(Notice::failed("Could not preview the changes.", &failure)),
+                draft_form(),
+            ),
         },
         _ => match save_guard(&ctx, &fields).await {
             Ok(message) => (Some(Notice::success(message)), Html::default()),
-            Err(failure) => (Some(Notice::change_failed("Could not save the guard.", &failure)), draft_form()),
+            Err(failure) => (
+                Some(Notice::change_failed("Could not save the guard.", &failure)),
+                draft_form(),
+            ),
         },
     };
     page(&ctx, String::new(), notice, result_section).await
@@ -117,13 +118,19 @@ async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, R
         .filter(|name| *name != "version" && before.get(*name) != after.get(*name));
     let display = |value: Option<&Value>| value.map_or("off".to_owned(), Value::to_string);
     let change = |name: &String| {
-        let message = format!(": from {} to {}", display(before.get(name)), display(after.get(name)));
+        let message = format!(
+            ": from {} to {}",
+            display(before.get(name)),
+            display(after.get(name))
+        );
         all![tag("b").children(name), message]
     };
     Ok(all![
         tag("h2").children(format!("Changes to {scope}")),
-        (current.scope != scope)
-            .then(|| tag("p").children(format!("This scope has no guard and inherits from {}.", current.scope))),
+        (current.scope != scope).then(|| tag("p").children(format!(
+            "This scope has no guard and inherits from {}.",
+            current.scope
+        ))),
         rows(changed.map(change).collect(), "No changes."),
     ])
 }
@@ -185,10 +192,12 @@ async fn page(
         Ok(all![
             tag("h1").children("Guards"),
             result_section,
-            rows(guards?, "No guards have been configured. The default guard applies everywhere."),
+            rows(
+                guards?,
+                "No guards have been configured. The default guard applies everywhere."
+            ),
             next_page_link(url("/console/guards"), &response.next_page_token),
-            ctx
-                .can_call(Rpc::GuardsPut)
+            ctx.can_call(Rpc::GuardsPut)
                 .then(|| collapsible("Add a guard for another scope…", form(ctx, "", ""))),
             collapsible("Test a call…", dry_run_form(ctx)),
         ])
@@ -210,10 +219,8 @@ fn row(ctx: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
             format!("Show {}", guard.scope),
             code_block(&text, format!("Guard of {}", guard.scope))
         ),
-        ctx.can_call(Rpc::GuardsPut).then(|| collapsible(
-            format!("Change {}…", guard.scope),
-            form(ctx, &guard.scope, &text)
-        )),
+        ctx.can_call(Rpc::GuardsPut)
+            .then(|| collapsible(format!("Change {}…", guard.scope), form(ctx, &guard.scope, &text))),
     ])
 }
 
@@ -266,11 +273,12 @@ fn form(ctx: &PageContext, scope: &str, file: &str) -> Html {
     ctx.form(
         &url("/console/guards"),
         all![
-            field("Scope", text("scope").attr("value", scope).bool_attr("required", true)),
+            field(
+                "Scope",
+                text("scope").attr("value", scope).bool_attr("required", true)
+            ),
             tag("label").children(all![
-                tag("span").children(
-                    "Guard file (TOML); omitted settings use their default values"
-                ),
+                tag("span").children("Guard file (TOML); omitted settings use their default values"),
                 area.children(Html::json_to_edit(file)),
             ]),
             reason_field("Justification", "justification"),

@@ -1,7 +1,10 @@
 //! Engages and releases the kill switch, and shows which nodes have confirmed each active halt.
 
 use axum::response::Response;
-use wire::admin::halt_text::{engaged_messages, has_confirmed, unreachable_message, not_confirmed, released_messages, confirmation_status, describe_mode};
+use wire::admin::halt_text::{
+    confirmation_status, describe_mode, engaged_messages, has_confirmed, not_confirmed, released_messages,
+    unreachable_message,
+};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
 use wire::proto::shackle::v1::SessionStatus;
@@ -11,7 +14,10 @@ use wire::{Code, RpcError};
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, all, tag, url};
-use crate::layout::{Notice, Refresh, hidden, STOP_TITLE, button, property_list, field, collapsible, reason_field, rows, text, time};
+use crate::layout::{
+    Notice, Refresh, STOP_TITLE, button, collapsible, field, hidden, property_list, reason_field, rows, text,
+    time,
+};
 
 const GLOBAL: &str = "global";
 /// The maximum number of sessions that are counted when previewing a halt's scope.
@@ -29,10 +35,7 @@ struct Draft {
     two_person: bool,
 }
 
-pub async fn show(
-    query: QueryParams,
-    ctx: PageContext,
-) -> Response {
+pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
     let draft = Draft {
         scope: query_param(&query, "scope"),
         ..Draft::default()
@@ -40,10 +43,7 @@ pub async fn show(
     page(&ctx, draft, None).await
 }
 
-pub async fn submit(
-    ctx: PageContext,
-    fields: CsrfForm,
-) -> Response {
+pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     if fields.has("justification") {
         let notice = match ctx.require_recent_login() {
             Ok(()) => release(&ctx, &fields).await,
@@ -64,7 +64,10 @@ pub async fn submit(
     };
     let (draft, notice) = match notice {
         Ok(notice) => (Draft::default(), notice),
-        Err(failure) => (draft, Notice::change_failed("The agents were NOT stopped.", &failure)),
+        Err(failure) => (
+            draft,
+            Notice::change_failed("The agents were NOT stopped.", &failure),
+        ),
     };
     page(&ctx, draft, Some(notice)).await
 }
@@ -86,11 +89,7 @@ fn check_confirmation(fields: &CsrfForm, scope: &str) -> Result<(), RpcError> {
     Ok(())
 }
 
-async fn engage(
-    ctx: &PageContext,
-    fields: &CsrfForm,
-    draft: &Draft,
-) -> Result<Notice, RpcError> {
+async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<Notice, RpcError> {
     let mode = match draft.mode.as_str() {
         "pause" => HaltMode::Pause,
         "drain" => HaltMode::Drain,
@@ -156,19 +155,12 @@ fn unconfirmed_message(scope: &str, action: &str, missing: &[u64]) -> String {
     )
 }
 
-async fn page(
-    ctx: &PageContext,
-    draft: Draft,
-    notice: Option<Notice>,
-) -> Response {
+async fn page(ctx: &PageContext, draft: Draft, notice: Option<Notice>) -> Response {
     let body = body(ctx, draft).await;
     ctx.page(STOP_TITLE, Refresh::Every(REFRESH_INTERVAL_SECS), notice, body)
 }
 
-async fn body(
-    ctx: &PageContext,
-    mut draft: Draft,
-) -> Result<Html, RpcError> {
+async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Html, RpcError> {
     if let Some(organization) = ctx.organization().filter(|_| draft.scope.is_empty()) {
         draft.scope = format!("org/{organization}");
     }
@@ -209,7 +201,10 @@ fn form(ctx: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
         option("pause", "Pause: require approval for all calls"),
         option("drain", "Drain: reject new sessions"),
     ]);
-    let confirm = field("Type global to confirm that you want to stop all agents", text("confirm"));
+    let confirm = field(
+        "Type global to confirm that you want to stop all agents",
+        text("confirm"),
+    );
     let scope = text("scope")
         .attr("value", &draft.scope)
         .bool_attr("required", true)
@@ -251,7 +246,10 @@ fn form(ctx: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
                 "More options",
                 all![
                     tag("label").children(all![tag("span").children("Mode"), modes]),
-                    field("Incident ID", text("incident_id").attr("value", &draft.incident_id)),
+                    field(
+                        "Incident ID",
+                        text("incident_id").attr("value", &draft.incident_id)
+                    ),
                     tag("label")
                         .class("checkbox")
                         .children(all![two_person, " Apply the two-person rule to the release"]),
@@ -310,7 +308,10 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
     let missing = not_confirmed(nodes, halt.epoch);
     let message = match missing.is_empty() && !nodes.is_empty() {
         true => format!("{} is {state}", halt.scope),
-        false => format!("{}: the halt is engaged, but not all nodes have confirmed it", halt.scope),
+        false => format!(
+            "{}: the halt is engaged, but not all nodes have confirmed it",
+            halt.scope
+        ),
     };
     let unreachable: Vec<String> = nodes
         .iter()
@@ -325,7 +326,11 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
         tag("p").class("quiet").children(message)
     });
     let node = |node: &admin::NodeHaltEpoch| {
-        let class = if has_confirmed(node, halt.epoch) { "yes" } else { "no" };
+        let class = if has_confirmed(node, halt.epoch) {
+            "yes"
+        } else {
+            "no"
+        };
         let message = format!("node {}: {}", node.node_id, confirmation_status(node, halt.epoch));
         tag("li")
             .class(class)
@@ -339,7 +344,10 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
     };
     let release = ctx.can_call(Rpc::HaltsRelease).then(|| release_form(ctx, halt));
     all![
-        tag("p").class(class).attr("data-announce", &message).children(&message),
+        tag("p")
+            .class(class)
+            .attr("data-announce", &message)
+            .children(&message),
         tag("ul")
             .class("nodes")
             .attr("aria-label", "Nodes")

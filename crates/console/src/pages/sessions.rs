@@ -11,14 +11,14 @@ use wire::{RpcError, ValidationError};
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, all, tag, url};
-use crate::layout::{Notice, Refresh, action_button, dollars, property_list, field, incomplete_response, next_page_link, reason_field, rows, text, time};
+use crate::layout::{
+    Notice, Refresh, action_button, dollars, field, incomplete_response, next_page_link, property_list,
+    reason_field, rows, text, time,
+};
 
 const PAGE_SIZE: u32 = 50;
 
-pub async fn list(
-    query: QueryParams,
-    ctx: PageContext,
-) -> Response {
+pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let (scope, status) = (query_param(&query, "scope"), query_param(&query, "status"));
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
@@ -115,18 +115,11 @@ fn status(session: &SessionState) -> Html {
     all![name, halted, tripped]
 }
 
-pub async fn show(
-    Path(id): Path<String>,
-    ctx: PageContext,
-) -> Response {
+pub async fn show(Path(id): Path<String>, ctx: PageContext) -> Response {
     page(&ctx, &id, None).await
 }
 
-pub async fn submit(
-    Path(id): Path<String>,
-    ctx: PageContext,
-    fields: CsrfForm,
-) -> Response {
+pub async fn submit(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) -> Response {
     let notice = match apply_action(&ctx, &id, &fields).await {
         Ok(message) => Notice::success(message),
         Err(failure) => Notice::change_failed("Could not change the session.", &failure),
@@ -134,11 +127,7 @@ pub async fn submit(
     page(&ctx, &id, Some(notice)).await
 }
 
-async fn apply_action(
-    ctx: &PageContext,
-    id: &str,
-    fields: &CsrfForm,
-) -> Result<&'static str, RpcError> {
+async fn apply_action(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<&'static str, RpcError> {
     let (request_id, justification) = (fields.request_id(), fields.text("justification"));
     let session_id = id.to_owned();
     match fields.text("act").as_str() {
@@ -193,11 +182,7 @@ async fn apply_action(
     }
 }
 
-async fn page(
-    ctx: &PageContext,
-    id: &str,
-    notice: Option<Notice>,
-) -> Response {
+async fn page(ctx: &PageContext, id: &str, notice: Option<Notice>) -> Response {
     let request = admin::SessionsGetRequest {
         session_id: id.to_owned(),
     };

@@ -51,7 +51,9 @@ pub async fn open_link(
     // existing session.
     let replaces_session = header_is("sec-fetch-site", "none") && session_cookie(&headers).is_some();
     if method != Method::GET || !is_direct || replaces_session || headers.contains_key("sec-purpose") {
-        let confirm_link = tag("a").class("button").to(&url(SIGN_IN_PATH).query("link", secret));
+        let confirm_link = tag("a")
+            .class("button")
+            .to(&url(SIGN_IN_PATH).query("link", secret));
         let content = all![
             tag("h1").children("Open the console?"),
             tag("p").children(format!("This link signs you in as {}.", ctx.name())),
@@ -59,9 +61,7 @@ pub async fn open_link(
         ];
         return standalone_page(StatusCode::OK, "Sign in", content);
     }
-    match ctx.call(admin::CredentialsOpenConsoleRequest::default())
-        .await
-    {
+    match ctx.call(admin::CredentialsOpenConsoleRequest::default()).await {
         Ok(opened) => {
             let mut response = Redirect::to("/console/approvals").into_response();
             sign_in(&mut response, &opened.secret);
@@ -72,13 +72,8 @@ pub async fn open_link(
 }
 
 /// Ends the browser's console session.
-pub async fn sign_out_user(
-    ctx: PageContext,
-    _: CsrfForm,
-) -> Response {
-    match ctx.call(admin::CredentialsLeaveConsoleRequest {})
-        .await
-    {
+pub async fn sign_out_user(ctx: PageContext, _: CsrfForm) -> Response {
+    match ctx.call(admin::CredentialsLeaveConsoleRequest {}).await {
         Ok(_) => {
             let content = all![
                 tag("h1").children("Signed out"),
@@ -100,7 +95,9 @@ pub async fn sign_out_user(
 /// An HTTP redirect would not work, because browsers do not send the `SameSite=Strict` session
 /// cookie in a navigation that started on another site.
 pub fn continue_sign_in(secret: &str) -> Response {
-    let link = tag("a").class("button").to(&url(SIGN_IN_PATH).query("link", secret));
+    let link = tag("a")
+        .class("button")
+        .to(&url(SIGN_IN_PATH).query("link", secret));
     let content = all![
         tag("h1").children("Signing in"),
         tag("p").children(link.children("Open the console")),
@@ -173,6 +170,9 @@ fn standalone_page(status: StatusCode, title: &str, content: Html) -> Response {
     document(
         status,
         title,
-        tag("main").attr("id", "main").class("standalone").children(content),
+        tag("main")
+            .attr("id", "main")
+            .class("standalone")
+            .children(content),
     )
 }

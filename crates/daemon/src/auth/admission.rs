@@ -18,7 +18,7 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::failure_audit::AuthFailureLog;
-use crate::auth::rbac::{Target, permits, describe_allowed};
+use crate::auth::rbac::{Target, describe_allowed, permits};
 use crate::auth::revocation::RevocationChecker;
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
@@ -130,7 +130,10 @@ impl Admission {
         timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
         let caller = caller.ok_or_else(|| {
-            self.unauthenticated("certificate", "the connection has no client certificate".to_owned())
+            self.unauthenticated(
+                "certificate",
+                "the connection has no client certificate".to_owned(),
+            )
         })?;
         let mut ctx = self.authorize(caller, rpc, timeout)?;
         // The permit is acquired only after the whole message has arrived, so slow senders cannot
@@ -186,7 +189,8 @@ impl Admission {
                 .unavailable_total
                 .with_label_values(&["in_flight"])
                 .inc();
-            let reason = "too many concurrent requests from this identity or organization on this node; retry later";
+            let reason =
+                "too many concurrent requests from this identity or organization on this node; retry later";
             RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50)
         })
     }
@@ -203,7 +207,11 @@ impl Admission {
         if permits(&ctx.identity, ctx.rpc, target) {
             return Ok(());
         }
-        let reason = format!("permission denied for {}: {}", ctx.identity, describe_allowed(ctx.rpc));
+        let reason = format!(
+            "permission denied for {}: {}",
+            ctx.identity,
+            describe_allowed(ctx.rpc)
+        );
         Err(self.deny(ctx, "role", reason))
     }
 
@@ -225,7 +233,11 @@ impl Admission {
         resource: &str,
         absent: impl Into<RpcError>,
     ) -> RpcError {
-        self.deny(ctx, "organization", format!("this identity may not access {resource}"));
+        self.deny(
+            ctx,
+            "organization",
+            format!("this identity may not access {resource}"),
+        );
         absent.into()
     }
 

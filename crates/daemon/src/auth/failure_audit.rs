@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use cluster::{Node, Priority};
 use machine::Command;
 use machine::command::{Principal, RecordAuthFailure};
+use parking_lot::Mutex;
 use wire::rpc::Rpc;
 
 /// The timeout for committing one audit entry.
@@ -106,9 +106,13 @@ async fn propose(node: &Node, by: &Principal, (rpc, reason): Failure) {
     let failure = RecordAuthFailure {
         by: by.clone(),
         rpc: rpc.to_owned(),
-        reason: reason,
+        reason,
     };
-    let recorded = node.propose(Command::RecordAuthFailure(failure), Priority::Call, RECORD_TIMEOUT);
+    let recorded = node.propose(
+        Command::RecordAuthFailure(failure),
+        Priority::Call,
+        RECORD_TIMEOUT,
+    );
     if let Err(error) = recorded.await {
         tracing::warn!(%error, "cannot record an authorization failure in the audit log");
     }
@@ -116,7 +120,7 @@ async fn propose(node: &Node, by: &Principal, (rpc, reason): Failure) {
 
 #[cfg(test)]
 mod tests {
-    use super::{FailureCounts, DISTINCT_MAX};
+    use super::{DISTINCT_MAX, FailureCounts};
 
     #[test]
     fn failures_are_aggregated_and_overflow_is_counted() {

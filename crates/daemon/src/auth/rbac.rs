@@ -288,7 +288,8 @@ mod tests {
                     rows.iter()
                         .find(|row| row[0].split('`').any(|named| named == service))
                 });
-            let [_, inside, everywhere] = row.unwrap_or_else(|| panic!("section 3 of the specification does not list {rpc:?}"));
+            let [_, inside, everywhere] =
+                row.unwrap_or_else(|| panic!("section 3 of the specification does not list {rpc:?}"));
             for caller in CALLERS {
                 let identity =
                     Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{caller}")].into_iter());

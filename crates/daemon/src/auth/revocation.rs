@@ -5,13 +5,13 @@
 //! node repeats this check for every request and every streamed event.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
 use cluster::Node;
 use decision::CredentialId;
 use machine::query;
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use store::injected_bug;
 

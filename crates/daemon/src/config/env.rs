@@ -54,16 +54,17 @@ pub(crate) fn overlay(
         };
         let value = match is_text {
             Some(true) => Value::String(text),
-            Some(false) => {
-                literal(&text).ok_or_else(|| invalid(format!("{text:?} is not a valid value for {section}.{key}")))?
-            }
+            Some(false) => literal(&text)
+                .ok_or_else(|| invalid(format!("{text:?} is not a valid value for {section}.{key}")))?,
             None => return Err(invalid(format!("unknown setting {section}.{key}"))),
         };
         let mut keys = &mut *table;
         for part in section.split('.') {
             let entry = keys.entry(part).or_insert_with(|| Value::Table(Table::new()));
             let Value::Table(inner) = entry else {
-                return Err(invalid(format!("{section} is not a table in the configuration file")));
+                return Err(invalid(format!(
+                    "{section} is not a table in the configuration file"
+                )));
             };
             keys = inner;
         }

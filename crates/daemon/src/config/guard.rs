@@ -3,7 +3,7 @@
 use machine::Guard;
 use serde::Deserialize;
 use wire::ValidationError;
-use wire::guard_config::{guard, default_config};
+use wire::guard_config::{default_config, guard};
 use wire::proto::shackle::v1::GuardConfig;
 
 /// The default guard of a new cluster. Omitted keys have their built-in defaults.

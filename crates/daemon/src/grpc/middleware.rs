@@ -115,12 +115,16 @@ where
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
         let quota_key = caller.as_ref().map(|caller| caller.quota_key.clone());
         let request = match caller {
-            Some(caller) => request.map(|body| limit_body(body, &path, &caller, incoming, admin_rate, &metrics)),
+            Some(caller) => {
+                request.map(|body| limit_body(body, &path, &caller, incoming, admin_rate, &metrics))
+            }
             None => request,
         };
-        let timeout = grpc_timeout(request.headers()).map_or(REQUEST_TIMEOUT_MAX, |timeout| timeout.min(REQUEST_TIMEOUT_MAX));
+        let timeout = grpc_timeout(request.headers())
+            .map_or(REQUEST_TIMEOUT_MAX, |timeout| timeout.min(REQUEST_TIMEOUT_MAX));
         let started = Instant::now();
-        let may_be_traced = |traces: Arc<RateLimiter<QuotaKey>>| traces.take(quota_key.clone()?, started).ok();
+        let may_be_traced =
+            |traces: Arc<RateLimiter<QuotaKey>>| traces.take(quota_key.clone()?, started).ok();
         let span = traces
             .and_then(may_be_traced)
             .map(|()| otlp::start_span(rpc_label(&path), request.headers()));
@@ -134,10 +138,7 @@ where
             let mut response = match tokio::time::timeout(timeout, future).await {
                 Ok(result) => result?,
                 Err(_elapsed) => {
-                    let failure = RpcError::new(
-                        Code::DaemonUnavailable,
-                        "request timed out",
-                    );
+                    let failure = RpcError::new(Code::DaemonUnavailable, "request timed out");
                     failure.to_status().into_http()
                 }
             };
@@ -154,11 +155,16 @@ where
                 .with_label_values(&[rpc])
                 .observe(started.elapsed().as_secs_f64());
             let grpc = Status::from_header_map(response.headers()).map_or(Grpc::Ok, |status| status.code());
-            metrics.rpc_total.with_label_values(&[rpc, status_label(grpc)]).inc();
+            metrics
+                .rpc_total
+                .with_label_values(&[rpc, status_label(grpc)])
+                .inc();
             if let Some(span) = span {
                 otlp::end_span(&span, grpc);
             }
-            let Some(quota_key) = quota_key else { return Ok(response) };
+            let Some(quota_key) = quota_key else {
+                return Ok(response);
+            };
             if is_client_error(grpc) {
                 let delay = errors.reserve(quota_key.clone(), Instant::now());
                 // Respond before the client's deadline, because a client may treat a timeout as a
@@ -166,10 +172,14 @@ where
                 tokio::time::sleep(delay.min(timeout.saturating_sub(started.elapsed()) / 2)).await;
             }
             let permit = response.extensions_mut().remove::<Option<Arc<Permit>>>();
-            Ok(
-                response
-                    .map(|body| Body::new(LimitedResponseBody::new(body, outgoing, quota_key, permit.flatten()))),
-            )
+            Ok(response.map(|body| {
+                Body::new(LimitedResponseBody::new(
+                    body,
+                    outgoing,
+                    quota_key,
+                    permit.flatten(),
+                ))
+            }))
         })
     }
 }

@@ -95,9 +95,17 @@ impl Subscription {
 
     /// Returns `None` if nothing happened within [`LIVENESS_INTERVAL`], and `Some(None)` if events
     /// may have been missed.
-    async fn receive<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Option<Option<Arc<Vec<Event>>>>, Status> {
-        let stopping =
-            || RpcError::new(Code::DaemonUnavailable, "this node is stopping; reconnect to another node").to_status();
+    async fn receive<T>(
+        &mut self,
+        sender: &mpsc::Sender<T>,
+    ) -> Result<Option<Option<Arc<Vec<Event>>>>, Status> {
+        let stopping = || {
+            RpcError::new(
+                Code::DaemonUnavailable,
+                "this node is stopping; reconnect to another node",
+            )
+            .to_status()
+        };
         tokio::select! {
             events = self.events.recv() => match events {
                 Ok(events) if events.is_empty() => Ok(Some(None)),

@@ -63,7 +63,10 @@ async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request,
             let response = http.user_runtime.spawn(queue.run(next.run(request)));
             response.await.unwrap_or_else(|_panicked| {
                 console::sign_in_page(
-                    &RpcError::new(Code::Internal, "cannot render the page because of an internal error"),
+                    &RpcError::new(
+                        Code::Internal,
+                        "cannot render the page because of an internal error",
+                    ),
                     provider,
                 )
             })
@@ -85,7 +88,9 @@ impl HttpState {
             None => None,
         };
         if link.is_some() && caller.is_none() {
-            return Err(self.unauthenticated("this login link has already been used or has expired; links are valid for one minute"));
+            return Err(self.unauthenticated(
+                "this login link has already been used or has expired; links are valid for one minute",
+            ));
         }
         let login = match &caller {
             Some(_) => Login::Browser,
@@ -94,7 +99,9 @@ impl HttpState {
         let caller = caller.unwrap_or(connection);
         let identity = self.state.admission.authenticate(&caller)?;
         let Identity::User { .. } = identity else {
-            return Err(self.unauthenticated("only users can access the console, not agents, sidecars or nodes"));
+            return Err(
+                self.unauthenticated("only users can access the console, not agents, sidecars or nodes")
+            );
         };
         if login == Login::Browser && link.is_none() && is_interactive(request) {
             self.extend_session(&caller);
@@ -126,7 +133,8 @@ impl HttpState {
         if console.is_link != is_link {
             return Ok(None);
         }
-        let identity = Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(&reason.to_string()))?;
+        let identity =
+            Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(&reason.to_string()))?;
         let certificate = connection.identity.as_ref().ok();
         if certificate.is_some_and(|presented| presented.to_string() != holder.name) {
             let reason = "the client certificate and the console session belong to different users; close the browser and use only one of them";
@@ -135,7 +143,10 @@ impl HttpState {
         Ok(Some(Arc::new(Caller {
             address: connection.address,
             quota_key: quota_key::for_identity(&identity),
-            credential: PresentedCredential::Console(token.id().clone(), Box::new(browser_key(token.secret()))),
+            credential: PresentedCredential::Console(
+                token.id().clone(),
+                Box::new(browser_key(token.secret())),
+            ),
             revocation_keys: console.revocation_keys.into_iter().chain([holder.name]).collect(),
             identity: Ok(identity),
         })))
@@ -167,7 +178,9 @@ impl HttpState {
         // an extension.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = Timestamp::from_nanos(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
-        if expires_at >= console.until || now.plus(CONSOLE_IDLE_TIMEOUT).since(expires_at) < CONSOLE_TOUCH_INTERVAL {
+        if expires_at >= console.until
+            || now.plus(CONSOLE_IDLE_TIMEOUT).since(expires_at) < CONSOLE_TOUCH_INTERVAL
+        {
             return;
         }
         let (node, used) = (self.state.node.clone(), TouchConsoleSession { id: id.clone() });

@@ -17,7 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::request::{Builder, Parts};
@@ -31,6 +30,7 @@ use form_urlencoded::{Serializer, byte_serialize};
 use jsonwebtoken::jwk::JwkSet;
 use machine::command::Principal;
 use outbound::HttpClient;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -42,10 +42,10 @@ use crate::config::{ConfigError, OidcSection};
 use crate::grpc::service::credentials::open_console;
 use crate::http::oidc::id_token::{Claims, IdTokenError};
 use crate::http::state::{HttpState, NO_CALLER};
-use crate::identity::{Identity, IdentityError};
 use crate::identity::api_key::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
+use crate::identity::{Identity, IdentityError};
 use crate::tls;
 
 const CALLBACK: &str = "/console/oidc/callback";
@@ -78,7 +78,11 @@ enum LoginError {
     #[error("cannot reach {0}: {1}")]
     Request(String, Box<dyn std::error::Error + Send + Sync>),
     #[error("{host} rejected the request: {status} {error}")]
-    Rejected { host: String, status: u16, error: String },
+    Rejected {
+        host: String,
+        status: u16,
+        error: String,
+    },
     #[error("{0} sent a malformed response")]
     MalformedResponse(String),
     #[error("invalid ID token: {0}")]
@@ -132,7 +136,8 @@ fn client_secret(section: &OidcSection) -> Result<Option<String>, ConfigError> {
 /// Fails if the client secret or the CA file cannot be used.
 pub fn http_client(section: &OidcSection) -> Result<HttpClient, ConfigError> {
     client_secret(section)?;
-    HttpClient::new(section.ca.as_deref(), section.allow_private_addresses).map_err(|error| ConfigError::invalid("console.oidc.ca", error))
+    HttpClient::new(section.ca.as_deref(), section.allow_private_addresses)
+        .map_err(|error| ConfigError::invalid("console.oidc.ca", error))
 }
 
 /// Returns the login routes, if a provider is configured. The provider is not contacted until the
@@ -167,9 +172,12 @@ async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Respo
         let (parts, _) = request.into_parts();
         provider.handle(&parts).await
     });
-    let result = task
-        .await
-        .unwrap_or_else(|_panicked| Err(RpcError::new(Code::Internal, "cannot render the page because of an internal error")));
+    let result = task.await.unwrap_or_else(|_panicked| {
+        Err(RpcError::new(
+            Code::Internal,
+            "cannot render the page because of an internal error",
+        ))
+    });
     result.unwrap_or_else(|failure| {
         let mut response = console::sign_in_page(&failure, http.state.config.console.provider());
         console::set_login_cookie(&mut response, None);
@@ -223,9 +231,15 @@ impl Provider {
         let connection = connection.ok_or_else(|| reject(NO_CALLER.to_owned()))?;
         let _permit = state.admission.acquire(&self.logins, connection, 1)?;
         if request.uri.path() != CALLBACK {
-            return self.start_login().await.map_err(|error| reject(error.to_string()));
+            return self
+                .start_login()
+                .await
+                .map_err(|error| reject(error.to_string()));
         }
-        let identity = self.finish_login(request).await.map_err(|error| reject(error.to_string()))?;
+        let identity = self
+            .finish_login(request)
+            .await
+            .map_err(|error| reject(error.to_string()))?;
         let caller = Arc::new(Caller {
             address: connection.address,
             quota_key: quota_key::for_identity(&identity),
@@ -320,11 +334,18 @@ impl Provider {
         let by = Principal::cluster_wide(format!("oidc/{}", self.section.host()));
         let admission = &self.http.state.admission;
         let rpc = Rpc::CredentialsOpenConsole;
-        admission.failures.record(&admission.node, by, rpc, error.to_string());
+        admission
+            .failures
+            .record(&admission.node, by, rpc, error.to_string());
     }
 
     /// Builds the request and the form that exchange an authorization code for an ID token.
-    fn token_request(&self, endpoint: &str, code: &str, login: &ConsoleToken) -> Result<(Builder, String), LoginError> {
+    fn token_request(
+        &self,
+        endpoint: &str,
+        code: &str,
+        login: &ConsoleToken,
+    ) -> Result<(Builder, String), LoginError> {
         let section = &self.section;
         let mut form = Serializer::new(String::new());
         form.append_pair("grant_type", "authorization_code")
@@ -359,13 +380,18 @@ impl Provider {
             return Ok(metadata);
         }
         let issuer = &self.section.issuer;
-        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        let url = format!(
+            "{}/.well-known/openid-configuration",
+            issuer.trim_end_matches('/')
+        );
         let discovery: DiscoveryDocument = self.fetch(Request::get(url), String::new()).await?;
         if discovery.issuer != *issuer {
             let (configured, reported) = (issuer.clone(), sanitize(&discovery.issuer));
             return Err(LoginError::Discovery { configured, reported });
         }
-        let keys: RawKeySet = self.fetch(Request::get(&discovery.jwks_uri), String::new()).await?;
+        let keys: RawKeySet = self
+            .fetch(Request::get(&discovery.jwks_uri), String::new())
+            .await?;
         let keys = id_token::signing_keys(keys.keys);
         let metadata = Arc::new(ProviderMetadata { discovery, keys });
         *self.metadata.lock() = Some((Instant::now(), Arc::clone(&metadata)));
@@ -375,7 +401,9 @@ impl Provider {
     /// Sends a request to the provider and parses the JSON response.
     async fn fetch<T: DeserializeOwned>(&self, builder: Builder, form: String) -> Result<T, LoginError> {
         let host = self.section.host().to_owned();
-        let request = builder.header(header::ACCEPT, "application/json").body(form.into_bytes());
+        let request = builder
+            .header(header::ACCEPT, "application/json")
+            .body(form.into_bytes());
         let request = request.map_err(|error| LoginError::Request(host.clone(), error.into()))?;
         let response = self.client.send(request).await;
         let response = response.map_err(|error| LoginError::Request(host.clone(), error.into()))?;

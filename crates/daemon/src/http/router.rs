@@ -112,7 +112,8 @@ impl HttpState {
         let credential = credential.ok_or_else(|| {
             reject("unknown API key: it has expired, was revoked or was copied incorrectly")
         })?;
-        let identity = Identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
+        let identity =
+            Identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
         if connection
             .identity
             .as_ref()

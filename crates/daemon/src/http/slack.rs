@@ -37,7 +37,9 @@ type SlackState = (Arc<HttpState>, RpcClient);
 /// Fails if a file cannot be used or if a mapped identity is not a user.
 pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
     let invalid = |reason: String| ConfigError::invalid("channel", format!("{}: {reason}", channel.name));
-    channel.check_files().map_err(|error| invalid(error.to_string()))?;
+    channel
+        .check_files()
+        .map_err(|error| invalid(error.to_string()))?;
     if let Transport::Slack(slack) = &channel.to
         && let Some(decide) = &slack.decide
     {
@@ -128,7 +130,10 @@ async fn decide(
             admin::ApprovalDecision::Approve,
             "approved this call. It will run once when the agent retries it.",
         ),
-        _ => (admin::ApprovalDecision::Reject, "rejected this call. It will not run."),
+        _ => (
+            admin::ApprovalDecision::Reject,
+            "rejected this call. It will not run.",
+        ),
     };
     let request = admin::ApprovalsDecideRequest {
         request_id: action.request_id.clone(),

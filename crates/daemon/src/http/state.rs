@@ -70,7 +70,10 @@ impl HttpState {
         if let Some(local) = self.state.cluster.read_local(read)? {
             return Ok(Some(local));
         }
-        if let Err(wait) = self.unknown_credentials.take(connection.quota_key.name(), Instant::now()) {
+        if let Err(wait) = self
+            .unknown_credentials
+            .take(connection.quota_key.name(), Instant::now())
+        {
             let reason = "too many requests with unknown API keys from this address";
             return Err(RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait)));
         }

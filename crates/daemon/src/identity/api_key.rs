@@ -50,7 +50,8 @@ impl ApiKey {
     /// Parses a key that a caller presented. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (id, secret) = text.strip_prefix(PREFIX)?.split_once('_')?;
-        let is_secret = secret.len() == SECRET_LENGTH && secret.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let is_secret =
+            secret.len() == SECRET_LENGTH && secret.bytes().all(|byte| byte.is_ascii_alphanumeric());
         Some(Self {
             id: CredentialId::parse(id).ok()?,
             secret: secret.to_owned(),

@@ -12,7 +12,7 @@ use decision::OrganizationId;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
-use crate::limits::token_bucket::{RateLimiter, retry_after_ms, rate_limited};
+use crate::limits::token_bucket::{RateLimiter, rate_limited, retry_after_ms};
 
 /// The request bytes per second that one user may send to this node. An organization may send twice
 /// as many, so one user cannot block the others.

@@ -10,13 +10,13 @@
 
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
-use parking_lot::Mutex;
 use cluster::QuotaKey;
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::PollSemaphore;
@@ -198,7 +198,11 @@ mod tests {
                 tokio::spawn(eve.run(async { FairExecutor.execute(step) }));
             }
             for _ in 1..threads {
-                assert_eq!(begins.recv_timeout(TIMEOUT), Ok("eve"), "Eve gets all threads but one");
+                assert_eq!(
+                    begins.recv_timeout(TIMEOUT),
+                    Ok("eve"),
+                    "Eve gets all threads but one"
+                );
             }
             let ada = queues.for_key(&key("globex", "ada"));
             tokio::spawn(ada.run(async move { begun.send("ada") }));
@@ -210,7 +214,10 @@ mod tests {
     #[tokio::test]
     async fn identities_of_one_organization_take_turns() {
         let queues = FairQueues::new();
-        let (eve, bob) = (queues.for_key(&key("acme", "eve")), queues.for_key(&key("acme", "bob")));
+        let (eve, bob) = (
+            queues.for_key(&key("acme", "eve")),
+            queues.for_key(&key("acme", "bob")),
+        );
         let slot = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
         let (done, order) = mpsc::channel();
         let arrivals = [("eve", &eve), ("eve", &eve), ("eve", &eve), ("bob", &bob)];

@@ -13,8 +13,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use decision::OrganizationId;
+use parking_lot::Mutex;
 
 /// The number of consecutive overloaded windows after which shedding starts.
 const OVERLOADED_WINDOWS_MIN: u32 = 5;
@@ -84,7 +84,9 @@ impl LoadShedder {
         if queue.in_flight >= queue.max {
             queue.stats.limit_exceeded = true;
             let own = queue.by_identity.get(&identity).map_or(1, |own| own + 1);
-            if queue.overloaded_windows >= OVERLOADED_WINDOWS_MIN && own >= queue.in_flight / queue.by_identity.len().max(1) {
+            if queue.overloaded_windows >= OVERLOADED_WINDOWS_MIN
+                && own >= queue.in_flight / queue.by_identity.len().max(1)
+            {
                 return None;
             }
         }
@@ -119,10 +121,13 @@ impl Queue {
             return;
         }
         let finished = std::mem::take(&mut self.stats);
-        self.overloaded_windows = match finished.limit_exceeded && elapsed < window.saturating_mul(OVERLOADED_WINDOWS_MIN) {
-            true => self.overloaded_windows.saturating_add(u32::from(finished.any_ended)),
-            false => 0,
-        };
+        self.overloaded_windows =
+            match finished.limit_exceeded && elapsed < window.saturating_mul(OVERLOADED_WINDOWS_MIN) {
+                true => self
+                    .overloaded_windows
+                    .saturating_add(u32::from(finished.any_ended)),
+                false => 0,
+            };
         self.max = finished.decided.max(IN_FLIGHT_FLOOR);
         self.window_start = now;
     }
@@ -184,14 +189,20 @@ mod tests {
     /// Returns the time of the last rejection, and the number of verdicts and the longest wait in
     /// the final second.
     fn run(load: &Load) -> (Option<u64>, usize, u64) {
-        let (start, shedder) = (Instant::now(), LoadShedder::new(Duration::from_millis(load.window)));
+        let (start, shedder) = (
+            Instant::now(),
+            LoadShedder::new(Duration::from_millis(load.window)),
+        );
         let [acme, globex] = ["acme", "globex"].map(|name| OrganizationId::parse(name).ok());
         let (mut queue, mut rejected, mut waits) = (VecDeque::new(), None, Vec::new());
         let mut identities = (0..load.identities).cycle();
         for ms in 0..10_000 {
             let now = start + Duration::from_millis(ms);
             // Other limits keep the queue from growing beyond 1,024 calls.
-            for identity in identities.by_ref().take((load.arrivals)(ms).min(1_024 - queue.len())) {
+            for identity in identities
+                .by_ref()
+                .take((load.arrivals)(ms).min(1_024 - queue.len()))
+            {
                 match shedder.enter(acme.as_ref(), identity.to_string().into(), now) {
                     Some(waiting) => queue.push_back((ms, waiting)),
                     None => rejected = Some(ms),
@@ -227,7 +238,10 @@ mod tests {
             );
         }
         let (rejected, _, longest) = run(&Load { window: 0, ..FLOOD });
-        assert!(rejected.is_none() && longest > 500, "shedding is disabled: {longest}");
+        assert!(
+            rejected.is_none() && longest > 500,
+            "shedding is disabled: {longest}"
+        );
     }
 
     #[test]

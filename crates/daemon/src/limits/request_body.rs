@@ -61,7 +61,10 @@ impl UnaryLengthCheck {
         };
         // tonic would decode every additional message, which would bypass the length check.
         if self.bytes > length.saturating_add(HEADER_BYTES) {
-            return Err(RpcError::new(Code::InvalidRequest, "this RPC accepts only one message"));
+            return Err(RpcError::new(
+                Code::InvalidRequest,
+                "this RPC accepts only one message",
+            ));
         }
         self.check.take().map_or(Ok(()), |check| check(length))
     }
@@ -162,7 +165,9 @@ impl http_body::Body for LimitedRequestBody {
                 let deadline = this.deadline.as_mut();
                 if deadline.is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
                     let reason = "timed out while receiving the request body";
-                    return Poll::Ready(Some(Err(RpcError::new(Code::DaemonUnavailable, reason).to_status())));
+                    return Poll::Ready(Some(Err(
+                        RpcError::new(Code::DaemonUnavailable, reason).to_status()
+                    )));
                 }
                 return Poll::Pending;
             }
@@ -233,8 +238,12 @@ mod tests {
         let pool = QuotaPool::new(16 * LARGE);
         let start = |quota_key: &str| {
             let body = Body::new(Stalled(Some(vec![7; LARGE].into())));
-            let mut message =
-                LimitedRequestBody::new(body, Arc::clone(&pool), QuotaKey::new(Some("acme"), quota_key), true);
+            let mut message = LimitedRequestBody::new(
+                body,
+                Arc::clone(&pool),
+                QuotaKey::new(Some("acme"), quota_key),
+                true,
+            );
             let mut cx = Context::from_waker(std::task::Waker::noop());
             matches!(
                 Pin::new(&mut message).poll_frame(&mut cx),
@@ -258,7 +267,11 @@ mod tests {
             let mut unary = message.unary.unwrap();
             let pieces = [0, 0, 0, 0, 4, 7, 7, 7, 7].chunks(piece).chain([[0].as_slice()]);
             let errors = Vec::from_iter(pieces.filter_map(|data| Some(unary.take(data).err()?.message)));
-            assert_eq!(errors, ["4", "this RPC accepts only one message"], "pieces of {piece}");
+            assert_eq!(
+                errors,
+                ["4", "this RPC accepts only one message"],
+                "pieces of {piece}"
+            );
         }
     }
 

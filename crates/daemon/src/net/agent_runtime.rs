@@ -47,8 +47,9 @@ impl AgentRuntime {
 fn lower_priority() {
     // `None` selects the calling thread. Raising the nice value needs no privilege, and a failure
     // only loses the prioritization.
-    let result = rustix::process::getpriority_process(None)
-        .and_then(|current| rustix::process::setpriority_process(None, current.saturating_add(NICE_INCREMENT)));
+    let result = rustix::process::getpriority_process(None).and_then(|current| {
+        rustix::process::setpriority_process(None, current.saturating_add(NICE_INCREMENT))
+    });
     if let Err(error) = result {
         tracing::debug!(%error, "cannot lower the priority of an agent thread");
     }

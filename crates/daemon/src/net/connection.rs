@@ -88,7 +88,13 @@ pub async fn serve<I, S, B>(
         let Some(connection) = connection else { break };
         let (http, service) = (http.clone(), service.clone());
         let queue = queues.for_caller(&connection.caller);
-        let serving = serve_connection(connection, http, service, Arc::clone(&revocation), draining.clone());
+        let serving = serve_connection(
+            connection,
+            http,
+            service,
+            Arc::clone(&revocation),
+            draining.clone(),
+        );
         open.spawn(queue.run(serving));
     }
     drop(incoming);
@@ -113,7 +119,11 @@ async fn serve_connection<I, S, B>(
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let Connection { stream, caller, permit } = connection;
+    let Connection {
+        stream,
+        caller,
+        permit,
+    } = connection;
     let handle = |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&caller));
         service.clone().oneshot(request.map(Body::new))

@@ -128,7 +128,8 @@ impl Handshakes {
         }
         let now = Instant::now();
         let is_silent = |other: &PendingHandshake| {
-            other.started + CLIENT_HELLO_GRACE <= now && !other.progress.hello_received.load(Ordering::Relaxed)
+            other.started + CLIENT_HELLO_GRACE <= now
+                && !other.progress.hello_received.load(Ordering::Relaxed)
         };
         let is_late = |other: &PendingHandshake| {
             other

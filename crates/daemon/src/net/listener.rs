@@ -166,8 +166,11 @@ impl Acceptor {
         from: SocketAddr,
         handshake_permit: HandshakePermit,
     ) -> Result<Connection, Rejection> {
-        let result =
-            tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(tcp, from.ip(), &self.tls, self.port, &handshake_permit)).await;
+        let result = tokio::time::timeout(
+            HANDSHAKE_TIMEOUT,
+            handshake(tcp, from.ip(), &self.tls, self.port, &handshake_permit),
+        )
+        .await;
         drop(handshake_permit);
         let (stream, caller) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
@@ -301,7 +304,9 @@ async fn handshake(
     tcp.set_nodelay(true)?;
     let hello = Box::pin(LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp)).await?;
     let generation = tls.generation();
-    let stream = handshake_permit.respond(|| hello.into_stream(tls.server(port))).await?;
+    let stream = handshake_permit
+        .respond(|| hello.into_stream(tls.server(port)))
+        .await?;
     let chain: Vec<CertificateDer<'static>> = stream
         .get_ref()
         .1

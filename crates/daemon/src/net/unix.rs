@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::identity::IdentityError;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::net::listener::{ACCEPT_RETRY_INTERVAL, Connection, ConnectionPermit, ACCEPT_QUEUE_MAX};
+use crate::net::listener::{ACCEPT_QUEUE_MAX, ACCEPT_RETRY_INTERVAL, Connection, ConnectionPermit};
 use crate::telemetry::metrics::Metrics;
 
 /// Every local user may connect, as with a TCP port. API keys provide the access control.
@@ -65,14 +65,20 @@ pub fn incoming(
                 revocation_keys: Vec::new(),
             });
             // If there is no capacity, drop the connection. The client will reconnect.
-            let capacity = pool.try_acquire(&caller.quota_key, 1).zip(sender.try_reserve().ok());
+            let capacity = pool
+                .try_acquire(&caller.quota_key, 1)
+                .zip(sender.try_reserve().ok());
             let Some((permit, next)) = capacity else {
                 let failures = &metrics.handshake_failures_total;
                 failures.with_label_values(&[PORT_LABEL, "full"]).inc();
                 continue;
             };
             let permit = ConnectionPermit::new(permit, &metrics, PORT_LABEL);
-            next.send(Connection { stream, caller, permit });
+            next.send(Connection {
+                stream,
+                caller,
+                permit,
+            });
         }
     });
     receiver

@@ -19,9 +19,9 @@ use wire::agent::{ParsedPreExec, RuleInput};
 use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
-use crate::state::proposal::{PreExecOutcome, Proposal, parse_reply};
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
+use crate::state::proposal::{PreExecOutcome, Proposal, parse_reply};
 use crate::telemetry::metrics::Metrics;
 
 /// Decides a call against the current state without changing it. The verdict is always DENY, and

@@ -86,7 +86,9 @@ impl Offline {
             ..call
         };
         let agent::ParsedPreExec {
-            mut call, rule_input: looked_at, ..
+            mut call,
+            rule_input: looked_at,
+            ..
         } = agent::pre_exec(&message, self.by.clone())?;
         call.rules =
             evaluate_call(&self.rows, &call, &looked_at, &mut Inspectors::default()).map_err(internal)?;

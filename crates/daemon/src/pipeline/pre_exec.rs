@@ -73,7 +73,8 @@ fn parse<'m>(
     message: &'m proto::PreExecRequest,
 ) -> Result<ParsedPreExec<'m>, RpcError> {
     if message.encoded_len() > max {
-        let reason = format!("the PreExec request exceeds {max} bytes; send the digest of the parameters instead");
+        let reason =
+            format!("the PreExec request exceeds {max} bytes; send the digest of the parameters instead");
         return Err(RpcError::new(Code::MessageTooLarge, reason));
     }
     Ok(wire::agent::pre_exec(message, ctx.principal())?)
@@ -84,10 +85,11 @@ fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFli
     if ctx.rpc == Rpc::PreExecStream {
         return Ok(None);
     }
-    let in_flight = state
-        .limits
-        .shedder
-        .enter(ctx.identity.organization(), ctx.caller.quota_key.name(), Instant::now());
+    let in_flight = state.limits.shedder.enter(
+        ctx.identity.organization(),
+        ctx.caller.quota_key.name(),
+        Instant::now(),
+    );
     in_flight
         .map(Some)
         .ok_or_else(|| state.cluster.unavailable(&Unavailable::Overloaded))
@@ -121,7 +123,9 @@ async fn decide(
                 if !state.cluster.wait_applied(ctx, position.log_index).await {
                     break;
                 }
-                rules = state.cluster.read_local(|view| evaluate::evaluate_rules(&state.metrics, view, request))?;
+                rules = state
+                    .cluster
+                    .read_local(|view| evaluate::evaluate_rules(&state.metrics, view, request))?;
             }
         }
     }
@@ -174,8 +178,8 @@ pub async fn revalidate(
     }
     state.emergency.check()?;
     state.admission.authenticate(&ctx.caller)?;
-    let session =
-        SessionId::parse(&response.session_id).map_err(|_| RpcError::new(Code::Internal, "the response has an invalid session ID"))?;
+    let session = SessionId::parse(&response.session_id)
+        .map_err(|_| RpcError::new(Code::Internal, "the response has an invalid session ID"))?;
     match halted_since(state, ctx, &session, response.halt_epoch).await? {
         false => Ok(()),
         true => {
@@ -230,14 +234,18 @@ async fn store_pending_params(node: &Node, ctx: &RequestContext, reply: &Verdict
     {
         return;
     }
-    node
-        .pending_params().put(organization, approval, ParamsKind::Call, params.to_vec())
+    node.pending_params()
+        .put(organization, approval, ParamsKind::Call, params.to_vec())
         .await;
 }
 
 /// Returns the expiry time of the call's approval request in Unix nanoseconds, or 0 if there is
 /// none.
-async fn approval_expiry(cluster: &ClusterAccess, ctx: &RequestContext, reply: &VerdictReply) -> Result<i64, RpcError> {
+async fn approval_expiry(
+    cluster: &ClusterAccess,
+    ctx: &RequestContext,
+    reply: &VerdictReply,
+) -> Result<i64, RpcError> {
     let Some(id) = reply
         .approval_id
         .as_ref()
@@ -256,7 +264,8 @@ fn signed_response(access: &ClusterAccess, reply: &VerdictReply) -> Result<proto
     if let Some(allowed) = &reply.authorization {
         let cluster = access.read_local(|view| view.cluster())?;
         let chain_id = cluster.map(|cluster| cluster.chain_id).unwrap_or_default();
-        response.authorization = wire::agent::ticket::authorization(allowed, &chain_id, &access.node.signing_key().signer());
+        response.authorization =
+            wire::agent::ticket::authorization(allowed, &chain_id, &access.node.signing_key().signer());
     }
     Ok(response)
 }

@@ -25,7 +25,8 @@ impl ClusterAccess {
         read: impl FnOnce(&StateView<'_>) -> Result<T, Fault>,
     ) -> Result<T, RpcError> {
         let read = self.node.read(ctx.time_left(), read).await;
-        read.map_err(|error| self.unavailable(&error))?.map_err(storage_error)
+        read.map_err(|error| self.unavailable(&error))?
+            .map_err(storage_error)
     }
 
     /// Performs a linearizable read and also returns the log index of the state that it saw.

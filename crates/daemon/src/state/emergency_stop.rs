@@ -20,8 +20,7 @@ use wire::{Code, RpcError};
 /// This file exists in the data directory while the stop is engaged.
 const MARKER_FILE: &str = "EMERGENCY_STOP";
 /// The readiness failure that the node reports while the stop is engaged.
-pub(crate) const ENGAGED_MESSAGE: &str =
-    "the emergency stop of this node is engaged; to lift it, run: `haltgate emergency-stop --lift --config FILE`";
+pub(crate) const ENGAGED_MESSAGE: &str = "the emergency stop of this node is engaged; to lift it, run: `haltgate emergency-stop --lift --config FILE`";
 /// The control socket in the data directory. Only the user that runs the node can access it.
 const SOCKET: &str = "control.sock";
 /// The timeout of one command on the control socket.
@@ -125,7 +124,9 @@ impl EmergencyStop {
     async fn handle_signals(&self) {
         let mut signals = match signal(SignalKind::user_defined1()) {
             Ok(signals) => signals,
-            Err(error) => return tracing::warn!(%error, "cannot handle SIGUSR1; the signal will not engage the emergency stop"),
+            Err(error) => {
+                return tracing::warn!(%error, "cannot handle SIGUSR1; the signal will not engage the emergency stop");
+            }
         };
         while signals.recv().await.is_some() {
             if let Err(error) = self.execute(ControlCommand::Stop) {
@@ -266,8 +267,12 @@ fn explain_timeout(error: io::Error, data_dir: &Path, command: ControlCommand) -
         return error;
     }
     let message = match command {
-        ControlCommand::Query => "the node process is not responding, so the state of its emergency stop is unknown",
-        ControlCommand::Lift => "the node process is not responding; it will lift the emergency stop when it resumes",
+        ControlCommand::Query => {
+            "the node process is not responding, so the state of its emergency stop is unknown"
+        }
+        ControlCommand::Lift => {
+            "the node process is not responding; it will lift the emergency stop when it resumes"
+        }
         ControlCommand::Stop => match write_marker(&data_dir.join(MARKER_FILE)) {
             Ok(()) => {
                 "the node process is not responding; it will engage the emergency stop when it resumes or restarts. To be \
@@ -314,7 +319,11 @@ mod tests {
             });
             assert_eq!(result.await.unwrap().unwrap(), (engaged, true), "{command:?}");
             assert_eq!(emergency.is_engaged(), engaged);
-            assert_eq!(EmergencyStop::open(&dir).is_engaged(), engaged, "the state is persisted");
+            assert_eq!(
+                EmergencyStop::open(&dir).is_engaged(),
+                engaged,
+                "the state is persisted"
+            );
         }
         // A redirected socket reaches the same node.
         let alias = dir.join("named");

@@ -4,9 +4,9 @@
 //! check or misinterpret a reply.
 
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, Decide, EndConsole, EndSession, Engage, GrantBudget,
-    IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release,
-    ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, ControlSession, SetAuthorities, SetBudget, SetMeter,
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, EndConsole, EndSession, Engage,
+    GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register,
+    Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, SetAuthorities, SetBudget, SetMeter,
     SetRevocation,
 };
 use machine::reply::{

@@ -42,7 +42,13 @@ impl RateLimits {
     /// Charges an agent request to the caller's identity.
     pub fn check_identity(&self, ctx: &RequestContext) -> Result<(), RpcError> {
         let subject = "this identity (`limits.calls_per_second_per_identity`)";
-        self.take(ctx, "identity", subject, &self.identities, ctx.caller.quota_key.name())
+        self.take(
+            ctx,
+            "identity",
+            subject,
+            &self.identities,
+            ctx.caller.quota_key.name(),
+        )
     }
 
     /// Charges a PreExec request to its session.
@@ -73,7 +79,9 @@ impl RateLimits {
         let (user, now) = (ctx.caller.quota_key.name(), Instant::now());
         let certificates = ctx.signature.iter().flat_map(|signature| &signature.certificates);
         let bytes = certificates.map(|der| der.len()).sum();
-        let wait = self.admin.check_command(user, ctx.rpc, bytes, ctx.time_left(), now);
+        let wait = self
+            .admin
+            .check_command(user, ctx.rpc, bytes, ctx.time_left(), now);
         let label = if ctx.rpc.is_stop() { "admin_stop" } else { "admin" };
         let rejected = &self.metrics.rate_limited_total;
         let wait = wait.inspect_err(|_| rejected.with_label_values(&[label]).inc())?;

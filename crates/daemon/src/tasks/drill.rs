@@ -58,8 +58,7 @@ pub async fn drill(
 ) -> Result<proto::HaltsDrillResponse, RpcError> {
     let (state, ctx) = (Arc::clone(state), ctx.clone());
     let task = tokio::spawn(async move { run(&state, &ctx).await });
-    task
-        .await
+    task.await
         .map_err(|error| RpcError::new(Code::Internal, error.to_string()))?
 }
 
@@ -184,7 +183,10 @@ pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
     if reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)) {
         return Ok(());
     }
-    let reason = format!("a halted session got the verdict {} {}", reply.verdict, reply.reason);
+    let reason = format!(
+        "a halted session got the verdict {} {}",
+        reply.verdict, reply.reason
+    );
     Err(RpcError::new(Code::Internal, reason).into())
 }
 
@@ -310,7 +312,10 @@ mod tests {
 
     #[test]
     fn self_test_passes_once_cluster_is_initialized() {
-        assert!(matches!(self_test(&BTreeMap::<Key, Row>::new()), Err(super::SelfTestError::NoCluster)));
+        assert!(matches!(
+            self_test(&BTreeMap::<Key, Row>::new()),
+            Err(super::SelfTestError::NoCluster)
+        ));
         for default_guard in [Guard::default(), guard_with_rule()] {
             assert_passes(default_guard);
         }

@@ -55,7 +55,9 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics
         .raft_uncommitted_seconds
         .set(standing.uncommitted_for().as_secs_f64());
-    metrics.snapshot_failures.set(gauge(state.node.snapshots().failures()));
+    metrics
+        .snapshot_failures
+        .set(gauge(state.node.snapshots().failures()));
     let disk = state.node.disk_space();
     metrics.disk_free_bytes.set(gauge(disk.free_bytes));
     metrics.disk_bytes.set(gauge(disk.total_bytes));
@@ -65,7 +67,10 @@ pub fn refresh_gauges(state: &ServerState) {
         .set(i64::from(state.node.check_disk_space().is_err()));
     metrics.out_of_service.reset();
     if let Err(reason) = state.node.check_in_service() {
-        metrics.out_of_service.with_label_values(&[reason.as_str()]).set(1);
+        metrics
+            .out_of_service
+            .with_label_values(&[reason.as_str()])
+            .set(1);
     }
     for channel in &state.channels {
         let failing = channel
@@ -81,8 +86,12 @@ pub fn refresh_gauges(state: &ServerState) {
         }
     }
     let age = |since: Option<Instant>| since.map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
-    metrics.drill_age_seconds.set(age(*state.health.last_drill.lock()));
-    metrics.backup_age_seconds.set(age(*state.health.last_backup.lock()));
+    metrics
+        .drill_age_seconds
+        .set(age(*state.health.last_drill.lock()));
+    metrics
+        .backup_age_seconds
+        .set(age(*state.health.last_backup.lock()));
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
     metrics
@@ -97,7 +106,9 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics
         .log_time_ahead_seconds
         .set(Duration::from_nanos(state.node.log_time_ahead().nanos()).as_secs_f64());
-    metrics.calls_in_flight.set(gauge(state.admission.in_flight.used()));
+    metrics
+        .calls_in_flight
+        .set(gauge(state.admission.in_flight.used()));
     if let Ok(Some(chain)) = state.node.reader().chain() {
         metrics.audit_sealed_sequence.set(gauge(chain.sealed_to));
     }
@@ -140,8 +151,8 @@ fn collect_console(cluster: &ClusterAccess, metrics: &Metrics) {
 
 /// Counts console sessions, excluding unused login links.
 fn console_sessions(view: &StateView<'_>) -> Result<usize, Fault> {
-    let [first, last] = [String::new(), char::MAX.to_string()]
-        .map(|user| Key::ConsoleIndex(user, CredentialId::below_all()));
+    let [first, last] =
+        [String::new(), char::MAX.to_string()].map(|user| Key::ConsoleIndex(user, CredentialId::below_all()));
     let mut found = Vec::new();
     for (key, _) in view.scan(&first, &last, COUNTED_MAX)? {
         if let Key::ConsoleIndex(_, id) = key {

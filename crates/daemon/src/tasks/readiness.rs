@@ -51,7 +51,8 @@ pub async fn run(state: &ServerState, health: &HealthReporter, mut draining: wat
 
 async fn publish(state: &ServerState, health: &HealthReporter, ready: bool) {
     state.metrics.ready.set(i64::from(ready));
-    state.metrics
+    state
+        .metrics
         .emergency_stop
         .set(i64::from(state.emergency.is_engaged()));
     let serving = if ready {
@@ -77,7 +78,11 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
             offset.as_secs_f64()
         ));
     }
-    let left = state.admission.revocation.own_not_after().saturating_sub(unix_now());
+    let left = state
+        .admission
+        .revocation
+        .own_not_after()
+        .saturating_sub(unix_now());
     if left < EXPIRY_WARNING_DAYS * 86_400 {
         let (number, unit) = if left < 2 * 86_400 {
             (left / 3_600, "hours")
@@ -153,7 +158,11 @@ async fn check(state: &ServerState) -> Vec<String> {
     }
     // The linearizable read proves that a leader has a quorum and that this node has caught up with
     // it.
-    match state.node.read(PROBE_TIMEOUT, |view| drill::self_test(view)).await {
+    match state
+        .node
+        .read(PROBE_TIMEOUT, |view| drill::self_test(view))
+        .await
+    {
         Ok(Ok(())) => {}
         Ok(Err(error)) => found.push(error.to_string()),
         Err(unavailable) => found.push(unavailable.to_string()),

@@ -11,7 +11,8 @@ use crate::config::{ConfigError, LogFormat, LogSection};
 /// # Errors
 /// Fails if `log.level` is not a valid filter.
 pub fn init(section: &LogSection) -> Result<(), ConfigError> {
-    let filter = EnvFilter::try_new(&section.level).map_err(|error| ConfigError::invalid("log.level", error))?;
+    let filter =
+        EnvFilter::try_new(&section.level).map_err(|error| ConfigError::invalid("log.level", error))?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);

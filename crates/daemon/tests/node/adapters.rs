@@ -14,7 +14,7 @@ use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 use wire::proto::shackle::v1 as shackle;
 
-use crate::http_api::{Caller, approve, send_json, decide, start_with_api_key};
+use crate::http_api::{Caller, approve, decide, send_json, start_with_api_key};
 
 const HOOK: &str = "/v1/hooks/claude-code";
 const LITELLM: &str = "/beta/litellm_basic_guardrail_api";
@@ -110,9 +110,16 @@ async fn claude_code_hook_fails_closed() {
         ("too long", &key.key, "", &long, json!("deny")),
     ];
     for (case, key, query, body, expected) in rows {
-        let caller = Caller { key, ..Caller::default() };
+        let caller = Caller {
+            key,
+            ..Caller::default()
+        };
         let (status, response) = send_json(&node, caller, "POST", &format!("{HOOK}{query}"), body).await;
-        assert_eq!((status, decision(&response)), (200, expected), "{case}: {response}");
+        assert_eq!(
+            (status, decision(&response)),
+            (200, expected),
+            "{case}: {response}"
+        );
         assert_eq!(
             response["hookSpecificOutput"]["hookEventName"], "PreToolUse",
             "{case}"
@@ -143,7 +150,14 @@ async fn claude_code_retry_runs_once_after_approval() {
         key: &key.key,
         ..Caller::default()
     };
-    send_json(&node, caller, "POST", HOOK, &event("PreToolUse", "mail", "toolu_1")).await;
+    send_json(
+        &node,
+        caller,
+        "POST",
+        HOOK,
+        &event("PreToolUse", "mail", "toolu_1"),
+    )
+    .await;
     let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
     let open = approver
         .list(admin::ApprovalsListRequest::default())
@@ -181,7 +195,8 @@ async fn claude_code_receives_the_approvers_note_and_edits() {
         ("toolu_1", admin::ApprovalDecision::Modify, br#"{"n":7}"#.to_vec()),
         ("toolu_2", admin::ApprovalDecision::Reject, Vec::new()),
     ] {
-        let mail = event("PreToolUse", "mail", call).replace("\"n\":1", &format!("\"n\":{}", reasons.len() + 1));
+        let mail =
+            event("PreToolUse", "mail", call).replace("\"n\":1", &format!("\"n\":{}", reasons.len() + 1));
         send_json(&node, caller, "POST", HOOK, &mail).await;
         let open = approver.list(admin::ApprovalsListRequest::default()).await;
         let open = open.unwrap().into_inner().approvals;
@@ -202,7 +217,8 @@ async fn claude_code_receives_the_approvers_note_and_edits() {
         reasons.push(reason.as_str().unwrap().to_owned());
     }
     assert!(
-        reasons.iter()
+        reasons
+            .iter()
             .all(|reason| reason.contains("The approver's note: \"seven will do\".")),
         "{reasons:?}"
     );
@@ -210,7 +226,10 @@ async fn claude_code_receives_the_approvers_note_and_edits() {
         reasons[0].ends_with("with exactly these arguments: {\"n\":7}"),
         "{reasons:?}"
     );
-    assert!(reasons[1].contains("An approver rejected the call."), "{reasons:?}");
+    assert!(
+        reasons[1].contains("An approver rejected the call."),
+        "{reasons:?}"
+    );
     let seven = event("PreToolUse", "mail", "toolu_3").replace("\"n\":1", "\"n\":7");
     let (_, response) = send_json(&node, caller, "POST", HOOK, &seven).await;
     let passed = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
@@ -268,7 +287,8 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
         ("bot-1", "mail", 200, json!(false)),
         ("bot-2", "read", 403, Value::Null),
     ] {
-        let (actual_status, response) = send_json(&node, caller, "POST", path, &evaluation(agent, tool).to_string()).await;
+        let (actual_status, response) =
+            send_json(&node, caller, "POST", path, &evaluation(agent, tool).to_string()).await;
         assert_eq!(
             (actual_status, &response["decision"]),
             (status, &decision),
@@ -288,7 +308,14 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
     // Gateways repeat identical requests, which must not trigger loop detection. The pending
     // approval above must not block them either.
     for _ in 0..6 {
-        let (status, response) = send_json(&node, caller, "POST", path, &evaluation("bot-1", "read").to_string()).await;
+        let (status, response) = send_json(
+            &node,
+            caller,
+            "POST",
+            path,
+            &evaluation("bot-1", "read").to_string(),
+        )
+        .await;
         assert_eq!((status, &response["decision"]), (200, &json!(true)), "{response}");
     }
     let duplicate_key = r#"{"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"},"resource":{"type":"tool","id":"read"},
@@ -310,7 +337,8 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
         let mut list = evaluation("bot-1", "read");
         list["evaluations"] = tools.clone().into();
         list["options"] = json!({ "evaluations_semantic": semantic });
-        let (status, response) = send_json(&node, caller, "POST", "/access/v1/evaluations", &list.to_string()).await;
+        let (status, response) =
+            send_json(&node, caller, "POST", "/access/v1/evaluations", &list.to_string()).await;
         let actual: Vec<bool> = response["evaluations"]
             .as_array()
             .unwrap()
@@ -354,12 +382,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         };
         let mut client = SessionsClient::new(root.clone());
         loop {
-            let listed = client
-                .list(sessions.clone())
-                .await
-                .unwrap()
-                .into_inner()
-                .sessions;
+            let listed = client.list(sessions.clone()).await.unwrap().into_inner().sessions;
             if listed.iter().any(|session| session.total_calls == 1) {
                 break;
             }
@@ -374,7 +397,10 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         Instant::now()
     };
     let ((response, answered), halted) = tokio::join!(listing, halting);
-    assert!(halted < answered, "the test requires that the halt is engaged before the batch finishes");
+    assert!(
+        halted < answered,
+        "the test requires that the halt is engaged before the batch finishes"
+    );
     let decisions: Vec<_> = response["evaluations"]
         .as_array()
         .unwrap()

@@ -91,7 +91,11 @@ async fn webhook_is_retried_until_it_succeeds() {
     let approval = create_pending_call(&node, &root, &key.key, "1", r#"{"to":"ada"}"#).await;
 
     let receive = |deliveries: &Receiver<Delivery>| deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap();
-    let [first, second, third] = [receive(&webhook_requests), receive(&webhook_requests), receive(&webhook_requests)];
+    let [first, second, third] = [
+        receive(&webhook_requests),
+        receive(&webhook_requests),
+        receive(&webhook_requests),
+    ];
     for again in [&second, &third] {
         assert_eq!(again.header("webhook-id"), first.header("webhook-id"));
     }
@@ -185,7 +189,12 @@ async fn slack_button_decides_as_the_mapped_user() {
             if reply.get("channel").is_some() {
                 std::mem::swap(&mut reply, &mut notification);
             }
-            assert!(notification["text"].as_str().unwrap().contains("with a button in Slack"));
+            assert!(
+                notification["text"]
+                    .as_str()
+                    .unwrap()
+                    .contains("with a button in Slack")
+            );
         }
         let (text, is_ephemeral) = (
             reply["text"].as_str().unwrap(),

@@ -11,7 +11,7 @@ use wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
 use wire::proto::shackle::v1 as shackle;
 
 use crate::fixture::{CertifiedKey, TestNode, call};
-use crate::http_api::{Caller, CALLS, send_json, start_with_api_key};
+use crate::http_api::{CALLS, Caller, send_json, start_with_api_key};
 
 pub const APPROVALS: &str = "/console/approvals";
 
@@ -72,7 +72,13 @@ pub async fn get(node: &TestNode, browser: Browser<'_>, path: &str) -> Page {
     request(node, browser, &format!("GET {path}"), "", "").await
 }
 
-pub async fn post(node: &TestNode, browser: Browser<'_>, path: &str, headers: &str, fields: &[(&str, &str)]) -> Page {
+pub async fn post(
+    node: &TestNode,
+    browser: Browser<'_>,
+    path: &str,
+    headers: &str,
+    fields: &[(&str, &str)],
+) -> Page {
     let encode = |text: &str| -> String { text.bytes().map(|byte| format!("%{byte:02x}")).collect() };
     let pairs: Vec<_> = fields
         .iter()
@@ -93,7 +99,13 @@ async fn link(user: &Channel) -> String {
 }
 
 /// Requires approval for all calls, makes a call with `params`, and returns the approval ID.
-pub async fn create_pending_call(node: &TestNode, root: &Channel, key: &str, id: &str, params: &str) -> String {
+pub async fn create_pending_call(
+    node: &TestNode,
+    root: &Channel,
+    key: &str,
+    id: &str,
+    params: &str,
+) -> String {
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
@@ -148,7 +160,11 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
     for attribute in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Strict"] {
         assert!(set.contains(attribute), "{set}");
     }
-    assert_eq!(get(&node, anonymous, &path).await.status, 401, "a login link must work only once");
+    assert_eq!(
+        get(&node, anonymous, &path).await.status,
+        401,
+        "a login link must work only once"
+    );
 
     let browser = Browser {
         cookie: opened.cookie(),
@@ -339,7 +355,10 @@ async fn forms_reject_csrf_and_stale_approvals() {
         ..Caller::default()
     };
     let body = r#"{"session_key":"run","tool":"pay","params":{"amount":1}}"#;
-    assert_eq!(send_json(&node, caller, "POST", CALLS, body).await.1["verdict"], "ALLOW");
+    assert_eq!(
+        send_json(&node, caller, "POST", CALLS, body).await.1["verdict"],
+        "ALLOW"
+    );
     node.stop().await;
 }
 
@@ -411,7 +430,13 @@ async fn call_parameters_are_escaped() {
         page.text
     );
     assert!(page.text.contains("<mark>\\u202e</mark>") && !page.text.contains('\u{202e}'));
-    assert_eq!(page.text.matches("only the console's own script may appear").count(), 1, "our own");
+    assert_eq!(
+        page.text
+            .matches("only the console's own script may appear")
+            .count(),
+        1,
+        "our own"
+    );
     assert_eq!(
         page.text.matches("</textarea>").count(),
         page.text.matches("<textarea").count()
@@ -473,7 +498,10 @@ async fn crl_update_ends_console_sessions() {
     std::fs::write(node.dir.join("revoked.pem"), list).unwrap();
     let start = std::time::Instant::now();
     while get(&node, browser, APPROVALS).await.status != 401 {
-        assert!(start.elapsed() < std::time::Duration::from_secs(20), "the console session is still valid");
+        assert!(
+            start.elapsed() < std::time::Duration::from_secs(20),
+            "the console session is still valid"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     node.stop().await;

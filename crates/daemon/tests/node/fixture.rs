@@ -176,7 +176,9 @@ impl TestNode {
     }
 
     pub fn port(&self) -> u16 {
-        self.server.as_ref().map_or(0, |node| node.addresses().grpc.port())
+        self.server
+            .as_ref()
+            .map_or(0, |node| node.addresses().grpc.port())
     }
 
     /// Sends raw bytes to the HTTPS port and reads until the node closes the connection.

@@ -166,7 +166,11 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
         let got = (response.verdict().as_str_name(), response.reason.as_str());
         assert_eq!(got, (verdict, reason), "call {}", request.call_number);
         let reasons = (checked.verdict().as_str_name(), checked.reason.as_str());
-        assert_eq!(reasons, got, "Guards.Check disagrees with PreExec on call {}", request.call_number);
+        assert_eq!(
+            reasons, got,
+            "Guards.Check disagrees with PreExec on call {}",
+            request.call_number
+        );
         assert_eq!(checked.all_reasons[0], reason);
         assert_eq!(checked.hold_nanos, hold_thousandths * 1_000_000, "{reason}");
         assert_eq!(checked.guards, ["org/acme"]);
@@ -247,7 +251,10 @@ async fn control_stream_pushes_circuit_resets_and_guard_moves() {
     };
     assert_eq!(next_event().await, shackle::ControlKind::Ready);
 
-    agent.pre_exec(tool_call(&session, 1, "wipe", "{}")).await.unwrap();
+    agent
+        .pre_exec(tool_call(&session, 1, "wipe", "{}"))
+        .await
+        .unwrap();
     assert_eq!(next_event().await, shackle::ControlKind::Abort);
     let reset = admin::SessionsResetCircuitRequest {
         request_id: "reset".to_owned(),
@@ -270,7 +277,9 @@ async fn control_stream_pushes_circuit_resets_and_guard_moves() {
         ..Default::default()
     };
     HaltsClient::new(acme.root.clone()).engage(engage).await.unwrap();
-    acme.put(BOT, parse_guard("parent_guard_id = \"halted\"")).await.unwrap();
+    acme.put(BOT, parse_guard("parent_guard_id = \"halted\""))
+        .await
+        .unwrap();
     assert_eq!(next_event().await, shackle::ControlKind::Halt);
     acme.node.stop().await;
 }
@@ -329,7 +338,10 @@ async fn guard_put_rejects_a_stale_version_or_unknown_parent() {
     let mut acme = Acme::start().await;
     assert_eq!(acme.put("org/acme", parse_guard("")).await.unwrap(), 1);
     assert_eq!(acme.put("org/acme", parse_guard("version = 1")).await.unwrap(), 2);
-    let stale = acme.put("org/acme", parse_guard("version = 1")).await.unwrap_err();
+    let stale = acme
+        .put("org/acme", parse_guard("version = 1"))
+        .await
+        .unwrap_err();
     assert_eq!(RpcError::from_status(&stale).code, Code::RequestConflict);
     assert_eq!(acme.put("org/acme", parse_guard("version = 0")).await.unwrap(), 3);
     let orphan = acme
@@ -373,7 +385,11 @@ async fn agents_share_the_budget_of_a_parent_guard() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(two.active_config.unwrap().max_repeat_calls, 1, "the strictest limit must apply");
+    assert_eq!(
+        two.active_config.unwrap().max_repeat_calls,
+        1,
+        "the strictest limit must apply"
+    );
     assert!(
         first.register(register_request("bot-1", "leaf")).await.is_err(),
         "the guard must reject an agent that it does not list"
@@ -485,7 +501,11 @@ async fn uncharged_cost_is_reported_in_metrics() {
     let deadline = Instant::now() + Duration::from_secs(5);
     let counted = "\nhaltgate_uncharged_usd_total 9199999899.75\n";
     while !acme.node.http("/metrics").unwrap().contains(counted) {
-        assert!(Instant::now() < deadline, "{}", acme.node.http("/metrics").unwrap());
+        assert!(
+            Instant::now() < deadline,
+            "{}",
+            acme.node.http("/metrics").unwrap()
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     acme.node.stop().await;

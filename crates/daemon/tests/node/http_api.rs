@@ -26,9 +26,18 @@ pub struct Caller<'a> {
 }
 
 /// Sends one request and returns the status code and JSON body of the response.
-pub async fn send_json(node: &TestNode, caller: Caller<'_>, method: &str, path: &str, body: &str) -> (u16, Value) {
+pub async fn send_json(
+    node: &TestNode,
+    caller: Caller<'_>,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> (u16, Value) {
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
-    for (name, value) in [("Authorization: Bearer", caller.key), ("Idempotency-Key:", caller.id)] {
+    for (name, value) in [
+        ("Authorization: Bearer", caller.key),
+        ("Idempotency-Key:", caller.id),
+    ] {
         if !value.is_empty() {
             head.push_str(&format!("{name} {value}\r\n"));
         }
@@ -127,7 +136,10 @@ async fn agent_completes_a_session_with_an_api_key() {
     .await;
     assert_eq!((status, &no_session_key["field"]), (400, &json!("session_key")));
     let (status, no_request_id) = send_json(&node, caller(""), "POST", CALLS, &pay(1)).await;
-    assert_eq!((status, &no_request_id["field"]), (400, &json!("Idempotency-Key")));
+    assert_eq!(
+        (status, &no_request_id["field"]),
+        (400, &json!("Idempotency-Key"))
+    );
 
     let (_, second) = send_json(&node, caller("call-2"), "POST", CALLS, &pay(2)).await;
     assert_eq!(
@@ -227,7 +239,10 @@ async fn request_can_wait_for_approval() {
 
     // A pause blocks even an approved call. The waiting request must retry once and not in a busy
     // loop, which would fill the log.
-    let caller = Caller { id: "call-2", ..caller };
+    let caller = Caller {
+        id: "call-2",
+        ..caller
+    };
     let (_, pending) = send_json(&node, caller, "POST", CALLS, &pay(2)).await;
     approve(&mut approver, pending["approval"]["id"].as_str().unwrap()).await;
     let pause = admin::HaltsEngageRequest {
@@ -265,7 +280,12 @@ async fn api_key_authenticates_only_its_agent_until_revoked() {
         ("a key with one character changed", &changed, None, 401),
         ("no key", "a malformed key", None, 401),
         ("a key of another agent", &other.key, None, 403),
-        ("a valid key with another agent's certificate", &key.key, Some(&bot_2), 401),
+        (
+            "a valid key with another agent's certificate",
+            &key.key,
+            Some(&bot_2),
+            401,
+        ),
         ("another agent's certificate", "", Some(&bot_2), 403),
     ];
     for (case, key, certificate, expected) in rows {

@@ -340,7 +340,10 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
     let mut failures = 150;
     for number in 0..50 {
         // Another organization's session is indistinguishable from a nonexistent one.
-        let status = other_tenant.pre_exec(call(&session, number + 1)).await.unwrap_err();
+        let status = other_tenant
+            .pre_exec(call(&session, number + 1))
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), Grpc::NotFound);
         let state = shackle::GetSessionStateRequest {
             session_id: session.clone(),
@@ -381,7 +384,10 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
         };
         let counted: u64 = details.iter().map(|detail| 1 + aggregated(detail)).sum();
         if counted == failures {
-            println!("{failures} authorization failures produced {} audit entries", details.len());
+            println!(
+                "{failures} authorization failures produced {} audit entries",
+                details.len()
+            );
             assert!(details.len() <= 40, "{details:#?}");
             break;
         }
@@ -404,7 +410,10 @@ async fn access_denied_details(node: &TestNode) -> Result<Vec<String>, fixture::
         if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item
             && entry.kind == "access_denied"
         {
-            assert_eq!(entry.organization_id, "globex", "the entry must belong to the caller's organization");
+            assert_eq!(
+                entry.organization_id, "globex",
+                "the entry must belong to the caller's organization"
+            );
             details.push(entry.detail);
         }
     }
@@ -478,7 +487,10 @@ async fn certificate_reload_accepts_only_a_valid_pair() {
     let wait_for_reload = async |outcome: &str, before: u64| {
         let deadline = Instant::now() + Duration::from_secs(10);
         while reload_count(outcome) <= before {
-            assert!(Instant::now() < deadline, "timed out waiting for a reload with the outcome {outcome}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for a reload with the outcome {outcome}"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
@@ -507,7 +519,8 @@ async fn certificate_reload_accepts_only_a_valid_pair() {
     );
     // The reload does not close existing connections.
     assert_eq!(
-        existing.pre_exec(call(&session, 2))
+        existing
+            .pre_exec(call(&session, 2))
             .await
             .unwrap()
             .into_inner()

@@ -128,7 +128,10 @@ impl Provider {
 
 async fn discovery(State(provider): State<Arc<Provider>>) -> Response {
     let mut behavior = provider.behavior.subscribe();
-    let behavior = *behavior.wait_for(|behavior| *behavior != Behavior::Hangs).await.unwrap();
+    let behavior = *behavior
+        .wait_for(|behavior| *behavior != Behavior::Hangs)
+        .await
+        .unwrap();
     let issuer = match behavior {
         Behavior::Redirects => return Redirect::to("/keys").into_response(),
         Behavior::EndlessBody => {
@@ -294,7 +297,12 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
     assert_login_failed(&node, before, &again, "rejected the request: 400 invalid_grant");
 
     let rows: [(&str, Value, Signer, &str); 14] = [
-        ("iss", json!("https://id.example"), Signer::ProviderKey, "another issuer"),
+        (
+            "iss",
+            json!("https://id.example"),
+            Signer::ProviderKey,
+            "another issuer",
+        ),
         ("aud", json!("another"), Signer::ProviderKey, "for another client"),
         (
             "aud",
@@ -302,15 +310,40 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
             Signer::ProviderKey,
             "authorized party (azp)",
         ),
-        ("azp", json!("another"), Signer::ProviderKey, "authorized party (azp)"),
-        ("nonce", json!("another"), Signer::ProviderKey, "belongs to another login"),
-        ("exp", json!(1_700_000_000), Signer::ProviderKey, "token has expired"),
+        (
+            "azp",
+            json!("another"),
+            Signer::ProviderKey,
+            "authorized party (azp)",
+        ),
+        (
+            "nonce",
+            json!("another"),
+            Signer::ProviderKey,
+            "belongs to another login",
+        ),
+        (
+            "exp",
+            json!(1_700_000_000),
+            Signer::ProviderKey,
+            "token has expired",
+        ),
         ("", json!(0), Signer::Unsigned, "token is malformed"),
         ("", json!(0), Signer::ClientSecret, "algorithm is not allowed"),
         ("", json!(0), Signer::PublicKey, "algorithm is not allowed"),
-        ("role", json!(null), Signer::ProviderKey, "not mapped to a Haltgate role"),
+        (
+            "role",
+            json!(null),
+            Signer::ProviderKey,
+            "not mapped to a Haltgate role",
+        ),
         ("role", json!("agent"), Signer::ProviderKey, "is not a valid user"),
-        ("org", json!("acme/admin"), Signer::ProviderKey, "is not a valid user"),
+        (
+            "org",
+            json!("acme/admin"),
+            Signer::ProviderKey,
+            "is not a valid user",
+        ),
         (
             "preferred_username",
             json!("ada@acme.example"),
@@ -325,7 +358,11 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         ),
     ];
     for (number, (claim, value, signer, reason)) in rows.into_iter().enumerate() {
-        let (login, code, before) = (start_login(&node).await, format!("code-{number}"), auth_failures(&node));
+        let (login, code, before) = (
+            start_login(&node).await,
+            format!("code-{number}"),
+            auth_failures(&node),
+        );
         let mut claims = login.claims(&provider);
         claims[claim] = value;
         login.register_code(&provider, &code, provider.sign(signer, &claims));
@@ -335,7 +372,11 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
     }
 
     let mut login = start_login(&node).await;
-    login.register_code(&provider, "own", provider.sign(Signer::ProviderKey, &login.claims(&provider)));
+    login.register_code(
+        &provider,
+        "own",
+        provider.sign(Signer::ProviderKey, &login.claims(&provider)),
+    );
     for (query, reason) in [
         ("code=own&state=another".to_owned(), "not started in this browser"),
         ("code=own".to_owned(), "not started in this browser"),
@@ -399,8 +440,17 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
     let root = node.connect("cluster/admin/root").await.unwrap();
     IdentitiesClient::new(root).revoke(revoke).await.unwrap();
     let (login, before) = (start_login(&node).await, auth_failures(&node));
-    login.register_code(&provider, "left", provider.sign(Signer::ProviderKey, &login.claims(&provider)));
-    assert_login_failed(&node, before, &login.callback_with_code(&node, "left").await, "was revoked");
+    login.register_code(
+        &provider,
+        "left",
+        provider.sign(Signer::ProviderKey, &login.claims(&provider)),
+    );
+    assert_login_failed(
+        &node,
+        before,
+        &login.callback_with_code(&node, "left").await,
+        "was revoked",
+    );
 
     let (login, before) = (start_login(&node).await, auth_failures(&node));
     serving.abort();
@@ -499,7 +549,10 @@ async fn oidc_and_certificate_logins_count_as_one_person() {
     let response = post(&node, browser, "/console/stop", "", &fields).await;
     assert!(response.text.contains("Release org/acme"), "{}", response.text);
 
-    assert!(!release("org/acme/admin/bob").await, "a second user must complete the release");
+    assert!(
+        !release("org/acme/admin/bob").await,
+        "a second user must complete the release"
+    );
     node.stop().await;
     std::fs::remove_dir_all(dir).unwrap();
 }
@@ -517,7 +570,12 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     ] {
         provider.behavior.send_replace(behavior);
         let before = auth_failures(&node);
-        assert_login_failed(&node, before, &get(&node, Browser::default(), LOGIN_PATH).await, reason);
+        assert_login_failed(
+            &node,
+            before,
+            &get(&node, Browser::default(), LOGIN_PATH).await,
+            reason,
+        );
     }
 
     provider.behavior.send_replace(Behavior::Hangs);
@@ -527,7 +585,11 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     let mut rejected = 0;
     while let Ok(Some(page)) = tokio::time::timeout(Duration::from_secs(4), pending.next()).await {
         assert_eq!(page.status, 503, "{}", page.text);
-        assert!(page.text.contains("too many concurrent requests"), "{}", page.text);
+        assert!(
+            page.text.contains("too many concurrent requests"),
+            "{}",
+            page.text
+        );
         rejected += 1;
     }
     assert!(rejected >= 12, "{rejected} of 48");

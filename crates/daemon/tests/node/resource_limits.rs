@@ -166,7 +166,11 @@ async fn tenant_halt_commands_are_paced() {
     let (done, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
     let max = 102 + usize::try_from(start.elapsed().as_millis() / 10).unwrap();
     assert!((100..=max).contains(&done.len()), "{} of {max}", done.len());
-    assert!(rejected.into_iter().all(|result| code(result) == Code::DaemonUnavailable));
+    assert!(
+        rejected
+            .into_iter()
+            .all(|result| code(result) == Code::DaemonUnavailable)
+    );
     node.stop().await;
 }
 
@@ -244,7 +248,9 @@ async fn writes_of_one_identity_share_a_rate_limit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_stream_does_not_block_other_calls() {
     const REQUESTS: u64 = 5_000;
-    let node = TestNode::start("[limits]\nstream_in_flight = 16\n").await.unwrap();
+    let node = TestNode::start("[limits]\nstream_in_flight = 16\n")
+        .await
+        .unwrap();
     let mut agent = node.agent().await.unwrap();
     let session = node.session(&mut agent).await.unwrap();
     let session_id = session.clone();
@@ -319,7 +325,11 @@ async fn buffered_allow_is_not_sent_after_a_halt() {
 }
 
 /// Starts calls that send their headers but never send a message.
-async fn start_incomplete_calls(node: &TestNode, identity: &str, calls: usize) -> Result<JoinSet<Result<(), Status>>, BoxError> {
+async fn start_incomplete_calls(
+    node: &TestNode,
+    identity: &str,
+    calls: usize,
+) -> Result<JoinSet<Result<(), Status>>, BoxError> {
     let channel = node.connect(identity).await?;
     let mut tasks = JoinSet::new();
     for _ in 0..calls {
@@ -341,7 +351,9 @@ async fn incomplete_calls_use_no_quota_and_time_out() {
     let mut agent = node.agent().await.unwrap();
     let session = node.session(&mut agent).await.unwrap();
     let start = Instant::now();
-    let mut incomplete = start_incomplete_calls(&node, "org/globex/agent/bot-1", 50).await.unwrap();
+    let mut incomplete = start_incomplete_calls(&node, "org/globex/agent/bot-1", 50)
+        .await
+        .unwrap();
     let mut number = 0;
     while !incomplete.is_empty() {
         number += 1;
@@ -349,7 +361,11 @@ async fn incomplete_calls_use_no_quota_and_time_out() {
         while let Some(ended) = incomplete.try_join_next() {
             assert_eq!(ended.unwrap().unwrap_err().code(), Grpc::Unavailable);
         }
-        assert!(start.elapsed() < Duration::from_secs(15), "{} incomplete calls are still open", incomplete.len());
+        assert!(
+            start.elapsed() < Duration::from_secs(15),
+            "{} incomplete calls are still open",
+            incomplete.len()
+        );
     }
     println!("the incomplete calls timed out after {:?}", start.elapsed());
     node.stop().await;
@@ -482,7 +498,10 @@ async fn idle_connections_do_not_block_probes_operators_or_peers() {
     let mut probe = idle.remove(0);
     let mut received = Vec::new();
     let ended = tokio::time::timeout(Duration::from_secs(1), probe.read_to_end(&mut received));
-    assert!(ended.await.is_ok(), "the node must close an idle connection to the probe port");
+    assert!(
+        ended.await.is_ok(),
+        "the node must close an idle connection to the probe port"
+    );
     drop(idle);
     node.stop().await;
 }

@@ -26,7 +26,7 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-use crate::fixture::{BoxError, Authority, CertifiedKey, TestNode, call, install_certificate};
+use crate::fixture::{Authority, BoxError, CertifiedKey, TestNode, call, install_certificate};
 
 const AGENT: &str = "org/acme/agent/bot-1";
 const AUDITOR: &str = "org/acme/auditor/ayo";
@@ -74,13 +74,19 @@ async fn node_warns_before_its_certificate_expires() {
     install_certificate(&node.dir, &node.authority.issue_for("node/1", soon).unwrap()).unwrap();
     let start = Instant::now();
     let warning = loop {
-        assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for the expiry warning");
+        assert!(
+            start.elapsed() < Duration::from_secs(20),
+            "timed out waiting for the expiry warning"
+        );
         match warnings().await.pop() {
             Some(warning) => break warning,
             None => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    assert!(warning.starts_with("its certificate expires in 3 days"), "{warning}");
+    assert!(
+        warning.starts_with("its certificate expires in 3 days"),
+        "{warning}"
+    );
     node.stop().await;
 }
 
@@ -236,7 +242,10 @@ async fn removing_a_ca_disconnects_its_clients() {
         .unwrap()
         .contains("haltgate_connections{port=\"clients\"} 0")
     {
-        assert!(start.elapsed() < Duration::from_secs(60), "the untrusted connections are still open");
+        assert!(
+            start.elapsed() < Duration::from_secs(60),
+            "the untrusted connections are still open"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     node.stop().await;

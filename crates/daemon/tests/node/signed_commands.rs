@@ -30,7 +30,9 @@ fn signed<M>(message: M, root: &CertifiedKey, cluster: &str, command: &str) -> R
         .unwrap();
     let header = MetadataValue::from_bytes(&[&at.to_be_bytes()[..], &signature].concat());
     let mut request = Request::new(message);
-    request.metadata_mut().insert_bin("haltgate-signature-bin", header);
+    request
+        .metadata_mut()
+        .insert_bin("haltgate-signature-bin", header);
     request
 }
 

@@ -177,7 +177,11 @@ fn every_rpc_is_classified_for_tenant_isolation() {
             .chain(&EXEMPT)
             .any(|known| known.split(',').next() == Some(name))
     };
-    let unclassified: Vec<_> = Rpc::ALL.iter().map(rpc_name).filter(|name| !known(name)).collect();
+    let unclassified: Vec<_> = Rpc::ALL
+        .iter()
+        .map(rpc_name)
+        .filter(|name| !known(name))
+        .collect();
     assert!(
         unclassified.is_empty(),
         "add these RPCs to LOOKUPS or EXEMPT: {unclassified:?}"
@@ -459,7 +463,10 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
                 identity: scope.replace("/guard/", "/operator/"),
                 justification,
             };
-            IdentitiesClient::new(channel).reinstate(reinstate).await.map(drop)
+            IdentitiesClient::new(channel)
+                .reinstate(reinstate)
+                .await
+                .map(drop)
         }
         "Approvals.Get" => approvals
             .get(admin::ApprovalsGetRequest { approval_id })

@@ -99,8 +99,14 @@ impl Loops {
             max_repeats_same_result: min_limit(self.max_repeats_same_result, other.max_repeats_same_result),
             max_repeats_any_result: min_limit(self.max_repeats_any_result, other.max_repeats_any_result),
             max_polling_repeats: min_limit(self.max_polling_repeats, other.max_polling_repeats),
-            unreported_streak_threshold: min_limit(self.unreported_streak_threshold, other.unreported_streak_threshold),
-            failure_excess_threshold: min_limit(self.failure_excess_threshold, other.failure_excess_threshold),
+            unreported_streak_threshold: min_limit(
+                self.unreported_streak_threshold,
+                other.unreported_streak_threshold,
+            ),
+            failure_excess_threshold: min_limit(
+                self.failure_excess_threshold,
+                other.failure_excess_threshold,
+            ),
         }
     }
 }
@@ -177,7 +183,12 @@ impl LoopState {
     /// Returns whether too many consecutive calls to this tool have no reported outcome
     /// (`name_repeat_exceeded`).
     pub fn has_unreported_streak(&self, loops: &Loops, current: CurrentCall) -> bool {
-        !current.polling && current.same_tool && reaches(self.unreported.saturating_add(1), loops.unreported_streak_threshold)
+        !current.polling
+            && current.same_tool
+            && reaches(
+                self.unreported.saturating_add(1),
+                loops.unreported_streak_threshold,
+            )
     }
 
     /// Returns whether failures outnumber successes by at least the threshold (`retry_storm`).
@@ -195,7 +206,14 @@ impl LoopState {
         }
         let consecutive_repeats = self.consecutive_repeats.saturating_add(1);
         let is_polling = current.polling || self.history.last().is_some_and(|last| last.polling);
-        if reaches(consecutive_repeats, if is_polling { loops.max_polling_repeats } else { loops.max_repeats_any_result }) {
+        if reaches(
+            consecutive_repeats,
+            if is_polling {
+                loops.max_polling_repeats
+            } else {
+                loops.max_repeats_any_result
+            },
+        ) {
             return true;
         }
         if current.polling {
@@ -308,7 +326,11 @@ pub(crate) fn min_limit(left: Option<u32>, right: Option<u32>) -> Option<u32> {
 }
 
 /// Combines two optional settings with `tighten`, or returns the one that is set.
-pub(crate) fn merge_options<T>(left: Option<T>, right: Option<T>, tighten: impl FnOnce(T, T) -> T) -> Option<T> {
+pub(crate) fn merge_options<T>(
+    left: Option<T>,
+    right: Option<T>,
+    tighten: impl FnOnce(T, T) -> T,
+) -> Option<T> {
     match (left, right) {
         (Some(left), Some(right)) => Some(tighten(left, right)),
         (left, right) => left.or(right),

@@ -287,7 +287,10 @@ impl Breakers {
             ("denials", self.denials != Some(0)),
             ("polling_tools", self.polling_tools.len() <= POLLING_MAX),
         ];
-        let invalid = rows.into_iter().find(|(_, is_valid)| !is_valid).map(|(field, _)| field);
+        let invalid = rows
+            .into_iter()
+            .find(|(_, is_valid)| !is_valid)
+            .map(|(field, _)| field);
         match invalid.or_else(|| self.loops?.out_of_range()) {
             Some(field) => Err(BreakersError { field }),
             None => Ok(()),
@@ -306,7 +309,10 @@ impl Breakers {
         };
         let loops = merge_options(self.loops, other.loops, |left, right| left.tightened(&right));
         Breakers {
-            loops: loops.map(|loops| Loops { warnings_before_trip: warnings, ..loops }),
+            loops: loops.map(|loops| Loops {
+                warnings_before_trip: warnings,
+                ..loops
+            }),
             name_streak: min_limit(self.name_streak, other.name_streak),
             storm: merge_options(self.storm, other.storm, Storm::tightened),
             cycle: merge_options(self.cycle, other.cycle, |left, right| Cycle {
@@ -397,7 +403,9 @@ impl Breakers {
             .filter(|earlier| call.uses_tool(&earlier.tool))
             .collect();
         let is_frequent = at_least(same.len().saturating_add(1), storm.calls);
-        is_frequent && !self.is_polling(call.tool) && !(storm.progress_aware && self.makes_progress(storm, &same, call))
+        is_frequent
+            && !self.is_polling(call.tool)
+            && !(storm.progress_aware && self.makes_progress(storm, &same, call))
     }
 
     /// Returns whether calls to one tool make progress, either by paginating or by succeeding with
@@ -449,7 +457,13 @@ impl Breakers {
             .any(|period| self.completes_cycle(recent, call, period, cycle.rounds))
     }
 
-    fn completes_cycle(&self, recent: &[RecentCall], call: &Candidate<'_>, period: usize, rounds: u32) -> bool {
+    fn completes_cycle(
+        &self,
+        recent: &[RecentCall],
+        call: &Candidate<'_>,
+        period: usize,
+        rounds: u32,
+    ) -> bool {
         let length = usize::try_from(rounds)
             .unwrap_or(RECENT_MAX)
             .saturating_mul(period);
@@ -476,7 +490,8 @@ impl Breakers {
 
     /// Returns whether the recent outcomes trip the circuit breaker (`error_rate_exceeded`).
     pub fn error_rate_exceeded(&self, outcomes: &Outcomes) -> bool {
-        self.error_rate.is_some_and(|rate| outcomes.reach_error_rate(rate))
+        self.error_rate
+            .is_some_and(|rate| outcomes.reach_error_rate(rate))
     }
 
     /// Returns whether this many consecutive denials trip the circuit breaker

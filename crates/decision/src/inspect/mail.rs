@@ -172,7 +172,8 @@ fn is_non_recipient_field(key: &str, text: &str) -> bool {
                     .any(|header| is_key(name.trim(), header))
             })
     };
-    in_word_list(&key, "from sender subject title inreplyto references messageid") && !text.contains(['\r', '\n'])
+    in_word_list(&key, "from sender subject title inreplyto references messageid")
+        && !text.contains(['\r', '\n'])
         || in_word_list(
             &key,
             "body text html content message htmlbody textbody description",

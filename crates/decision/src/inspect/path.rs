@@ -54,7 +54,8 @@ fn is_literal(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect) -> 
             dialect != Dialect::Literal && matches!(c, '$' | '%' | '`' | '*' | '?' | '[' | '{' | '|');
         c.is_control() || expands || c == '\\' && !is_windows
     };
-    let is_other_home = normalized.root.starts_with('~') && (normalized.root != "~" || normalized.escapes_root());
+    let is_other_home =
+        normalized.root.starts_with('~') && (normalized.root != "~" || normalized.escapes_root());
     // Windows strips trailing spaces and dots from file names.
     let has_stripped_suffix = |part: &&str| *part != ".." && part.ends_with(['.', ' ']);
     // Windows also has alternate data streams (`:`) and 8.3 short names (`~`).

@@ -48,7 +48,8 @@ pub(super) fn detect(text: &str) -> Signals {
             for (prefixes, min_length, signal) in SECRET_FORMATS {
                 found.insert_if(
                     signal,
-                    word.len() >= min_length && prefixes.iter().any(|prefix| word.starts_with(prefix.as_bytes())),
+                    word.len() >= min_length
+                        && prefixes.iter().any(|prefix| word.starts_with(prefix.as_bytes())),
                 );
             }
             found.insert_if(Signal::SecretToken, previous == b"Bearer");

@@ -21,7 +21,7 @@ use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 use expand::{Field, Scope};
-use lex::{Command, Terminator, Part, Redirect, Word};
+use lex::{Command, Part, Redirect, Terminator, Word};
 use programs::Arguments;
 
 /// The maximum number of simple commands that are analyzed in one value.
@@ -90,18 +90,25 @@ impl Shell<'_> {
                 .take_while(|word| lex::is_keyword(word))
                 .count();
             let words = command.words.get(keywords..)?;
-            scope.is_uncertain |=
-                keywords > 0 || matches!(command.end, Terminator::OpenParen | Terminator::CloseParen | Terminator::Background);
+            scope.is_uncertain |= keywords > 0
+                || matches!(
+                    command.end,
+                    Terminator::OpenParen | Terminator::CloseParen | Terminator::Background
+                );
             match command.end {
                 Terminator::OpenParen if before != Terminator::CloseParen => function = words.last(),
                 Terminator::Pipe | Terminator::Background => self.found.insert_if(
                     Signal::ShellForkBomb,
                     function.is_some() && function == words.first(),
                 ),
-                Terminator::OpenParen | Terminator::CloseParen | Terminator::Sequence | Terminator::Condition => {}
+                Terminator::OpenParen
+                | Terminator::CloseParen
+                | Terminator::Sequence
+                | Terminator::Condition => {}
             }
-            let always_runs =
-                before == Terminator::Sequence && command.end != Terminator::Pipe && command.redirects.is_empty();
+            let always_runs = before == Terminator::Sequence
+                && command.end != Terminator::Pipe
+                && command.redirects.is_empty();
             let input = stream.filter(|_| before == Terminator::Pipe);
             stream = self.command(command, words, input, (&mut scope, always_runs), depth)?;
             self.mark_unresolved_if(scope.has_guessed);
@@ -201,7 +208,8 @@ impl Shell<'_> {
             .is_some_and(|name| in_word_list(&name.text, "ssh scp sftp"));
         let mut is_identity = false;
         let words: Vec<_> = fields.iter().map(|field| field.text.as_str()).collect();
-        let search_pattern_index = programs::search_pattern_index(&words).filter(|_| !fields.iter().any(|field| field.has_wildcard));
+        let search_pattern_index =
+            programs::search_pattern_index(&words).filter(|_| !fields.iter().any(|field| field.has_wildcard));
         for (index, Field { text, has_wildcard }) in fields.iter().enumerate() {
             let is_read = !is_identity && search_pattern_index != Some(index);
             self.fuel
@@ -243,7 +251,10 @@ impl Shell<'_> {
             self.found = self.found | Signal::ShellEgress | Signal::ShellReverseShell;
         }
         let is_descriptor = redirect == Redirect::Copy && (file == "-" || file.parse::<u8>().is_ok());
-        if redirect == Redirect::Read || is_descriptor || in_word_list(file, "/dev/null /dev/stdout /dev/stderr") {
+        if redirect == Redirect::Read
+            || is_descriptor
+            || in_word_list(file, "/dev/null /dev/stdout /dev/stderr")
+        {
             return Some(());
         }
         self.found.insert_if(
@@ -346,7 +357,9 @@ impl Shell<'_> {
                     to.to_owned()
                 };
             }
-            ("curl" | "wget", _) => rest.iter().try_for_each(|word| self.check_transfer_argument(word))?,
+            ("curl" | "wget", _) => rest
+                .iter()
+                .try_for_each(|word| self.check_transfer_argument(word))?,
             ("sed", ["-i", _, file]) => self.redirect(Redirect::Write, file)?,
             _ => self.analyze_embedded(name, args, input, depth + 1)?,
         }
@@ -468,7 +481,9 @@ impl Shell<'_> {
                         .position(|pair| matches!(pair, [_, ";"] | ["{}", "+"]));
                     let line = end.and_then(|end| rest.get(..=end)).unwrap_or(rest);
                     // The files that `sed -i` would modify are unknown.
-                    self.mark_unresolved_if(line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")));
+                    self.mark_unresolved_if(
+                        line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")),
+                    );
                     // A file name that is substituted into a script can inject code.
                     self.mark_unresolved_if(line.iter().any(|word| *word != "{}" && word.contains("{}")));
                     self.found.insert_if(

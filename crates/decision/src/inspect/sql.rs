@@ -109,7 +109,10 @@ fn is_word_byte(byte: u8) -> bool {
 
 /// Returns whether every database of the dialect agrees that the token ends here.
 fn is_unambiguous_token(token: &str, after: &str, dialect: Dialect) -> bool {
-    let is_simple = |name: &[u8]| name.iter().all(|byte| is_word_byte(*byte) || b" .,".contains(byte));
+    let is_simple = |name: &[u8]| {
+        name.iter()
+            .all(|byte| is_word_byte(*byte) || b" .,".contains(byte))
+    };
     match token.as_bytes() {
         // Some databases nest block comments, and some end a line comment at a carriage return.
         [b'/', b'*', inner @ ..] => !inner.windows(2).any(|pair| pair == b"/*"),
@@ -141,7 +144,8 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
         first,
         "INSERT UPDATE DELETE MERGE REPLACE CREATE ALTER DROP TRUNCATE GRANT REVOKE RENAME",
     );
-    let is_transaction_control = in_word_list(first, "BEGIN START COMMIT ROLLBACK") && matches!(tokens, [_] | [_, "TRANSACTION"]);
+    let is_transaction_control =
+        in_word_list(first, "BEGIN START COMMIT ROLLBACK") && matches!(tokens, [_] | [_, "TRANSACTION"]);
     found.insert_if(Signal::SqlWrite, is_write || is_transaction_control);
     let is_row_statement = is_query || matches!(first, "INSERT" | "REPLACE" | "UPDATE" | "DELETE");
     // Only statements on rows and tables are analyzed. Others, such as those on privileges,
@@ -151,7 +155,10 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
         ["CREATE" | "DROP", "TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..] | ["TRUNCATE", ..]
     );
     let has_expressions = is_row_statement || tokens.contains(&"AS") || tokens.contains(&"WHERE");
-    found.insert_if(Signal::SqlUnresolved, !is_row_statement && !is_schema_statement && !is_transaction_control);
+    found.insert_if(
+        Signal::SqlUnresolved,
+        !is_row_statement && !is_schema_statement && !is_transaction_control,
+    );
     // The parentheses after the table name of an INSERT contain columns and are not a function
     // call.
     let columns = match tokens {
@@ -212,7 +219,8 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
             {
                 fuel.take(64)?;
                 let is_harmless = before != "."
-                    && (in_word_list(name, HARMLESS) || is_allowlisted(allowlist, name, Pattern::matches_ignore_case, fuel)?);
+                    && (in_word_list(name, HARMLESS)
+                        || is_allowlisted(allowlist, name, Pattern::matches_ignore_case, fuel)?);
                 found.insert_if(Signal::SqlUnresolved, !is_harmless);
             }
             _ => {}
@@ -306,7 +314,10 @@ fn is_name(token: &str) -> bool {
 }
 
 /// Splits at separators outside parentheses, and at unmatched closing parentheses.
-fn split<'s, 't>(tokens: &'s [&'t str], is_separator: impl Fn(&str) -> bool) -> impl Iterator<Item = &'s [&'t str]> {
+fn split<'s, 't>(
+    tokens: &'s [&'t str],
+    is_separator: impl Fn(&str) -> bool,
+) -> impl Iterator<Item = &'s [&'t str]> {
     let mut depth = 0;
     tokens.split(move |token| {
         depth += nesting(token);

@@ -13,7 +13,8 @@ use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
 /// The signals that are reported for a URL that merely appears in a text and might never be opened.
-const MENTION_SIGNALS: Signals = Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
+const MENTION_SIGNALS: Signals =
+    Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
 
 /// Inspects one URL.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
@@ -27,7 +28,8 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     let is_plain = !has_whitespace
         && scheme(text).is_some_and(|(scheme, _)| is_http(scheme))
         && !signals.has(Signals::from_slice(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
-    *found |= match is_plain && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_ignore_case, fuel)? {
+    *found |= match is_plain && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_ignore_case, fuel)?
+    {
         true => Signal::UrlInside,
         false => Signal::UrlOutside,
     };
@@ -119,7 +121,9 @@ fn parse(written: &str) -> (Signals, String) {
         Some((scheme, rest)) if is_http(scheme) => (rest, "//"),
         Some((_, rest)) if !begins_with_port(rest) => {
             let authority_text = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
-            let signals = authority_text.map_or(Signals::NONE, |authority_text| authority(authority_text).0 & MENTION_SIGNALS);
+            let signals = authority_text.map_or(Signals::NONE, |authority_text| {
+                authority(authority_text).0 & MENTION_SIGNALS
+            });
             return (found | signals | Signal::UrlNotHttp, String::new());
         }
         Some(_) | None => (text.as_str(), ""),

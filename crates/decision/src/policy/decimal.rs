@@ -62,7 +62,8 @@ impl Exact {
     pub fn aligned(self, other: Exact, op: fn(i128, i128) -> Option<i128>) -> Option<Exact> {
         let exponent = self.exponent.min(other.exponent);
         let units = |number: Exact| {
-            number.units
+            number
+                .units
                 .checked_mul(10_i128.checked_pow(number.exponent.abs_diff(exponent))?)
         };
         Some(Exact {
@@ -141,9 +142,8 @@ fn parse_exponent(text: &str) -> i64 {
     } else {
         EXPONENT_MAX
     };
-    text.parse().map_or(limit, |exponent: i64| {
-        exponent.clamp(-EXPONENT_MAX, EXPONENT_MAX)
-    })
+    text.parse()
+        .map_or(limit, |exponent: i64| exponent.clamp(-EXPONENT_MAX, EXPONENT_MAX))
 }
 
 impl Ord for Magnitude {

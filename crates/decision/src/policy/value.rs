@@ -143,14 +143,19 @@ impl<'a> Operand<'a> {
 
     /// Looks up a path of nested keys, with the same results as `field`.
     pub fn find(self, keys: &[String]) -> Option<Option<Self>> {
-        keys.iter()
-            .try_fold(Some(self), |current, key| current.map_or(Some(None), |current| current.field(key)))
+        keys.iter().try_fold(Some(self), |current, key| {
+            current.map_or(Some(None), |current| current.field(key))
+        })
     }
 
     /// Returns the fuel needed to create, copy or compare this value.
     pub fn fuel_cost(&self) -> usize {
         match self {
-            Self::Number(Cow::Borrowed(number)) | Self::ArgumentNumber(number) if number.parse::<i64>().is_ok() => 1,
+            Self::Number(Cow::Borrowed(number)) | Self::ArgumentNumber(number)
+                if number.parse::<i64>().is_ok() =>
+            {
+                1
+            }
             Self::Number(number) => 48 + number.len(),
             Self::ArgumentNumber(number) => 48 + number.len(),
             Self::Text(text) => 1 + text.len() / 16,

@@ -106,7 +106,12 @@ impl FromStr for NanoUsd {
             Some(_) => return Err(MoneyError::NotDecimal),
             None => (amount, ""),
         };
-        if dollars.is_empty() || !dollars.bytes().chain(fraction.bytes()).all(|b| b.is_ascii_digit()) {
+        if dollars.is_empty()
+            || !dollars
+                .bytes()
+                .chain(fraction.bytes())
+                .all(|b| b.is_ascii_digit())
+        {
             return Err(MoneyError::NotDecimal);
         }
         if fraction.len() > DECIMALS_MAX {
@@ -170,7 +175,10 @@ impl PerBillion {
     }
 }
 
-#[expect(clippy::as_conversions, reason = "the conversion is lossless, and `u32::from` is not const")]
+#[expect(
+    clippy::as_conversions,
+    reason = "the conversion is lossless, and `u32::from` is not const"
+)]
 const fn widen(value: u8) -> u32 {
     value as u32
 }

@@ -46,7 +46,10 @@ impl Pattern {
             return self.0 == text;
         };
         let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
-        let Some(inner) = text.strip_prefix(head).and_then(|remaining| remaining.strip_suffix(tail)) else {
+        let Some(inner) = text
+            .strip_prefix(head)
+            .and_then(|remaining| remaining.strip_suffix(tail))
+        else {
             return false;
         };
         middle

@@ -1,6 +1,9 @@
 //! Tests the inspectors against the table in `cases.txt`, at their limits, and against a real Bash.
 
-#![expect(clippy::unwrap_used, reason = "test helpers should panic on invalid test data")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers should panic on invalid test data"
+)]
 
 mod signals;
 
@@ -68,11 +71,16 @@ fn each_case_has_exactly_the_expected_signals() {
     } in cases()
     {
         let found = detect(inspect.as_ref(), &text);
-        failures.extend((found != expected).then(|| format!("{text:?}: found [{found}], expected [{expected}]")));
+        failures
+            .extend((found != expected).then(|| format!("{text:?}: found [{found}], expected [{expected}]")));
         seen |= found;
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert_eq!(Vec::from_iter(seen.iter()), Signal::ALL, "cases.txt must have a case for every signal");
+    assert_eq!(
+        Vec::from_iter(seen.iter()),
+        Signal::ALL,
+        "cases.txt must have a case for every signal"
+    );
 }
 
 #[test]
@@ -82,9 +90,13 @@ fn input_over_a_limit_is_unresolved() {
     let signal_names = |text: String| detect(Some(&shell), &text).to_string();
     let chain = |commands: usize| signal_names("true && ".repeat(commands - 1) + "rm -rf /");
     assert_eq!([51, 256, 257].map(chain), [FOUND, FOUND, "shell.unresolved"]);
-    let nested = |depth| signal_names((0..depth).fold("rm -rf /".to_owned(), |inner, _| format!("sh -c {inner:?}")));
+    let nested =
+        |depth| signal_names((0..depth).fold("rm -rf /".to_owned(), |inner, _| format!("sh -c {inner:?}")));
     assert_eq!([4, 5].map(nested), [FOUND, "shell.unresolved"]);
-    assert_eq!(signal_names(format!("ls {}", "{a,b}".repeat(60))), "shell.unresolved");
+    assert_eq!(
+        signal_names(format!("ls {}", "{a,b}".repeat(60))),
+        "shell.unresolved"
+    );
     assert_eq!(
         signal_names(format!("a=a; {}", "a=$a$a$a$a; ".repeat(60))),
         "shell.unresolved"
@@ -186,7 +198,11 @@ fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
 
 #[test]
 #[ignore = "benchmark that only prints timings"]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the benchmark measures elapsed time")]
+#[expect(
+    clippy::disallowed_types,
+    clippy::disallowed_methods,
+    reason = "the benchmark measures elapsed time"
+)]
 fn benchmark_worst_case_64_kib_inputs() {
     let cases = cases();
     let small = [

@@ -1,6 +1,9 @@
 //! Helpers that run the inspectors on a single argument.
 
-#![expect(clippy::unwrap_used, reason = "test helpers should panic on invalid test data")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers should panic on invalid test data"
+)]
 
 use decision::catalog::{Dialect, Inspect, Kind};
 use decision::inspect::Inspectors;

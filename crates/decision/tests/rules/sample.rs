@@ -49,7 +49,10 @@ pub fn drawn(initial: i64, available: i64, drawn: u32) -> Facts<'static> {
 
 pub fn paused(is_pending_call: bool, decided: bool) -> Facts<'static> {
     Facts {
-        status: Status::Paused { is_pending_call, decided },
+        status: Status::Paused {
+            is_pending_call,
+            decided,
+        },
         ..Facts::default()
     }
 }

@@ -251,7 +251,10 @@ fn approval_checks_run_in_the_specified_order() {
         transition: Some(bound),
         ..called()
     };
-    assert_eq!(decide(&unidentified).reason.code(), "hitl_transition:nonce_mismatch");
+    assert_eq!(
+        decide(&unidentified).reason.code(),
+        "hitl_transition:nonce_mismatch"
+    );
     let seen = Facts {
         nonce_seen: true,
         transition: Some(successor),

@@ -14,7 +14,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use wire::{Code, RpcError, ValidationError};
 
-use super::{Run, ToolCall, decide_and_count, derive_id, denial_message, halt_message, error_message};
+use super::{Run, ToolCall, decide_and_count, denial_message, derive_id, error_message, halt_message};
 use crate::extract::RequestMeta;
 use crate::extract::json::Body;
 use crate::problem::{self, Problem};
@@ -266,7 +266,11 @@ fn part(member: &str, value: &str, properties: Option<Properties>) -> serde_json
 
 /// Decides one evaluation. AuthZEN has no way to report an outcome, so an allowed call is charged
 /// when its hold expires. Until then, a retry of the request receives the same decision.
-async fn decide(cluster: &RpcClient, meta: &RequestMeta, tool_call: ToolCall) -> Result<EvaluationResult, RpcError> {
+async fn decide(
+    cluster: &RpcClient,
+    meta: &RequestMeta,
+    tool_call: ToolCall,
+) -> Result<EvaluationResult, RpcError> {
     let response = match decide_and_count(cluster, meta, Duration::ZERO, tool_call).await {
         Ok(response) => response,
         // Return an explicit denial, because a client might fail open on an HTTP error.

@@ -112,7 +112,9 @@ fn hook_response(options: &HookOptions, response: &Decision) -> Value {
     match (denial_message(response), options.allow, options.hitl) {
         (None, Allow::Pass, _) => json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } }),
         (None, Allow::Decide, _) => permission_decision("allow", &response.reason),
-        (Some(message), _, Hitl::Defer) if response.verdict == "HITL" => permission_decision("defer", &message),
+        (Some(message), _, Hitl::Defer) if response.verdict == "HITL" => {
+            permission_decision("defer", &message)
+        }
         (Some(message), _, _) => permission_decision("deny", &message),
     }
 }
@@ -199,7 +201,7 @@ fn tool(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Event, Run, to_tool_call, report, tool};
+    use super::{Event, Run, report, to_tool_call, tool};
 
     /// An event captured from Claude Code 2.1. Only the paths have been changed.
     const PRE_TOOL_USE: &str = r#"{"session_id":"3f0c","transcript_path":"/t.jsonl","cwd":"/w","permission_mode":"default",
@@ -226,7 +228,11 @@ mod tests {
         let event: Event = serde_json::from_str(&failure_event).unwrap();
         let outcome = report(&event).unwrap();
         assert_eq!(
-            (&*outcome.call_request_id, outcome.success, &*outcome.error_message),
+            (
+                &*outcome.call_request_id,
+                outcome.success,
+                &*outcome.error_message
+            ),
             ("cc:toolu_1", false, "é")
         );
         assert!(to_tool_call(event).is_none());

@@ -11,7 +11,7 @@ use axum::extract::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Settlement, Run, ToolCall, decide_and_count, derive_id, denial_message, settle, halt_message};
+use super::{Run, Settlement, ToolCall, decide_and_count, denial_message, derive_id, halt_message, settle};
 use crate::extract::json::Body;
 use crate::extract::{Query, RequestMeta, Wait};
 use crate::problem::Problem;
@@ -55,13 +55,15 @@ pub async fn guardrail(
     let mut allowed = Vec::new();
     let mut denial = Ok(None);
     for tool_call in tool_calls(request) {
-        denial = decide_and_count(&cluster, &meta, wait, tool_call).await.map(|response| {
-            let message = denial_message(&response);
-            if message.is_none() {
-                allowed.push(response);
-            }
-            message
-        });
+        denial = decide_and_count(&cluster, &meta, wait, tool_call)
+            .await
+            .map(|response| {
+                let message = denial_message(&response);
+                if message.is_none() {
+                    allowed.push(response);
+                }
+                message
+            });
         if !matches!(denial, Ok(None)) {
             break;
         }
@@ -106,7 +108,10 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
         run: run.clone(),
         agent: String::new(),
         framework: PREFIX,
-        request_id: derive_id("ll", &[&response_id, &call.id.unwrap_or_default(), &index.to_string()]),
+        request_id: derive_id(
+            "ll",
+            &[&response_id, &call.id.unwrap_or_default(), &index.to_string()],
+        ),
         tool: call.function.name.unwrap_or_default(),
         // Some models send an empty string for a tool without parameters.
         params: match call.function.arguments.trim() {

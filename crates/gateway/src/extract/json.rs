@@ -39,7 +39,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         // An empty body is equivalent to an empty object.
         let text = if bytes.is_empty() { b"{}" } else { &*bytes };
         let parsed = serde_json::from_slice(text);
-        parsed.map(Self)
+        parsed
+            .map(Self)
             .map_err(|error| ValidationError::new("body", error.to_string()).into())
     }
 }
@@ -54,7 +55,9 @@ pub async fn check_encoding(request: Request, next: Next) -> Response {
     let mut response = match has_other_value(headers, &header::TRANSFER_ENCODING, "chunked")
         || has_other_value(headers, &header::CONTENT_ENCODING, "identity")
     {
-        true => Problem(ValidationError::new("body", "must not be compressed or encoded").into()).into_response(),
+        true => {
+            Problem(ValidationError::new("body", "must not be compressed or encoded").into()).into_response()
+        }
         false => next.run(request).await,
     };
     if is_chunked {

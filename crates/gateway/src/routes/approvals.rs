@@ -121,7 +121,10 @@ fn request(session: &str, approval: &str) -> proto::WaitApprovalRequest {
 }
 
 fn stream_closed() -> RpcError {
-    RpcError::new(Code::DaemonUnavailable, "this node is shutting down; retry on another node")
+    RpcError::new(
+        Code::DaemonUnavailable,
+        "this node is shutting down; retry on another node",
+    )
 }
 
 /// Returns the lowercase name of an approval status, as the CLI prints it, or `None` if it is

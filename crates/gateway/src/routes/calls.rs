@@ -18,7 +18,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::extract::json::Body;
 use crate::extract::{Query, RequestMeta, Wait};
-use crate::json_types::{Amount, Count, Price, Uint64String, pairs, non_empty, time};
+use crate::json_types::{Amount, Count, Price, Uint64String, non_empty, pairs, time};
 use crate::problem::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
@@ -282,8 +282,12 @@ pub async fn decide(
     loop {
         let response = cluster.call(meta, request.clone()).await?;
         let mut is_decided = false;
-        if response.verdict() == proto::Verdict::Hitl && !request.dry_run && response.approval_id != awaited_approval {
-            let deciding = approvals::wait_for_decision(cluster, meta, &response.session_id, &response.approval_id);
+        if response.verdict() == proto::Verdict::Hitl
+            && !request.dry_run
+            && response.approval_id != awaited_approval
+        {
+            let deciding =
+                approvals::wait_for_decision(cluster, meta, &response.session_id, &response.approval_id);
             is_decided = matches!(timeout_at(deadline, deciding).await, Ok(Ok(_)));
         }
         // If the wait times out or this node shuts down, return the HITL verdict so that the caller
@@ -335,12 +339,18 @@ const MODEL_PARAMS_BYTES_MAX: usize = 4 << 10;
 
 /// Builds the message that the model reads when a call is not run. It tells the model what to do
 /// next, because a model that only sees a denial tends to look for a workaround.
-fn model_message(response: &proto::PreExecResponse, approval: &proto::WaitApprovalResponse) -> Option<String> {
+fn model_message(
+    response: &proto::PreExecResponse,
+    approval: &proto::WaitApprovalResponse,
+) -> Option<String> {
     let mut explanation = format!("{} ({})", response.human_readable_reason, response.reason);
     if !approval.note.is_empty() {
         explanation = format!("{explanation} The approver's note: \"{}\".", approval.note);
     }
-    let edited = approval.successor.as_ref().map(|successor| &successor.params_json);
+    let edited = approval
+        .successor
+        .as_ref()
+        .map(|successor| &successor.params_json);
     let edited = edited.filter(|params| (1..=MODEL_PARAMS_BYTES_MAX).contains(&params.len()));
     let text = match response.verdict() {
         proto::Verdict::Allow => return None,
@@ -438,7 +448,9 @@ pub async fn report_session_outcome(
 ) -> Result<Json<OutcomeResponse>, Problem> {
     reject_session_fields(&outcome.run())?;
     if !std::mem::replace(&mut outcome.call, call).is_empty() {
-        return Err(ValidationError::new("call", "must be omitted because the path identifies the call").into());
+        return Err(
+            ValidationError::new("call", "must be omitted because the path identifies the call").into(),
+        );
     }
     settle(&cluster, &meta, session, outcome).await
 }

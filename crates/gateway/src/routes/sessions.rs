@@ -11,7 +11,7 @@ use wire::{RpcError, ValidationError};
 
 use crate::extract::RequestMeta;
 use crate::extract::json::Body;
-use crate::json_types::{Amount, Uint64String, pairs, non_empty};
+use crate::json_types::{Amount, Uint64String, non_empty, pairs};
 use crate::problem::{Problem, ProblemDetails};
 use crate::rpc_client::RpcClient;
 

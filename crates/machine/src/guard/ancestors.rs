@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use decision::catalog::Kind;
-use decision::{Signal, Signals, Keyword};
+use decision::{Keyword, Signal, Signals};
 
 use crate::guard::path::branch;
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
@@ -49,10 +49,12 @@ pub(crate) fn governing(
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
     let mut above = on_path(rows, scope, guard)?;
-    let wider = scope
-        .organization()
-        .into_iter()
-        .flat_map(|organization| [GuardScope::Default, GuardScope::Organization(organization.clone())]);
+    let wider = scope.organization().into_iter().flat_map(|organization| {
+        [
+            GuardScope::Default,
+            GuardScope::Organization(organization.clone()),
+        ]
+    });
     for (scope, replaced) in guards(rows, wider.chain([scope.clone()]))? {
         above.extend(on_path(rows, &scope, &replaced)?);
         above.push((scope, replaced));
@@ -82,24 +84,31 @@ pub fn lint_warnings(
     let above = on_path(rows, scope, guard)?;
     let all = || above.iter().map(|(_, above)| &**above).chain([guard]);
     let given: BTreeSet<&Keyword> = all().flat_map(Guard::added_labels).collect();
-    let rows = || all().flat_map(Guard::catalogue);
+    let rows = || all().flat_map(Guard::catalog);
     let types: BTreeSet<&Keyword> = rows().filter_map(|row| row.tool_type.as_ref()).collect();
     let mut warnings = Vec::new();
     for rule in &guard.rules {
         let id = &rule.id;
         let labels = rule.required_labels().filter(|label| !given.contains(label));
-        warnings.extend(
-            labels.map(|label| format!("rule {id}: no tool or rule in this guard or its ancestors adds the label {label}")),
-        );
+        warnings.extend(labels.map(|label| {
+            format!("rule {id}: no tool or rule in this guard or its ancestors adds the label {label}")
+        }));
         let absent = rule
             .given
             .iter()
             .flat_map(|given| &given.types)
             .filter(|name| !types.contains(name));
-        warnings.extend(absent.map(|name| format!("rule {id}: no tool in this guard or its ancestors has the type {name}")));
+        warnings
+            .extend(absent.map(|name| {
+                format!("rule {id}: no tool in this guard or its ancestors has the type {name}")
+            }));
     }
     let every: Signals = Signal::ALL.iter().copied().collect();
-    let wanted: Signals = guard.rules.iter().map(|rule| rule.matching_signals(every)).collect();
+    let wanted: Signals = guard
+        .rules
+        .iter()
+        .map(|rule| rule.matching_signals(every))
+        .collect();
     // URLs are left out, because every string is searched for them.
     for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
         let is_inspected = rows()

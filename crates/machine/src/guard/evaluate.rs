@@ -18,7 +18,7 @@ use decision::inspect::{INSPECTORS_VERSION, Inspectors};
 use decision::labels::Findings;
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Hits, Matched, Rule, evaluate};
-use decision::{GuardId, Labels, Reason, Signal, Signals, Timestamp, Keyword};
+use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
 use crate::guard::path::GuardPath;
@@ -77,7 +77,9 @@ fn inspect<'p>(
 ) -> Inspected {
     let (mut tool, mut rows_seen) = (Tool::default(), None);
     let mut inspection = input.params.map(|params| inspectors.begin(params));
-    context.is_partial = inspection.as_ref().is_some_and(|inspection| inspection.is_partial);
+    context.is_partial = inspection
+        .as_ref()
+        .is_some_and(|inspection| inspection.is_partial);
     let (mut enforcing, mut observing) = (Fuel::default(), Fuel::default());
     let (mut results, mut wanted, mut needs_inspection) = (BTreeMap::new(), Signals::NONE, false);
     for (index, guard) in path.top_down() {
@@ -243,7 +245,11 @@ impl RuleEvaluation {
         {
             self.type_refused.insert(guard.mode);
         }
-        if guard.types.as_ref().is_some_and(|matrix| !tool.operations_allowed(matrix)) {
+        if guard
+            .types
+            .as_ref()
+            .is_some_and(|matrix| !tool.operations_allowed(matrix))
+        {
             self.operation_refused.insert(guard.mode);
         }
     }

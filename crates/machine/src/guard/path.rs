@@ -167,7 +167,9 @@ impl GuardPath {
         id: &AccountId,
     ) -> Result<Option<Account>, Fault> {
         let account = rows.account(id)?;
-        let has_allocations = account.as_ref().is_some_and(|account| account.allocated.is_some());
+        let has_allocations = account
+            .as_ref()
+            .is_some_and(|account| account.allocated.is_some());
         if let Some(organization) = id.organization().filter(|_| has_allocations) {
             for (guard, _) in self.named().rev() {
                 let below = rows.account(&AccountId::Guard(organization.clone(), guard.clone()))?;

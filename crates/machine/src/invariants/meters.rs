@@ -21,7 +21,9 @@ impl Check<'_> {
     pub(super) fn allocations(&mut self) {
         let mut allocated = BTreeMap::<AccountId, NanoUsd>::new();
         for (_, account) in accounts(self.rows) {
-            let Some(allocation) = &account.allocation else { continue };
+            let Some(allocation) = &account.allocation else {
+                continue;
+            };
             for sums in [&mut allocated, &mut self.held] {
                 let sum = sums.entry(allocation.source.clone()).or_default();
                 *sum = sum.saturating_add(account.held_on_source());

@@ -54,7 +54,9 @@ impl Check<'_> {
             let level = match account {
                 AccountId::Session(owner) => (owner == id).then_some(0),
                 AccountId::Guard(owner, _) => (*owner == organization).then_some(1),
-                AccountId::Agent(owner, agent_id) => (*owner == organization && *agent_id == agent).then_some(2),
+                AccountId::Agent(owner, agent_id) => {
+                    (*owner == organization && *agent_id == agent).then_some(2)
+                }
                 AccountId::Organization(owner) => (*owner == organization).then_some(3),
             };
             self.require(level.is_some(), || {
@@ -65,7 +67,10 @@ impl Check<'_> {
         let distinct: BTreeSet<_> = hold.accounts.iter().collect();
         let once = distinct.len() == hold.accounts.len();
         self.require(once && levels.is_sorted(), || {
-            format!("hold {id}/{number} has duplicate or unordered accounts: {:?}", hold.accounts)
+            format!(
+                "hold {id}/{number} has duplicate or unordered accounts: {:?}",
+                hold.accounts
+            )
         });
     }
 
@@ -92,7 +97,9 @@ impl Check<'_> {
         if let Some(guard) = &session.guard {
             let named = GuardScope::Named(session.organization.clone(), guard.clone());
             let exists = self.rows.contains_key(&Key::Guard(named));
-            self.require(exists, || format!("guard {guard} has a session, but does not exist"));
+            self.require(exists, || {
+                format!("guard {guard} has a session, but does not exist")
+            });
         }
     }
 
@@ -164,7 +171,10 @@ impl Check<'_> {
         }
         let is_drain = halt.engaged && halt.mode == HaltMode::Drain;
         self.require(is_drain || halt.until.is_none(), || {
-            format!("the {:?} of {scope} has an expiry time, but is not an engaged drain", halt.mode)
+            format!(
+                "the {:?} of {scope} has an expiry time, but is not an engaged drain",
+                halt.mode
+            )
         });
         if let Some(until) = halt.until {
             let scheduled = self

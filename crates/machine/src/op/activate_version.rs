@@ -13,7 +13,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, activate: &ActivateVersion) -> A
     ctx.check_access(&activate.by, None, || AccessError::Cluster)?;
     let (active, version) = (ctx.cluster.version, activate.version);
     if version != active.saturating_add(1) {
-        return Err(PreconditionError::VersionNotNext { active, requested: version }.into());
+        return Err(PreconditionError::VersionNotNext {
+            active,
+            requested: version,
+        }
+        .into());
     }
     // A member that joined after the versions were collected may not support this one.
     if activate.members != ctx.members() {

@@ -10,7 +10,12 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, advance: &AdvanceChannelCursor) 
     let before = ctx.find::<ChannelCursor>(&advance.channel)?;
     // A command from a former leader may arrive late, and must not move the cursor back.
     if before.is_none_or(|before| before.delivered_to < advance.to) {
-        ctx.save(Record::new(advance.channel.clone(), ChannelCursor { delivered_to: advance.to }));
+        ctx.save(Record::new(
+            advance.channel.clone(),
+            ChannelCursor {
+                delivered_to: advance.to,
+            },
+        ));
     }
     Ok(Reply::Done(ctx.position(0)))
 }

@@ -12,24 +12,24 @@ use crate::row::account::Allocation;
 use crate::row::reply::Reply;
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
-use crate::step::accounts::{AccountCommand, covers, fits, left, account_command};
+use crate::step::accounts::{AccountCommand, account_command, covers, fits, left};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult {
     let command = account_command!(allocate, Kind::Allocation);
     command.run_once(ctx, |ctx, entry| {
         let (id, amount) = (target_account(ctx, allocate)?, allocate.amount);
         let mut source = command.find(ctx)?;
-        let mut allocation = ctx
-            .rows
-            .account(&id)?
-            .unwrap_or(Account::new(Limit::Suspended));
+        let mut allocation = ctx.rows.account(&id)?.unwrap_or(Account::new(Limit::Suspended));
         if amount <= NanoUsd::ZERO {
             return Err(InvalidError::NotPositive("the allocation".to_owned()).into());
         }
         if source.allocation.is_some() {
             return Err(PreconditionError::NestedAllocation(source.id).into());
         }
-        if allocation.allocation.is_some() || allocation.spent != NanoUsd::ZERO || allocation.held != NanoUsd::ZERO {
+        if allocation.allocation.is_some()
+            || allocation.spent != NanoUsd::ZERO
+            || allocation.held != NanoUsd::ZERO
+        {
             return Err(PreconditionError::AllocationTargetInUse(id).into());
         }
         if !covers(&source, amount) || !fits(&source, amount) {
@@ -59,7 +59,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) -> Ap
 /// call that charges it.
 fn target_account(ctx: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult<AccountId> {
     let not_above = || InvalidError::SourceNotAncestor(allocate.account.clone(), allocate.guard.clone());
-    let (AccountId::Organization(organization) | AccountId::Guard(organization, _)) = &allocate.account else {
+    let (AccountId::Organization(organization) | AccountId::Guard(organization, _)) = &allocate.account
+    else {
         return Err(not_above().into());
     };
     let scope = GuardScope::Named(organization.clone(), allocate.guard.clone());

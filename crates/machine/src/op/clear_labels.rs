@@ -19,7 +19,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> ApplyRes
         cleared.0.retain(|label, _| is_cleared(label));
         let absent = clear.labels.iter().find(|label| !cleared.0.contains_key(*label));
         if absent.is_some() || cleared.is_empty() {
-            let error = absent.cloned().map_or(PreconditionError::NoLabels, PreconditionError::LabelNotSet);
+            let error = absent
+                .cloned()
+                .map_or(PreconditionError::NoLabels, PreconditionError::LabelNotSet);
             return Err(error.into());
         }
         let mut own = session.labels.take().unwrap_or_default();

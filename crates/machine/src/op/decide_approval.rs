@@ -27,7 +27,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult 
     })
 }
 
-fn record_decision(ctx: &mut ApplyContext<'_>, decide: &Decide, mut approval: Record<Approval>) -> ApplyResult {
+fn record_decision(
+    ctx: &mut ApplyContext<'_>,
+    decide: &Decide,
+    mut approval: Record<Approval>,
+) -> ApplyResult {
     let payload = Canonical::new("haltgate approval decision v1")
         .put(0, &decide.decision)
         .put(1, &decide.info_digest)

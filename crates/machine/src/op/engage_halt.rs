@@ -9,7 +9,7 @@ use crate::event::Event;
 use crate::refusal::{InvalidError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};
 use crate::row::{Halt, Read as _, Record, Requester, Timer};
-use crate::step::halts::{self, ChangeReason, change, cancel_timer};
+use crate::step::halts::{self, ChangeReason, cancel_timer, change};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult {
     let organization = halts::check_access(ctx, &engage.by, &engage.scope)?;
@@ -40,7 +40,8 @@ fn execute(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String) ->
     };
     halt.drains |= engage.mode == HaltMode::Drain;
     if engage.by.organization.is_none() {
-        halt.cluster_operator.get_or_insert_with(|| engage.by.name.clone());
+        halt.cluster_operator
+            .get_or_insert_with(|| engage.by.name.clone());
     }
     // Engaging the halt again cancels a pending two-person release.
     halt.release_requested = None;

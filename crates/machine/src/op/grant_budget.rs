@@ -19,7 +19,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, grant: &GrantBudget) -> ApplyRes
         let Limit::Amount(amount) = account.limit else {
             return Err(PreconditionError::NoLimitAmount(grant.account.clone()).into());
         };
-        let sum = amount.checked_add(grant.amount).ok_or(InvalidError::GrantOverflow)?;
+        let sum = amount
+            .checked_add(grant.amount)
+            .ok_or(InvalidError::GrantOverflow)?;
         Ok(Account {
             limit: Limit::Amount(sum),
             ..account

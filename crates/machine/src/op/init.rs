@@ -19,7 +19,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     }
     let authorities = init.authorities.as_ref();
     if let Some(first) = authorities {
-        first.check_form().map_err(|error| InvalidError::TrustStore(error.to_string()))?;
+        first
+            .check_form()
+            .map_err(|error| InvalidError::TrustStore(error.to_string()))?;
         ctx.save(Record::new((), first.clone()));
     }
     ctx.initialized = true;

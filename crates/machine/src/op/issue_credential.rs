@@ -8,7 +8,7 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    API_KEY_TTL_MIN, API_KEY_TTL_MAX, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
+    API_KEY_TTL_MAX, API_KEY_TTL_MIN, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
 };
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> ApplyResult {

@@ -9,16 +9,16 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, Key, Record,
-    Timer,
+    CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX, ConsoleSession,
+    Credential, Key, Record, Timer,
 };
 use crate::step::credential::{console_sessions, organization_name, remove};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyResult {
     if let Some(existing) = ctx.find::<Credential>(&command.id)? {
         // A request for a link is retried with the same ID if its reply was lost.
-        let is_same =
-            existing.holder.name == command.by.name && existing.console.as_ref().is_some_and(|console| console.is_link);
+        let is_same = existing.holder.name == command.by.name
+            && existing.console.as_ref().is_some_and(|console| console.is_link);
         if !(is_same && command.by.credential.is_none()) {
             return Err(ConflictError::ConsoleTokenExists.into());
         }

@@ -160,7 +160,10 @@ fn is_repeated_report(report: &PostExec, phase: Phase) -> bool {
     else {
         return false;
     };
-    !report.partial && reported == report.actual && text == tokens(report) && named == usage_fingerprint(report)
+    !report.partial
+        && reported == report.actual
+        && text == tokens(report)
+        && named == usage_fingerprint(report)
 }
 
 /// Saves the call and its hold after a partial report, or closes them after a final one.

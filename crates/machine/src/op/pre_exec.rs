@@ -16,11 +16,13 @@ use crate::guard::path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
 use crate::step::accounts::{self, Accounts};
-use crate::step::counters::{count, record_activity, identical, warnings_exhausted, retry_after, trip, warn, warnings};
+use crate::step::counters::{
+    count, identical, record_activity, retry_after, trip, warn, warnings, warnings_exhausted,
+};
 use crate::step::dedup::{
     Arrival, arrival, forget_request, move_window, nonces, number_in_window, numbered, remember,
 };
-use crate::step::facts::{CallApproval, CallFacts, select_denial, rule_results, has_max_pending, price};
+use crate::step::facts::{CallApproval, CallFacts, has_max_pending, price, rule_results, select_denial};
 use crate::step::retry::answer_retry;
 use crate::step::verdict::{self, VerdictEntry, blocked_by};
 use crate::step::{approval, labels};
@@ -105,7 +107,9 @@ fn look_up(
     let obsolete = approval::obsolete(ctx, session)?;
     let is_affected = match &found {
         Arrival::New(_) => !obsolete.is_empty(),
-        Arrival::Retry(earlier) => obsolete.iter().any(|approval| approval.call_number == earlier.id.1),
+        Arrival::Retry(earlier) => obsolete
+            .iter()
+            .any(|approval| approval.call_number == earlier.id.1),
     };
     // A call that must be reevaluated because its guards changed must not change any state.
     if !is_affected || !is_evaluated(&GuardPath::for_session(&*ctx.rows, session)?, call) {
@@ -186,7 +190,10 @@ impl PendingDecision<'_> {
         reply.approval_id = reply.approval_id.or(denying_approval);
         if !outcome.stays_pending {
             // Only the newest request ID of a call is remembered.
-            let earlier_request = outcome.pending.and_then(|pending| pending.row.request).or(self.earlier_request);
+            let earlier_request = outcome
+                .pending
+                .and_then(|pending| pending.row.request)
+                .or(self.earlier_request);
             if let Some(earlier_request) = earlier_request {
                 forget_request(ctx, &call.session, earlier_request);
             }
@@ -218,7 +225,11 @@ impl PendingDecision<'_> {
     /// tool if the call is allowed. Returns whether the rules' labels have now been added for this
     /// request.
     fn label(&self, ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
-        let RuleEvaluation { rule_labels, labels_if_allowed, .. } = self.evaluation;
+        let RuleEvaluation {
+            rule_labels,
+            labels_if_allowed,
+            ..
+        } = self.evaluation;
         if rule_labels.is_empty() && labels_if_allowed.is_empty() {
             return Ok(false);
         }
@@ -377,7 +388,10 @@ impl PendingDecision<'_> {
             },
             reason: decision.reason.clone(),
             also: decision.also.clone(),
-            findings: self.evaluation.tested_findings(self.path, &decision.reason).map(Box::new),
+            findings: self
+                .evaluation
+                .tested_findings(self.path, &decision.reason)
+                .map(Box::new),
             remaining: accounts.own_available(),
             repeats,
             warnings: match decision.verdict {
@@ -425,18 +439,24 @@ impl PendingDecision<'_> {
         }
         match self.path.tripping().trip_policy {
             // A policy rule of an enforcing guard specifies whether it trips.
-            TripPolicy::Behaviour if decision.rule == Rule::P3 => {
+            TripPolicy::Behavior if decision.rule == Rule::P3 => {
                 let found = rule_results(self.path, &self.evaluation.matched, true);
                 let is_deciding =
                     |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
                 select_denial(found).is_some_and(|denied| denied.trips && is_deciding(denied))
             }
             // The loop heuristics first deny with a warning that a model can act on.
-            TripPolicy::Behaviour if decision.rule == Rule::Q6 => warnings_exhausted(session, self.path.tripping()),
-            TripPolicy::Behaviour => decision.rule.trips_by_default(),
+            TripPolicy::Behavior if decision.rule == Rule::Q6 => {
+                warnings_exhausted(session, self.path.tripping())
+            }
+            TripPolicy::Behavior => decision.rule.trips_by_default(),
             // A retransmitted request is not misbehavior (section 10 of the specification), and
             // neither is a call that arrives while another one is pending.
-            TripPolicy::EveryDenial if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused => false,
+            TripPolicy::EveryDenial
+                if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused =>
+            {
+                false
+            }
             // A session that is halted, ended, stale or already tripped does not need to trip, and
             // a probabilistic denial is not misbehavior.
             TripPolicy::EveryDenial => !matches!(decision.rule, Rule::K1 | Rule::K2 | Rule::R2 | Rule::X),

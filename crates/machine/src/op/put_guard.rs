@@ -36,7 +36,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
 pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> ApplyResult {
     let mut puts = Vec::new();
     for (scope, guard) in bundle.guards.iter().cloned() {
-        ctx.check_access(&bundle.by, scope.organization(), || AccessError::Guard(scope.clone()))?;
+        ctx.check_access(&bundle.by, scope.organization(), || {
+            AccessError::Guard(scope.clone())
+        })?;
         puts.push(PutGuard {
             by: bundle.by.clone(),
             scope,
@@ -75,8 +77,8 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
     let before = &*ctx.rows;
     let mut after = Overlay::over(&before);
     for put in puts {
-        let checked = is_signed(&before, put, &mut has_signed)
-            .and_then(|()| check(&after, put, signed.is_some()));
+        let checked =
+            is_signed(&before, put, &mut has_signed).and_then(|()| check(&after, put, signed.is_some()));
         if let Err(ApplyError::Refused(Refusal::PermissionDenied(error))) = checked {
             return Err(ctx.permission_denied(&put.by, error));
         }
@@ -103,8 +105,10 @@ fn is_signed(
     for (scope, guard) in ancestors::governing(rows, &put.scope, &put.guard)? {
         let Some(keys) = &guard.policy_keys else { continue };
         let its_ancestors = ancestors::on_path(rows, &scope, &guard)?;
-        let is_its_ancestor = put.scope.named().is_some() && its_ancestors.iter().any(|(above, _)| *above == put.scope);
-        let is_required = !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || is_its_ancestor));
+        let is_its_ancestor =
+            put.scope.named().is_some() && its_ancestors.iter().any(|(above, _)| *above == put.scope);
+        let is_required =
+            !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || is_its_ancestor));
         if is_required && !keys.iter().any(&mut *has_signed) {
             let error = AccessError::GuardSignatureMissing(put.scope.clone(), scope);
             return Err(Refusal::PermissionDenied(error).into());
@@ -119,7 +123,12 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     // A signature covers exactly one version, so it cannot be replayed to restore an old guard.
     if (put.guard.version != 0 || is_signed) && put.guard.version != version {
         let (scope, expected) = (put.scope.clone(), put.guard.version);
-        return Err(ConflictError::GuardVersion { scope, current: version, expected }.into());
+        return Err(ConflictError::GuardVersion {
+            scope,
+            current: version,
+            expected,
+        }
+        .into());
     }
     put.guard.check()?;
     put.guard.check_size()?;

@@ -11,7 +11,9 @@ use crate::ticket_check::rejection_reason;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult {
     let own = redeem.by.organization.as_ref();
-    let session = ctx.session_where(&redeem.by, &redeem.session, |session| own == Some(&session.organization))?;
+    let session = ctx.session_where(&redeem.by, &redeem.session, |session| {
+        own == Some(&session.organization)
+    })?;
     ctx.idempotent(Requester::identity(&redeem.by), &redeem.request, |ctx| {
         redeem_ticket(ctx, redeem, &session)
     })
@@ -20,14 +22,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult 
 fn redeem_ticket(ctx: &mut ApplyContext<'_>, redeem: &Redeem, session: &Record<Session>) -> ApplyResult {
     let call = ctx.find::<Call>(&(session.id.clone(), redeem.call_number))?;
     let known = call.as_ref().map(|call| &call.row);
-    let refused = rejection_reason(
-        &*ctx.rows,
-        ctx.now(),
-        &session.id,
-        session,
-        known,
-        &redeem.ticket,
-    )?;
+    let refused = rejection_reason(&*ctx.rows, ctx.now(), &session.id, session, known, &redeem.ticket)?;
     let code = refused.as_ref().map(|reason| reason.code().into_owned());
     let sequence = ctx.record(Entry {
         operator_id: redeem.by.name.clone(),

@@ -15,8 +15,8 @@ use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SES
 use crate::row::reply::{Registered, Reply};
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::{
-    StoredReply, Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
-    SessionStatus,
+    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
+    SessionStatus, StoredReply,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::counters::trip;
@@ -72,7 +72,8 @@ fn resume(
     register: &Register,
     id: &SessionId,
 ) -> ApplyResult<(SessionId, Guard, u64)> {
-    let is_owner = |session: &Session| session.organization == register.organization && session.agent == register.agent;
+    let is_owner =
+        |session: &Session| session.organization == register.organization && session.agent == register.agent;
     let mut session = ctx.session_where(&register.by, id, is_owner)?;
     match session.status {
         SessionStatus::Terminated => return Err(Refusal::SessionNotFound.into()),
@@ -144,7 +145,13 @@ fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Session
     if let Some(mut stale) = stale {
         session::release_session_key(ctx, &mut stale);
         // Its holds are settled later by a timer, so that this registration stays cheap.
-        session::terminate(ctx, stale, "", "evicted while stale to make room for a new session", 0)?;
+        session::terminate(
+            ctx,
+            stale,
+            "",
+            "evicted while stale to make room for a new session",
+            0,
+        )?;
     }
     let mut session = Record::new(id.clone(), session);
     accounts::open(ctx, accounts::own_account(&guard, &session), guard.budget)?;
@@ -207,7 +214,10 @@ fn check_required_guards(path: &GuardPath) -> Result<(), Refusal> {
         .guards()
         .iter()
         .filter_map(|(_, guard)| guard.required_guard.as_ref());
-    match required.into_iter().find(|required| !path.contains(required.as_str())) {
+    match required
+        .into_iter()
+        .find(|required| !path.contains(required.as_str()))
+    {
         Some(required) => Err(PreconditionError::GuardRequired(required.clone()).into()),
         None => Ok(()),
     }
@@ -229,9 +239,10 @@ fn check_capacity(
     let organization = AccountId::Organization(session.organization.clone());
     let is_full = |ctx: &ApplyContext<'_>, scope: &AccountId, max: u32, ends: u32| {
         let open = ctx.rows.scope_state(scope)?.unwrap_or_default().open;
-        Ok::<_, Fault>((open.saturating_sub(ends) >= max).then(|| {
-            PreconditionError::TooManySessions(scope.clone(), open)
-        }))
+        Ok::<_, Fault>(
+            (open.saturating_sub(ends) >= max)
+                .then(|| PreconditionError::TooManySessions(scope.clone(), open)),
+        )
     };
     let mut ends = None;
     let max = guard.max_agent_sessions.unwrap_or(DEFAULT_MAX_AGENT_SESSIONS);
@@ -244,7 +255,9 @@ fn check_capacity(
             return Err(refusal.into());
         }
     }
-    let max = guard.max_organization_sessions.unwrap_or(DEFAULT_MAX_ORGANIZATION_SESSIONS);
+    let max = guard
+        .max_organization_sessions
+        .unwrap_or(DEFAULT_MAX_ORGANIZATION_SESSIONS);
     match is_full(ctx, &organization, max, u32::from(ends.is_some()))? {
         Some(refusal) => Err(refusal.into()),
         None => Ok(ends),
@@ -259,7 +272,10 @@ fn check_capacity(
 fn find_stale_session(ctx: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option<Record<Session>>> {
     const SAMPLE_SIZE: usize = 64;
     let index_key = |id| Key::SessionIndex(next.organization.clone(), next.agent.clone(), id);
-    let (first, last) = (index_key(SessionId::below_all()), index_key(SessionId::above_all()));
+    let (first, last) = (
+        index_key(SessionId::below_all()),
+        index_key(SessionId::above_all()),
+    );
     let start = SessionId::parse(&ctx.generate_id("ses_")).map_or(first.clone(), index_key);
     let mut found = ctx.scan(&start, &last, SAMPLE_SIZE)?;
     let left = SAMPLE_SIZE.saturating_sub(found.len());

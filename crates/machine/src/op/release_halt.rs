@@ -8,7 +8,7 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, NotFoundError};
 use crate::row::halt::user_name;
 use crate::row::reply::{HaltReply, Reply};
-use crate::row::{Halt, PendingRelease, SECOND_APPROVAL_TIMEOUT, Record, Requester};
+use crate::row::{Halt, PendingRelease, Record, Requester, SECOND_APPROVAL_TIMEOUT};
 use crate::step::halts::{self, ChangeReason, lift};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
@@ -43,7 +43,10 @@ fn execute(ctx: &mut ApplyContext<'_>, release: &Release, organization: String) 
             by: release.by.name.clone(),
             at: ctx.now(),
         });
-        (Kind::ReleaseRequested, Detail::ReleaseRequested { scope, incident_id })
+        (
+            Kind::ReleaseRequested,
+            Detail::ReleaseRequested { scope, incident_id },
+        )
     } else {
         let change_reason = ChangeReason {
             reason: &release.justification,
@@ -52,7 +55,14 @@ fn execute(ctx: &mut ApplyContext<'_>, release: &Release, organization: String) 
         };
         lift(ctx, &mut halt, change_reason);
         let epoch = halt.epoch;
-        (Kind::HaltReleased, Detail::Lifted { scope, epoch, incident_id })
+        (
+            Kind::HaltReleased,
+            Detail::Lifted {
+                scope,
+                epoch,
+                incident_id,
+            },
+        )
     };
     let sequence = ctx.record(Entry {
         organization_id: organization,

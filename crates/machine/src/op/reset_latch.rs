@@ -16,7 +16,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, reset: &ResetLatch) -> ApplyResu
             return Err(InvalidError::LatchScope.into());
         }
     };
-    ctx.check_access(&reset.by, Some(&organization), || AccessError::Scope(reset.scope.clone().into()))?;
+    ctx.check_access(&reset.by, Some(&organization), || {
+        AccessError::Scope(reset.scope.clone().into())
+    })?;
     ctx.idempotent(Requester::identity(&reset.by), &reset.request, |ctx| {
         let mut state = ctx.find_or_default::<ScopeState>(&reset.scope)?;
         if !state.is_latched() {

@@ -10,7 +10,9 @@ use crate::row::reply::Reply;
 use crate::row::{Read as _, Record, Requester};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, retire: &RetireKey) -> ApplyResult {
-    ctx.check_access(&retire.by, None, || AccessError::SigningKey(retire.key_id.clone()))?;
+    ctx.check_access(&retire.by, None, || {
+        AccessError::SigningKey(retire.key_id.clone())
+    })?;
     ctx.idempotent(Requester::identity(&retire.by), &retire.request, |ctx| {
         let mut keys = ctx.rows.keys()?.unwrap_or_default();
         // As with a rotated key, it may still sign entries up to this one.

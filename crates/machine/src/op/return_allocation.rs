@@ -9,7 +9,7 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{Account, Record};
-use crate::step::accounts::{AccountCommand, left, account_command};
+use crate::step::accounts::{AccountCommand, account_command, left};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, request: &ReturnAllocation) -> ApplyResult {
     let command = account_command!(request, Kind::Allocation);

@@ -13,7 +13,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> A
     ctx.idempotent(Requester::identity(&command.by), &command.request, |ctx| {
         let not_found = || Refusal::from(NotFoundError::ApiKey(command.id.clone()));
         let found = ctx.find::<Credential>(&command.id)?;
-        let found = found.filter(|found| found.console.is_none()).ok_or_else(not_found)?;
+        let found = found
+            .filter(|found| found.console.is_none())
+            .ok_or_else(not_found)?;
         let Some(organization) = found.holder.organization.clone() else {
             return Err(not_found().into());
         };
@@ -30,7 +32,12 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> A
         let sequence = ctx.record(Entry {
             organization_id: organization.as_str().to_owned(),
             detail,
-            ..ctx.admin_entry(Kind::CredentialRevoked, &command.by, &command.request, &command.reason)
+            ..ctx.admin_entry(
+                Kind::CredentialRevoked,
+                &command.by,
+                &command.request,
+                &command.reason,
+            )
         });
         Ok(Reply::Done(ctx.position(sequence)))
     })

@@ -12,7 +12,13 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     let (sealed_to, head) = (ctx.chain.sealed_to, ctx.chain.head.sequence);
     if seal.from != sealed_to.saturating_add(1) || seal.to > head {
         let (from, to) = (seal.from, seal.to);
-        return Err(ConflictError::SealRange { from, to, sealed_to, head }.into());
+        return Err(ConflictError::SealRange {
+            from,
+            to,
+            sealed_to,
+            head,
+        }
+        .into());
     }
     let keys = ctx.rows.keys()?.unwrap_or_default();
     let invalid = |error: audit::Error| InvalidError::Seal(error.to_string());

@@ -45,7 +45,13 @@ fn check_applicable(action: SessionAction, session: &Session) -> Result<(), Prec
 fn execute(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut session: Record<Session>) -> ApplyResult {
     let kind = match action.action {
         SessionAction::Terminate => {
-            let ended = terminate(ctx, session, &action.by.name, &action.justification, WORK_PER_COMMAND_MAX)?;
+            let ended = terminate(
+                ctx,
+                session,
+                &action.by.name,
+                &action.justification,
+                WORK_PER_COMMAND_MAX,
+            )?;
             return Ok(Reply::Session(
                 SessionStatus::Terminated,
                 ctx.position(ended.sequence),

@@ -18,7 +18,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
         let (MeterChange::Put(Meter { name, .. }) | MeterChange::Remove(name)) = &set.change;
         let is_named = |state: &MeterState| state.meter.name == *name;
         let earlier = account.meters().iter().find(|state| is_named(state));
-        if command.is_tenant_changing_own_organization() && earlier.is_some_and(|state| state.by_cluster_operator) {
+        if command.is_tenant_changing_own_organization()
+            && earlier.is_some_and(|state| state.by_cluster_operator)
+        {
             let error = AccessError::MeterSetByClusterOperator(set.account.clone(), name.clone());
             return Err(ctx.permission_denied(&set.by, error));
         }
@@ -51,7 +53,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
                     .as_ref()
                     .map_or(ctx.cluster.unique_id(sequence), |state| state.id),
                 by_cluster_operator,
-                usage: earlier.map(|state| carry_over_usage(&state, meter)).unwrap_or_default(),
+                usage: earlier
+                    .map(|state| carry_over_usage(&state, meter))
+                    .unwrap_or_default(),
             };
             meters::alert(ctx, &set.account, &mut state)?;
             all.push(state);
@@ -68,7 +72,9 @@ fn check_meter(meter: &Meter, earlier: Option<&MeterState>, others: usize) -> Re
     let measure = |set: &Meter| (set.unit, set.period, set.offset_minutes);
     match earlier {
         _ if others >= METERS_MAX => Err(InvalidError::TooManyMeters(METERS_MAX).into()),
-        Some(earlier) if measure(&earlier.meter) != measure(meter) => Err(PreconditionError::MeterChanged.into()),
+        Some(earlier) if measure(&earlier.meter) != measure(meter) => {
+            Err(PreconditionError::MeterChanged.into())
+        }
         Some(_) | None => Ok(()),
     }
 }

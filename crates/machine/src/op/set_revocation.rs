@@ -9,14 +9,18 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{
-    Key, REVOCATION_KEY_BYTES_MAX, PendingRelease, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Read as _, Record, Requester,
-    Revoked,
+    Key, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Read as _,
+    Record, Requester, Revoked,
 };
 use crate::step::credential::end_console;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let error = || AccessError::Identity(command.revocation_key.clone());
-    ctx.check_access(&command.by, key_organization(&command.revocation_key)?.as_ref(), error)?;
+    ctx.check_access(
+        &command.by,
+        key_organization(&command.revocation_key)?.as_ref(),
+        error,
+    )?;
     // INVARIANT: the caller is not revoked and cannot revoke itself, so at least one admin remains
     // who can undo the revocation.
     for own in command.caller_keys.iter().chain([&command.by.name]) {
@@ -45,7 +49,9 @@ fn execute(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let kind = match (command.revoke, existing.is_some()) {
         // Revoking again has no effect, unless it adds the two-person rule or a cluster operator
         // takes over a tenant's revocation. The tenant can then no longer undo it.
-        (true, true) if (is_tenant || by_cluster_operator) && !adds_two_person => return Ok(Reply::Done(ctx.position(0))),
+        (true, true) if (is_tenant || by_cluster_operator) && !adds_two_person => {
+            return Ok(Reply::Done(ctx.position(0)));
+        }
         (false, true) if is_tenant && by_cluster_operator => {
             let error = AccessError::RevokedByClusterOperator(command.revocation_key.clone());
             return Err(ctx.permission_denied(&command.by, error));

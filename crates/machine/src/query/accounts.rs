@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use decision::{NanoUsd, SessionId};
 
-use super::{Listed, Page, Part, ScopeCursor, organization_parts, list_by_scope, parts, scan};
+use super::{Listed, Page, Part, ScopeCursor, list_by_scope, organization_parts, parts, scan};
 use crate::principal::Principal;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};
@@ -53,7 +53,9 @@ pub fn may_access_account<R: Rows>(rows: &R, by: &Principal, id: &AccountId) -> 
         AccountId::Session(id) => rows
             .session(id)?
             .is_some_and(|session| by.may_access(&session.organization)),
-        named => named.organization().is_some_and(|organization| by.may_access(organization)),
+        named => named
+            .organization()
+            .is_some_and(|organization| by.may_access(organization)),
     })
 }
 

@@ -201,7 +201,10 @@ impl Approval {
     /// Returns whether a call has the approved tool and model, and does not exceed the approved
     /// amounts. The parameter digest does not cover these.
     pub fn covers(&self, tool: &ToolName, hold: NanoUsd, model: &str, tokens: u64) -> bool {
-        self.tool == *tool && hold <= self.estimate && self.metering.model == model && tokens <= self.metering.tokens
+        self.tool == *tool
+            && hold <= self.estimate
+            && self.metering.model == model
+            && tokens <= self.metering.tokens
     }
 }
 

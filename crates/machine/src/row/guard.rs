@@ -10,8 +10,8 @@ use decision::catalog::{Catalog, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::facts::Mode;
 use decision::policy::{Rule, check_rules};
 use decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, ToolName,
-    ToolPattern, Keyword,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, NanoUsd, PerBillion, ToolName,
+    ToolPattern,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
@@ -128,7 +128,7 @@ guard! {
     /// What happens to a hold that expires.
     11 unsettled: Unsettled = Unsettled::Charge, smaller;
     /// Which denials trip the circuit breaker.
-    12 trip_policy: TripPolicy = TripPolicy::Behaviour, stricter_trip_policy;
+    12 trip_policy: TripPolicy = TripPolicy::Behavior, stricter_trip_policy;
     /// The cost of a call without an estimate or a listed price. The default is one cent, about the
     /// cost of a model call, so that missing prices use up a budget instead of going unnoticed.
     13 default_cost: NanoUsd = NanoUsd::new(10_000_000), larger, not_negative;
@@ -317,7 +317,7 @@ decision::stored! {
     #[derive(Copy)]
     pub enum TripPolicy {
         /// Denials that indicate misbehavior, as defined by `Rule::trips_by_default`.
-        0 Behaviour,
+        0 Behavior,
         /// Every denial, as SP/1.0 §5.3 specifies, except those of the kill switch and
         /// probabilistic denial.
         1 EveryDenial,
@@ -393,14 +393,17 @@ impl Guard {
     }
 
     /// Returns the entries of the tool catalog.
-    pub fn catalogue(&self) -> &[ToolFact] {
+    pub fn catalog(&self) -> &[ToolFact] {
         self.tools.as_ref().map_or(&[], |rows| &rows.0)
     }
 
     /// Iterates over the labels that the guard's tools and rules add.
     pub fn added_labels(&self) -> impl Iterator<Item = &Keyword> {
         let rule_labels = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
-        self.catalogue().iter().flat_map(|row| &row.adds_labels).chain(rule_labels)
+        self.catalog()
+            .iter()
+            .flat_map(|row| &row.adds_labels)
+            .chain(rule_labels)
     }
 
     /// Iterates over the labels that the guard adds or that its rules test.
@@ -510,7 +513,7 @@ fn stricter_hitl(own: &mut HitlRule, other: &HitlRule) {
 fn stricter_trip_policy(own: &mut TripPolicy, other: &TripPolicy) {
     *own = match (*own, *other) {
         (TripPolicy::EveryDenial, _) | (_, TripPolicy::EveryDenial) => TripPolicy::EveryDenial,
-        (TripPolicy::Behaviour, _) | (_, TripPolicy::Behaviour) => TripPolicy::Behaviour,
+        (TripPolicy::Behavior, _) | (_, TripPolicy::Behavior) => TripPolicy::Behavior,
         (TripPolicy::Never, TripPolicy::Never) => TripPolicy::Never,
     };
 }
@@ -567,13 +570,17 @@ fn bounded_catalog(setting: &str, rows: &Option<Catalog>) -> Result<(), InvalidE
 
 fn positive_rate(setting: &str, rate: &Option<Rate>) -> Result<(), InvalidError> {
     if rate.is_some_and(|rate| rate.calls == 0 || rate.span.nanos() == 0) {
-        return Err(InvalidError::NotPositive(format!("the calls and span of {setting}")));
+        return Err(InvalidError::NotPositive(format!(
+            "the calls and span of {setting}"
+        )));
     }
     Ok(())
 }
 
 fn valid_breakers(_: &str, breakers: &Breakers) -> Result<(), InvalidError> {
-    breakers.check().map_err(|error| InvalidError::Breakers(error.to_string()))
+    breakers
+        .check()
+        .map_err(|error| InvalidError::Breakers(error.to_string()))
 }
 
 fn valid_rules(_: &str, rules: &[Rule]) -> Result<(), InvalidError> {

@@ -56,7 +56,8 @@ impl PendingRelease {
     /// Returns whether `name` can confirm this release. That requires a different user than the
     /// requester, and a request that has not expired.
     pub fn is_confirmed_by(&self, name: &str, now: Timestamp) -> bool {
-        now < self.at.plus(SECOND_APPROVAL_TIMEOUT) && !user_name(&self.by).eq_ignore_ascii_case(user_name(name))
+        now < self.at.plus(SECOND_APPROVAL_TIMEOUT)
+            && !user_name(&self.by).eq_ignore_ascii_case(user_name(name))
     }
 }
 

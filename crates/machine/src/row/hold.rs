@@ -60,13 +60,20 @@ decision::stored! {
 
 impl Hold {
     pub(crate) fn has_allocation(&self, allocation: &Allocation) -> bool {
-        self.allocations.iter().flatten().any(|(_, own)| own == allocation)
+        self.allocations
+            .iter()
+            .flatten()
+            .any(|(_, own)| own == allocation)
     }
 
     /// If the account `id` was an allocation that has since been returned, returns the source
     /// account that took over this hold.
     pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
-        let (_, allocation) = self.allocations.as_ref()?.iter().find(|(account_id, _)| account_id == id)?;
+        let (_, allocation) = self
+            .allocations
+            .as_ref()?
+            .iter()
+            .find(|(account_id, _)| account_id == id)?;
         (account.allocation.as_deref() != Some(allocation)).then_some(&allocation.source)
     }
 }

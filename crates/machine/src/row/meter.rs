@@ -5,8 +5,8 @@
 
 use std::fmt;
 
-use decision::{MeterName, NanoUsd, Pattern, Period, Timestamp, ToolName};
 use crate::refusal::MeterError;
+use decision::{MeterName, NanoUsd, Pattern, Period, Timestamp, ToolName};
 
 /// The maximum number of meters that tenants, and separately cluster operators, can set on an
 /// account.
@@ -138,7 +138,8 @@ impl Meter {
 }
 
 fn matches_any(patterns: &[Pattern], name: &str) -> bool {
-    patterns.is_empty() || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_ignore_case(name))
+    patterns.is_empty()
+        || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_ignore_case(name))
 }
 
 /// Formats all settings except the name. This text is signed and written to the audit log.

@@ -73,7 +73,10 @@ impl Default for Prices {
 impl Prices {
     /// Returns the highest price that matches the tool.
     pub fn tool_cost(&self, tool: &ToolName) -> Option<NanoUsd> {
-        let matching = self.tools.iter().filter(|price| price.tool.matches_ignore_case(tool));
+        let matching = self
+            .tools
+            .iter()
+            .filter(|price| price.tool.matches_ignore_case(tool));
         matching.map(|price| price.cost).max()
     }
 

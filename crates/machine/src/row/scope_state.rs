@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use decision::{GuardId, Labels, Reason, SessionId, Timestamp, Keyword};
+use decision::{GuardId, Keyword, Labels, Reason, SessionId, Timestamp};
 
 use crate::row::session::Session;
 use crate::scope::AccountId;

@@ -29,10 +29,14 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
     let with_session = |verb| with_request(verb).with("session", &entry.session_id);
     let (before, after) = (entry.budget_before, entry.budget_after);
     Some(match entry.kind {
-        Kind::HaltReleased | Kind::ReleaseRequested if is_drill(&entry.operator_id, &entry.organization_id) => {
+        Kind::HaltReleased | Kind::ReleaseRequested
+            if is_drill(&entry.operator_id, &entry.organization_id) =>
+        {
             return None;
         }
-        Kind::HaltReleased | Kind::ReleaseRequested => with_request(CommandKind::Release).with("scope", detail_word(0)),
+        Kind::HaltReleased | Kind::ReleaseRequested => {
+            with_request(CommandKind::Release).with("scope", detail_word(0))
+        }
         Kind::BudgetSet => match entry.detail.split_once('#') {
             None => with_account(CommandKind::SetBudget).with("limit", detail_word(1)),
             Some((account, meter)) if meter.ends_with(" removed") => {
@@ -81,7 +85,9 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
             with_request(CommandKind::ReinstateIdentity).with("identity", detail_word(0))
         }
         Kind::KeyRetired => with_request(CommandKind::RetireKey).with("key", detail_word(0)),
-        Kind::VersionActivated => AdminCommand::new(CommandKind::ActivateVersion).with("version", detail_word(1)),
+        Kind::VersionActivated => {
+            AdminCommand::new(CommandKind::ActivateVersion).with("version", detail_word(1))
+        }
         Kind::MembershipChanged if !entry.operator_id.starts_with("node/") => {
             AdminCommand::new(CommandKind::ChangeMembers).with("change", &entry.detail)
         }
@@ -179,7 +185,12 @@ impl SignedCommandVerifier {
         Ok(())
     }
 
-    fn signed(&mut self, entry: &Entry, from_entry: &AdminCommand, proof: &str) -> Result<(), SignedCommandError> {
+    fn signed(
+        &mut self,
+        entry: &Entry,
+        from_entry: &AdminCommand,
+        proof: &str,
+    ) -> Result<(), SignedCommandError> {
         let proof = Proof::parse(proof).ok_or(SignedCommandError::Malformed)?;
         let (last, _) = proof.signed.last().ok_or(SignedCommandError::Malformed)?;
         let next = TrustStore::from_command(&last.command);

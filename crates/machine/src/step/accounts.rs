@@ -77,7 +77,11 @@ impl Accounts {
             }
         }
         // A claimed guard that is not on the path is treated like an exhausted one.
-        if let Some(claimed) = call.parent_guard.as_ref().filter(|claimed| !path.contains(claimed)) {
+        if let Some(claimed) = call
+            .parent_guard
+            .as_ref()
+            .filter(|claimed| !path.contains(claimed))
+        {
             accounts.block(claimed.clone(), Mode::Enforce);
         }
         Ok(accounts)
@@ -115,7 +119,11 @@ impl Accounts {
             // An allocation is enforced even in observe mode, because no account behind it would
             // stop the call.
             let always_enforced = is_suspended || account.allocation.is_some();
-            self.refuse(&id, display_name(&id), if always_enforced { Mode::Enforce } else { mode });
+            self.refuse(
+                &id,
+                display_name(&id),
+                if always_enforced { Mode::Enforce } else { mode },
+            );
         }
         if account.meters.is_some() && !is_suspended {
             for shortfalls in self.metered.plan(&account, call, self.hold, ctx.now()) {
@@ -139,8 +147,16 @@ impl Accounts {
     /// Returns the index of the allocation that pays in place of this account. It also pays in
     /// place of other allocations from the same source, so that nothing is charged twice.
     fn paying_allocation(&self, account: &Record<Account>) -> Option<usize> {
-        let source = account.allocation.as_ref().map_or(&account.id, |allocation| &allocation.source);
-        let pays = |drawn: &Record<Account>| drawn.allocation.as_ref().is_some_and(|allocation| allocation.source == *source);
+        let source = account
+            .allocation
+            .as_ref()
+            .map_or(&account.id, |allocation| &allocation.source);
+        let pays = |drawn: &Record<Account>| {
+            drawn
+                .allocation
+                .as_ref()
+                .is_some_and(|allocation| allocation.source == *source)
+        };
         self.accounts.iter().position(pays)
     }
 
@@ -161,7 +177,10 @@ impl Accounts {
             Reason::OrganizationQuotaExceeded => matches!(shortfalls.account, AccountId::Organization(_)),
             _ => false,
         })?;
-        let account = self.accounts.iter().find(|account| account.id == shortfalls.account);
+        let account = self
+            .accounts
+            .iter()
+            .find(|account| account.id == shortfalls.account);
         account
             .is_none_or(|account| covers(&without_holds(account), self.hold))
             .then_some(shortfalls)
@@ -175,7 +194,9 @@ impl Accounts {
     /// Returns the time from which all meters will cover the call, or `None` if one never will.
     pub fn meters_cover_at(&self) -> Option<Timestamp> {
         self.enforced_shortfalls()
-            .try_fold(Timestamp::ZERO, |latest, shortfalls| Some(latest.max(shortfalls.until?)))
+            .try_fold(Timestamp::ZERO, |latest, shortfalls| {
+                Some(latest.max(shortfalls.until?))
+            })
     }
 
     /// Describes the first meter that does not cover the call, preferring enforced ones.
@@ -201,8 +222,7 @@ impl Accounts {
     /// Returns whether the session's own account would cover the call if all open holds were
     /// released.
     pub fn own_waits_for_holds(&self) -> bool {
-        self.own()
-            .is_some_and(|own| covers_without_holds(own, self.hold))
+        self.own().is_some_and(|own| covers_without_holds(own, self.hold))
     }
 
     /// Returns whether the session's own account would be empty even if all open holds were
@@ -251,9 +271,12 @@ impl Accounts {
     ) -> Result<(), Fault> {
         let guard = path.effective();
         let charges_at_least_hold = |ceiling: &&Guard| ceiling.settle_at_least_hold;
-        let unsettled = guard
-            .unsettled
-            .min(path.ceiling().filter(charges_at_least_hold).unwrap_or(guard).unsettled);
+        let unsettled = guard.unsettled.min(
+            path.ceiling()
+                .filter(charges_at_least_hold)
+                .unwrap_or(guard)
+                .unsettled,
+        );
         for account in &mut self.accounts {
             account.held = account.held.saturating_add(self.hold);
             ctx.save(account.clone());
@@ -304,7 +327,10 @@ fn accounts_above<'p>(
     let agent = AccountId::Agent(organization.clone(), session.agent.clone());
     std::iter::once(with_mode(AccountId::Session(session.id.clone())))
         .chain(path.named().rev().map(guard_account))
-        .chain([with_mode(agent), with_mode(AccountId::Organization(organization.clone()))])
+        .chain([
+            with_mode(agent),
+            with_mode(AccountId::Organization(organization.clone())),
+        ])
 }
 
 /// Returns an account's name in a denial reason: the ID for a guard, and the full scope otherwise.
@@ -401,7 +427,11 @@ pub(crate) fn settle(
         }
         // The account became an allocation after this hold was taken. Its source is charged
         // directly, and would be charged again when the allocation is returned.
-        if account.allocation.as_deref().is_some_and(|allocation| !hold.has_allocation(allocation)) {
+        if account
+            .allocation
+            .as_deref()
+            .is_some_and(|allocation| !hold.has_allocation(allocation))
+        {
             continue;
         }
         let overdraft = account.overdraft();
@@ -508,16 +538,18 @@ impl AccountCommand<'_> {
     ) -> ApplyResult {
         let organization = match self.account {
             AccountId::Session(session) => ctx.accessible_session(self.by, session)?.organization.clone(),
-            AccountId::Organization(owner) | AccountId::Agent(owner, _) | AccountId::Guard(owner, _) => owner.clone(),
+            AccountId::Organization(owner) | AccountId::Agent(owner, _) | AccountId::Guard(owner, _) => {
+                owner.clone()
+            }
         };
-        ctx.check_access(self.by, Some(&organization), || AccessError::Scope(self.account.clone().into()))?;
+        ctx.check_access(self.by, Some(&organization), || {
+            AccessError::Scope(self.account.clone().into())
+        })?;
         let entry = Entry {
             organization_id: organization.as_str().to_owned(),
             ..ctx.admin_entry(self.kind, self.by, self.request, self.justification)
         };
-        ctx.idempotent(Requester::identity(self.by), self.request, |ctx| {
-            act(ctx, entry)
-        })
+        ctx.idempotent(Requester::identity(self.by), self.request, |ctx| act(ctx, entry))
     }
 
     /// Loads the account, which must exist.
@@ -541,7 +573,10 @@ impl AccountCommand<'_> {
             let before = ctx.rows.account(self.account)?;
             // Changing an allocation would create money that its source never gave, or destroy
             // money that it should get back.
-            if before.as_ref().is_some_and(|account| account.allocation.is_some()) {
+            if before
+                .as_ref()
+                .is_some_and(|account| account.allocation.is_some())
+            {
                 return Err(PreconditionError::IsAllocation(self.account.clone()).into());
             }
             let mut after = change(before.clone())?;

@@ -187,7 +187,11 @@ pub(crate) fn withdraw(
 
 /// Turns a pending call into a transient denial. Its nonce stays unused, so the same request can be
 /// evaluated again.
-fn make_retryable(ctx: &mut ApplyContext<'_>, session: &mut Session, approval: &Approval) -> Result<(), Fault> {
+fn make_retryable(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Session,
+    approval: &Approval,
+) -> Result<(), Fault> {
     stop_waiting(ctx, session, approval.call_number);
     let mut call = ctx.require::<Call>(&(approval.session.clone(), approval.call_number))?;
     call.phase = Phase::DeniedRetryable;

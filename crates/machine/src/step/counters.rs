@@ -255,7 +255,10 @@ pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason:
 
 /// Returns whether rule Q6 has used up its warnings, so that its denials now trip.
 pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
-    let warned = session.loop_state.as_ref().map_or(u32::MAX, |loops| loops.denials);
+    let warned = session
+        .loop_state
+        .as_ref()
+        .map_or(u32::MAX, |loops| loops.denials);
     warned > guard.breakers.warnings()
 }
 

@@ -12,8 +12,8 @@ use crate::command::PreExec;
 use crate::context::{ApplyContext, ApplyResult, request_id_reused};
 use crate::refusal::{ConflictError, InvalidError};
 use crate::row::{
-    StoredReply, CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record,
-    Requester, Row, Session, Table as _,
+    CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record, Requester,
+    Row, Session, StoredReply, Table as _,
 };
 
 /// The result of looking up an incoming call.
@@ -137,10 +137,18 @@ pub(crate) fn call_of(
 pub(crate) fn number_in_window(session: &Session, number: u64) -> Result<(), InvalidError> {
     let highest = session.highest_call;
     if number > highest.saturating_add(CALL_JUMP_MAX) {
-        return Err(InvalidError::CallNumberTooHigh { number, highest, max: CALL_JUMP_MAX });
+        return Err(InvalidError::CallNumberTooHigh {
+            number,
+            highest,
+            max: CALL_JUMP_MAX,
+        });
     }
     if behind_window(highest, number) {
-        return Err(InvalidError::CallNumberTooLow { number, highest, max: CALL_WINDOW });
+        return Err(InvalidError::CallNumberTooLow {
+            number,
+            highest,
+            max: CALL_WINDOW,
+        });
     }
     Ok(())
 }
@@ -257,7 +265,11 @@ pub(crate) fn fresh_nonce(
 }
 
 /// Marks a nonce as used in the session.
-pub(crate) fn mark_nonce_used(ctx: &mut ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<(), Fault> {
+pub(crate) fn mark_nonce_used(
+    ctx: &mut ApplyContext<'_>,
+    session: &SessionId,
+    nonce: u64,
+) -> Result<(), Fault> {
     let mut nonces = nonces(ctx, session, nonce)?;
     nonces.add(nonce);
     ctx.save(nonces);

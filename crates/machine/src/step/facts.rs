@@ -18,7 +18,7 @@ use crate::row::{
     Approval, Call, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session, SessionStatus,
 };
 use crate::step::accounts::Accounts;
-use crate::step::counters::{current_call, candidate, identical, window_exceeded};
+use crate::step::counters::{candidate, current_call, identical, window_exceeded};
 
 /// Returns the amount to hold for a call: its expected cost, but at least the cost that any
 /// matching rule sets.
@@ -273,7 +273,9 @@ impl CallFacts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
         let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
         let counts = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
-        let asks = self.matched(enforcing).find_map(|found| found.approval_rule.as_ref());
+        let asks = self
+            .matched(enforcing)
+            .find_map(|found| found.approval_rule.as_ref());
         let denied = select_denial(self.matched(enforcing));
         Facts {
             halt: self.halts.halt.clone(),
@@ -423,7 +425,8 @@ pub(crate) fn behavior_facts<'f>(session: &Session, guard: &Guard, call: &PreExe
         retry_storm: breakers.retry_storm(recent, &candidate)
             || state.is_some_and(|(state, loops)| state.has_excess_failures(loops, current_call)),
         loop_detected: breakers.loop_detected(recent, &candidate)
-            || state.is_some_and(|(state, loops)| state.is_looping(loops, breakers.result_aware, current_call)),
+            || state
+                .is_some_and(|(state, loops)| state.is_looping(loops, breakers.result_aware, current_call)),
         ..Facts::default()
     }
 }
@@ -467,9 +470,15 @@ pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Stat
         .any(|waiting| waiting.call_number == call_number);
     match session.status {
         // If only calls pause, other calls continue until too many are pending.
-        SessionStatus::Active if held => Status::Paused { is_pending_call: held, decided },
+        SessionStatus::Active if held => Status::Paused {
+            is_pending_call: held,
+            decided,
+        },
         SessionStatus::Active if !decided && has_max_pending(session) && !session.shared_session => {
-            Status::Paused { is_pending_call: held, decided }
+            Status::Paused {
+                is_pending_call: held,
+                decided,
+            }
         }
         SessionStatus::Active => Status::Active,
         // An approval cannot override an operator's pause.

@@ -21,8 +21,7 @@ pub(crate) fn expire_hold(
     reason: &str,
 ) -> Result<bool, Fault> {
     let id = (session.clone(), number);
-    let (Some(mut call), Some(mut session)) = (ctx.find::<Call>(&id)?, ctx.find::<Session>(session)?)
-    else {
+    let (Some(mut call), Some(mut session)) = (ctx.find::<Call>(&id)?, ctx.find::<Session>(session)?) else {
         return Ok(false);
     };
     if call.phase != Phase::Allowed {

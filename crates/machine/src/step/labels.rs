@@ -2,7 +2,7 @@
 //!
 //! INVARIANT: nothing in this module removes a label from a session (property I13).
 
-use decision::{AgentId, DurationNs, Labels, OrganizationId, Keyword};
+use decision::{AgentId, DurationNs, Keyword, Labels, OrganizationId};
 
 use crate::context::ApplyContext;
 use crate::guard::path::GuardPath;
@@ -30,7 +30,9 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<(),
     let Some(Labels(own)) = &session.labels else {
         return Ok(());
     };
-    let span = GuardPath::for_session(&*ctx.rows, session)?.effective().label_hold;
+    let span = GuardPath::for_session(&*ctx.rows, session)?
+        .effective()
+        .label_hold;
     hold(ctx, session, span, |held| {
         own.iter()
             .map(|(label, count)| held.raise(label, *count))

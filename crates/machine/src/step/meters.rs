@@ -189,11 +189,7 @@ fn mark_used(ctx: &mut ApplyContext<'_>, id: &AccountId, state: &mut MeterState)
 
 /// Records an alert for a newly reached threshold, once per period. If several are reached at once,
 /// only the highest is recorded.
-pub(crate) fn alert(
-    ctx: &mut ApplyContext<'_>,
-    id: &AccountId,
-    state: &mut MeterState,
-) -> Result<(), Fault> {
+pub(crate) fn alert(ctx: &mut ApplyContext<'_>, id: &AccountId, state: &mut MeterState) -> Result<(), Fault> {
     let mut highest = None;
     for percent in &state.meter.alerts {
         if state.usage.reaches_percent(&state.meter, *percent) && !state.usage.alerted.contains(percent) {
@@ -212,7 +208,10 @@ pub(crate) fn alert(
 
 /// Closes the periods that have ended. This runs before every change to a meter and from a timer;
 /// whichever comes first records the period.
-pub(crate) fn close_ended_periods(ctx: &mut ApplyContext<'_>, account: &mut Record<Account>) -> Result<(), Fault> {
+pub(crate) fn close_ended_periods(
+    ctx: &mut ApplyContext<'_>,
+    account: &mut Record<Account>,
+) -> Result<(), Fault> {
     for state in account.row.meters.iter_mut().flatten() {
         let present = state.at(ctx.now());
         if present.start != state.usage.start && state.usage.is_used {

@@ -9,8 +9,8 @@ use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::{GuardPath, branch};
 use crate::row::{
-    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Run, SESSION_STALE_AFTER,
-    SESSION_RETENTION, ScopeState, Session, SessionStatus, Table, Timer, Trip,
+    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Run, SESSION_RETENTION,
+    SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, Table, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
 use crate::step::counters::update_scopes;
@@ -159,11 +159,7 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, left: usize)
 }
 
 /// Settles up to `limit` holds of an ended session, and returns how many it settled.
-pub(crate) fn settle_ended(
-    ctx: &mut ApplyContext<'_>,
-    id: &SessionId,
-    limit: usize,
-) -> Result<usize, Fault> {
+pub(crate) fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: usize) -> Result<usize, Fault> {
     if ctx.find::<Session>(id)?.is_none() {
         return Ok(0);
     }
@@ -256,7 +252,10 @@ fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool,
 /// Updates the scopes of a tripped session that is being deleted. The latch of its guard remains,
 /// and so does that of its agent if `latch_scope` is the agent.
 fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
-    let latches_agent = GuardPath::for_session(&*ctx.rows, session)?.effective().latch_scope == LatchScope::Agent;
+    let latches_agent = GuardPath::for_session(&*ctx.rows, session)?
+        .effective()
+        .latch_scope
+        == LatchScope::Agent;
     update_scopes(ctx, session, |scope, state| {
         let latches = match scope {
             AccountId::Guard(..) => true,

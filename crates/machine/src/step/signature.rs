@@ -75,7 +75,9 @@ fn verify(
             certificates: signature.certificates.clone(),
         },
         Some(id) => {
-            let signed_in = ctx.find::<Credential>(id)?.and_then(|credential| credential.row.console?.proof);
+            let signed_in = ctx
+                .find::<Credential>(id)?
+                .and_then(|credential| credential.row.console?.proof);
             match signed_in.as_deref().and_then(Proof::parse) {
                 Some(proof) => proof,
                 None => return Ok(Err(unsigned(text.verb))),

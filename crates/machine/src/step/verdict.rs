@@ -39,7 +39,9 @@ pub(crate) fn record(
         budget_before: details.before.unwrap_or(NanoUsd::ZERO),
         budget_after: details.after.unwrap_or(NanoUsd::ZERO),
         policy_digest: details.path.digest().as_bytes().to_vec(),
-        approval_id: details.approval.map_or(String::new(), |id| id.as_str().to_owned()),
+        approval_id: details
+            .approval
+            .map_or(String::new(), |id| id.as_str().to_owned()),
         ..ctx.session_entry(Kind::Verdict, session)
     };
     ctx.record(entry.decided(decision))

@@ -7,18 +7,19 @@ use decision::{
     AgentId, ApprovalId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, SessionKey, ToolName,
 };
 use machine::command::{
-    AdjustSpend, EndSession, Engage, GrantBudget, Init, Limit, RecordMembership, Params, PostExec, PreExec, PutGuard,
-    RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release, ControlSession, SetBudget,
+    AdjustSpend, ControlSession, EndSession, Engage, GrantBudget, Init, Limit, Params, PostExec, PreExec,
+    PutGuard, RecordAuthFailure, RecordHeartbeats, RecordMembership, Redeem, Register, RegisterKey, Release,
+    SetBudget,
 };
 use machine::reply::Reply;
 use machine::row::Approval;
 use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, GuardScope, Scope};
 
-use super::lookup::{approval_at, facts, hold_at, decide_approval, seal, halted_scope, used};
+use super::lookup::{approval_at, decide_approval, facts, halted_scope, hold_at, seal, used};
 use super::names::{
-    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_principal, digest, guard_at, guards, admin_request, person, request,
-    root, set_meter, allocation,
+    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, allocation, digest, guard_at,
+    guards, person, request, root, set_meter,
 };
 use super::step::{Call, Report, SESSIONS, Step};
 

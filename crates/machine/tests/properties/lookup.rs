@@ -9,7 +9,7 @@ use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, Entries as _, GuardPath, Scope};
 
 use super::generator::Rows;
-use super::names::{arguments, digest, admin_request, person};
+use super::names::{admin_request, arguments, digest, person};
 use super::step::{DecisionKind, Step};
 
 /// Evaluates the policy rules on the session's guard path. Returns `None` if there are no rules.
@@ -27,7 +27,11 @@ pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<Rul
         &mut Default::default(),
     )?;
     Some(RuleFacts {
-        policy_digest: if stale { Digest::sha256(b"old") } else { guard_path.digest() },
+        policy_digest: if stale {
+            Digest::sha256(b"old")
+        } else {
+            guard_path.digest()
+        },
         ..facts
     })
 }

@@ -1,8 +1,8 @@
 //! The fixed sets of principals, scopes, guards, arguments and request IDs that random steps choose
 //! from.
 
-use decision::RuleSet;
 use decision::Keyword;
+use decision::RuleSet;
 use decision::breaker::limits::Rate;
 use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
 use decision::catalog::{Catalog, ToolFact};

@@ -93,7 +93,9 @@ impl Oracle {
         let head = self.head.take().unwrap_or_else(|| ChainHead::empty("chain"));
         let follows = follows(&head, entry);
         self.head = Some(audit::link(&head, entry.clone()).head);
-        ensure(follows, || format!("entry {} does not continue the audit chain", entry.sequence))
+        ensure(follows, || {
+            format!("entry {} does not continue the audit chain", entry.sequence)
+        })
     }
 
     fn check_entry(&mut self, rows: &Rows, entry: &Entry, scopes: &[String]) -> Checked {
@@ -140,8 +142,12 @@ impl Oracle {
             },
             Kind::TicketRedeemed if entry.reason == "redeemed" => {
                 let halts = self.active_halt(scopes, HaltMode::Pause);
-                ensure(halts.is_none(), || "a ticket was redeemed during a halt or pause".into())?;
-                ensure(self.redeemed.insert(call_key), || "a ticket was redeemed twice".into())?;
+                ensure(halts.is_none(), || {
+                    "a ticket was redeemed during a halt or pause".into()
+                })?;
+                ensure(self.redeemed.insert(call_key), || {
+                    "a ticket was redeemed twice".into()
+                })?;
             }
             Kind::Allocation => drop(
                 self.allocated
@@ -166,14 +172,16 @@ impl Oracle {
         match entry.verdict {
             Some(Verdict::Allow) => {}
             Some(Verdict::Hitl) => {
-                self.approvals.entry(entry.approval_id.clone()).or_insert(ApprovalModel {
-                    session: entry.session_id.clone(),
-                    nonce: nonce.1,
-                    arguments: entry.tool_params_hash.clone(),
-                    tool: entry.tool_name.clone(),
-                    state: ApprovalState::Undecided,
-                    by_pause: entry.reason.starts_with("run_halted:"),
-                });
+                self.approvals
+                    .entry(entry.approval_id.clone())
+                    .or_insert(ApprovalModel {
+                        session: entry.session_id.clone(),
+                        nonce: nonce.1,
+                        arguments: entry.tool_params_hash.clone(),
+                        tool: entry.tool_name.clone(),
+                        state: ApprovalState::Undecided,
+                        by_pause: entry.reason.starts_with("run_halted:"),
+                    });
                 return Ok(());
             }
             Some(Verdict::Deny) | None => return Ok(()),
@@ -181,10 +189,10 @@ impl Oracle {
         ensure(self.active_halt(scopes, HaltMode::Pause).is_none(), || {
             "a call was allowed during a halt or pause".into()
         })?;
-        ensure(!self.forbidden.contains(&nonce), || "a call was allowed after its approval had finished".into())?;
-        ensure(self.allowed.insert(nonce), || {
-            "a nonce was allowed twice".into()
+        ensure(!self.forbidden.contains(&nonce), || {
+            "a call was allowed after its approval had finished".into()
         })?;
+        ensure(self.allowed.insert(nonce), || "a nonce was allowed twice".into())?;
         if entry.approval_id.is_empty() {
             return Ok(());
         }
@@ -195,7 +203,10 @@ impl Oracle {
     /// expires.
     fn check_approved_call(&mut self, rows: &Rows, entry: &Entry) -> Checked {
         let id = &entry.approval_id;
-        let model = self.approvals.get(id).ok_or("the call was allowed by an approval that was never requested")?;
+        let model = self
+            .approvals
+            .get(id)
+            .ok_or("the call was allowed by an approval that was never requested")?;
         let key = Key::Approval(decision::ApprovalId::parse(id).unwrap());
         let Some(Row::Approval(approval)) = rows.get(&key) else {
             return Err("the call was allowed by an approval that has no row".into());
@@ -210,16 +221,24 @@ impl Oracle {
         )?;
         let same = entry.nonce == Some(model.nonce) && entry.tool_params_hash == model.arguments;
         match (model.state, &approval.successor) {
-            (ApprovalState::Approve, None) => ensure(same, || "the allowed call differs from the approved call".into())?,
+            (ApprovalState::Approve, None) => {
+                ensure(same, || "the allowed call differs from the approved call".into())?
+            }
             (ApprovalState::Modify, Some(next)) => {
                 ensure(entry.nonce != Some(model.nonce), || {
                     "the original call was allowed after it had been modified".into()
                 })?;
                 let is_next = entry.nonce == Some(next.nonce)
                     && entry.tool_params_hash == next.digest.as_bytes().as_slice();
-                ensure(is_next, || "the allowed call is not the approved successor".into())?;
+                ensure(is_next, || {
+                    "the allowed call is not the approved successor".into()
+                })?;
             }
-            (state, _) => return Err(format!("the call was allowed although the approval's state is {state:?}")),
+            (state, _) => {
+                return Err(format!(
+                    "the call was allowed although the approval's state is {state:?}"
+                ));
+            }
         }
         // The approval is consumed. If the successor was allowed, the original must never be.
         self.finish(id);
@@ -227,7 +246,11 @@ impl Oracle {
     }
 
     fn decide(&mut self, id: &str, state: ApprovalState) {
-        if let Some(model) = self.approvals.get_mut(id).filter(|model| model.state == ApprovalState::Undecided) {
+        if let Some(model) = self
+            .approvals
+            .get_mut(id)
+            .filter(|model| model.state == ApprovalState::Undecided)
+        {
             model.state = state;
         }
     }
@@ -243,11 +266,17 @@ impl Oracle {
     /// Cancels a session's open approvals, except those that were withdrawn when their pause was
     /// released.
     fn cancel(&mut self, session: &str, is_paused: bool) {
-        let withdrawn = |model: &ApprovalModel| model.by_pause && model.state == ApprovalState::Undecided && !is_paused;
+        let withdrawn =
+            |model: &ApprovalModel| model.by_pause && model.state == ApprovalState::Undecided && !is_paused;
         let open = |(_, model): &(&String, &ApprovalModel)| {
             model.session == session && model.state != ApprovalState::Finished && !withdrawn(model)
         };
-        let ids: Vec<_> = self.approvals.iter().filter(open).map(|(id, _)| id.clone()).collect();
+        let ids: Vec<_> = self
+            .approvals
+            .iter()
+            .filter(open)
+            .map(|(id, _)| id.clone())
+            .collect();
         for id in ids {
             self.finish(&id);
         }
@@ -294,9 +323,12 @@ impl Oracle {
             let lifted = |entry: &&Entry| matches!(entry.kind, Kind::HaltReleased | Kind::HaltExpired);
             let lifts = applied.entries.iter().filter(lifted);
             let mut lifted = lifts.map(|entry| Detail::from_entry(entry).unwrap());
-            was_engaged && !lifted.any(|detail| matches!(detail, Detail::Lifted { scope: of, .. } if of == *scope))
+            was_engaged
+                && !lifted.any(|detail| matches!(detail, Detail::Lifted { scope: of, .. } if of == *scope))
         };
-        let scope = scopes(before, &entry, guards_unchanged).into_iter().find(engaged_throughout);
+        let scope = scopes(before, &entry, guards_unchanged)
+            .into_iter()
+            .find(engaged_throughout);
         ensure(scope.is_none(), || {
             format!("a session received an ALLOW while {scope:?} was halted or paused")
         })
@@ -367,8 +399,8 @@ impl Oracle {
                 continue;
             };
             // The sum includes partial charges against holds that are still open.
-            let sum =
-                spent.get(id).copied().unwrap_or_default() + self.adjusted.get(id).copied().unwrap_or_default();
+            let sum = spent.get(id).copied().unwrap_or_default()
+                + self.adjusted.get(id).copied().unwrap_or_default();
             ensure(sum == i128::from(account.spent.nanos()), || {
                 format!(
                     "{id} has spent {}, but its charges add up to {sum} nanodollars",
@@ -381,7 +413,13 @@ impl Oracle {
 
     /// Checks that every account and meter could cover the hold of an allowed call. The exceptions
     /// are the session's own account if the call was approved, and accounts in observe mode.
-    pub fn check_hold_covered(&self, before: &Rows, rows: &Rows, call: &PreExec, verdict: &VerdictReply) -> Checked {
+    pub fn check_hold_covered(
+        &self,
+        before: &Rows,
+        rows: &Rows,
+        call: &PreExec,
+        verdict: &VerdictReply,
+    ) -> Checked {
         if verdict.verdict != Verdict::Allow {
             return Ok(());
         }

@@ -4,8 +4,8 @@
 use decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
 use machine::Command;
 use machine::command::{
-    AdvanceChannelCursor, TouchConsoleSession, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle,
-    RetireKey, RevokeCredential, SetRevocation,
+    AdvanceChannelCursor, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle, RetireKey,
+    RevokeCredential, SetRevocation, TouchConsoleSession,
 };
 
 use super::names::{GUARDS, guards, person, request, root};

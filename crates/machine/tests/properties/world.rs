@@ -3,7 +3,7 @@
 
 use audit::Entry;
 use decision::{NanoUsd, SessionId};
-use machine::command::{Release, ResetLatch, ControlSession, SessionAction};
+use machine::command::{ControlSession, Release, ResetLatch, SessionAction};
 use machine::row::{Key, Row, Session};
 use machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
 
@@ -178,9 +178,10 @@ impl World {
                 .map(|(key, row)| (key.clone(), row.clone()))
                 .collect()
         };
-        ensure(without_clock_and_chain(before) == without_clock_and_chain(&self.rows), || {
-            format!("{command:?} changed the state, although it was replayed or rejected")
-        })
+        ensure(
+            without_clock_and_chain(before) == without_clock_and_chain(&self.rows),
+            || format!("{command:?} changed the state, although it was replayed or rejected"),
+        )
     }
 }
 

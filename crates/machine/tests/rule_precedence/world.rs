@@ -7,8 +7,8 @@ use decision::breaker::limits::Rate;
 use decision::{AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId};
 use decision::{GuardId, ToolName};
 use machine::command::{
-    AdjustSpend, AgentPattern, ApprovalDecision, Decide, Engage, Init, Limit, Params, PostExec, PreExec,
-    Principal, PutGuard, Register, Request, RuleFacts, ControlSession, SessionAction, SetBudget,
+    AdjustSpend, AgentPattern, ApprovalDecision, ControlSession, Decide, Engage, Init, Limit, Params,
+    PostExec, PreExec, Principal, PutGuard, Register, Request, RuleFacts, SessionAction, SetBudget,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{HaltMode, Key, Row, Session};

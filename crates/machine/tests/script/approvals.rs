@@ -5,7 +5,7 @@ use decision::{ApprovalId, CredentialId, Digest, OrganizationId, RuleId, Session
 use goldenscript::ArgumentConsumer;
 use machine::Command;
 use machine::command::{
-    ApprovalDecision, TouchConsoleSession, Decide, EndConsole, OpenConsole, Principal, RuleFacts, Successor,
+    ApprovalDecision, Decide, EndConsole, OpenConsole, Principal, RuleFacts, Successor, TouchConsoleSession,
 };
 use machine::row::{Key, Row};
 
@@ -110,8 +110,7 @@ impl Script {
             Err(_) => return Ok(ApprovalId::parse(number)?),
         };
         let id = number.checked_sub(1).and_then(|index| self.approvals.get(index));
-        id
-            .cloned()
+        id.cloned()
             .ok_or_else(|| format!("approval {number} does not exist").into())
     }
 }
@@ -134,7 +133,9 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
         ..operator(args.take_key("by").unwrap_or(of))?
     };
     let mut id = || -> Result<CredentialId, ScriptError> {
-        Ok(CredentialId::parse(args.next_pos().ok_or("missing console session ID")?)?)
+        Ok(CredentialId::parse(
+            args.next_pos().ok_or("missing console session ID")?,
+        )?)
     };
     Ok(match name {
         "used" => Command::TouchConsoleSession(TouchConsoleSession { id: id()? }),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use decision::catalog::{Catalog, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
 use decision::params::json::Value;
 use decision::policy::{Effect, Expr, LabelTest, Rule};
-use decision::{GuardId, Pattern, RuleId, ToolPattern, Keyword};
+use decision::{GuardId, Keyword, Pattern, RuleId, ToolPattern};
 use goldenscript::ArgumentConsumer;
 use machine::command::{ClearLabels, Params, PostExec, PutBundle};
 use machine::guard::evaluate;
@@ -13,10 +13,14 @@ use machine::row::Read as _;
 use machine::{Command, Guard, GuardPath};
 
 use super::Script;
-use super::parse::{ScriptError, guard, operator, request, required, signer, parse_duration, unknown};
+use super::parse::{ScriptError, guard, operator, parse_duration, request, required, signer, unknown};
 
 impl Script {
-    pub fn content_command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
+    pub fn content_command(
+        &self,
+        name: &str,
+        args: &mut ArgumentConsumer<'_>,
+    ) -> Result<Command, ScriptError> {
         let labels: BTreeSet<Keyword> = words(args.take_key("labels").unwrap_or_default())?;
         let own_request = format!("{name}{}", self.index);
         Ok(match name {
@@ -26,7 +30,10 @@ impl Script {
                 let text = args.take_key("text").unwrap_or_default().repeat(times);
                 let params = Value::Object(vec![("text".into(), Value::String(text.into()))]);
                 let mut call = self.pre_exec(args)?;
-                let session = self.rows.session(&call.session)?.ok_or("the session does not exist")?;
+                let session = self
+                    .rows
+                    .session(&call.session)?
+                    .ok_or("the session does not exist")?;
                 let looked_at = (
                     &BTreeMap::new(),
                     (call.params == Params::Clear).then_some(&params),
@@ -90,11 +97,7 @@ pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), ScriptEr
         .split_terminator("; ")
         .map(|part| part.split_once(' ').unwrap());
     match key {
-        "fact" => {
-            guard.tools = Some(Catalog(
-                [guard.catalogue(), &[fact(name, parts)?]].concat().into(),
-            ))
-        }
+        "fact" => guard.tools = Some(Catalog([guard.catalog(), &[fact(name, parts)?]].concat().into())),
         "denies" => guard
             .rules
             .push(rule(name, Effect::Deny { trips: false }, parts)?),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use audit::Entry;
 use decision::{NanoUsd, Timestamp};
-use machine::command::Limit;
 use machine::Refusal;
+use machine::command::Limit;
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{Account, Cluster, Key, Requester, Row};
 

@@ -132,9 +132,9 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                     "never" => HitlRule::Never,
                     "always" => HitlRule::Always,
                     "on_deny" => HitlRule::OnDeny,
-                    percent => {
-                        HitlRule::OnThreshold(PerBillion::from_percent(percent.parse()?).ok_or("invalid percentage")?)
-                    }
+                    percent => HitlRule::OnThreshold(
+                        PerBillion::from_percent(percent.parse()?).ok_or("invalid percentage")?,
+                    ),
                 }
             }
             "ttl" => guard.hold_ttl = parse_duration(value)?,
@@ -147,7 +147,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
             }
             "trip" => {
                 guard.trip_policy = match value {
-                    "behaviour" => TripPolicy::Behaviour,
+                    "behavior" => TripPolicy::Behavior,
                     "every_denial" => TripPolicy::EveryDenial,
                     "never" => TripPolicy::Never,
                     other => return Err(unknown(other)),
@@ -176,7 +176,14 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
             "streak" => guard.breakers.name_streak = Some(value.parse()?),
             "loops" if value == "off" => guard.breakers.loops = None,
             // Replaces the default loop detector with the retry storm and cycle breakers.
-            "breakers" if value == "older" => guard.breakers = Breakers { storm: Some(Default::default()), cycle: Some(Default::default()), result_aware: true, ..Breakers::off() },
+            "breakers" if value == "older" => {
+                guard.breakers = Breakers {
+                    storm: Some(Default::default()),
+                    cycle: Some(Default::default()),
+                    result_aware: true,
+                    ..Breakers::off()
+                }
+            }
             "storm" if value == "off" => guard.breakers.storm = None,
             "cycle" if value == "off" => guard.breakers.cycle = None,
             "denials" => guard.breakers.denials = Some(value.parse()?),

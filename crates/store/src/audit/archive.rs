@@ -172,7 +172,8 @@ impl Archive {
     /// Fails if the entries do not link to the stored ones, if the seal is invalid, or if the disk
     /// is full or fails.
     pub async fn backfill(&self, seal: Seal, entries: Vec<Entry>) -> Result<(), StoreError> {
-        self.run(move |archive| archive.verify_and_store(&seal, &entries)).await
+        self.run(move |archive| archive.verify_and_store(&seal, &entries))
+            .await
     }
 
     /// Archives up to about `STEP_BYTES`. Returns whether more entries may remain.
@@ -181,7 +182,8 @@ impl Archive {
         let state = self.current.state();
         let view = state.db.view();
         let rows = DbRows(view.as_ref());
-        let (Some(chain), Some(first)) = (rows.chain().map_err(StoreError::corrupt)?, first(view.as_ref())?) else {
+        let (Some(chain), Some(first)) = (rows.chain().map_err(StoreError::corrupt)?, first(view.as_ref())?)
+        else {
             return Ok(false);
         };
         let until = chain.head.sequence.saturating_sub(self.recent);
@@ -215,11 +217,21 @@ impl Archive {
 
     /// Durably copies the sealed entries in `first..=until`, stopping after about `bytes_max`
     /// bytes.
-    fn copy(&self, recent: &dyn Read, first: u64, until: u64, bytes_max: usize) -> Result<Copied, StoreError> {
+    fn copy(
+        &self,
+        recent: &dyn Read,
+        first: u64,
+        until: u64,
+        bytes_max: usize,
+    ) -> Result<Copied, StoreError> {
         let (mut next, mut bytes, mut seals) = (first, 0, Vec::new());
         let mut ops = vec![put_gaps(&self.gaps(recent)?)];
         while bytes < bytes_max {
-            let found = DbRows(recent).scan(&Key::Seal(next), &Key::Seal(until.saturating_add(1)), SEALS_PER_WRITE);
+            let found = DbRows(recent).scan(
+                &Key::Seal(next),
+                &Key::Seal(until.saturating_add(1)),
+                SEALS_PER_WRITE,
+            );
             let found = found.map_err(StoreError::corrupt)?;
             let Some((Key::Seal(to), _)) = found.last() else {
                 break;
@@ -294,7 +306,9 @@ impl Archive {
         let recorded: Option<Vec<(u64, u64)>> = recorded
             .map(|bytes| codec::exact(&bytes))
             .transpose()
-            .map_err(|error| StoreError::Corrupt(format!("cannot decode the archive's list of gaps: {error}")))?;
+            .map_err(|error| {
+                StoreError::Corrupt(format!("cannot decode the archive's list of gaps: {error}"))
+            })?;
         let recorded = recorded.unwrap_or_default().into_iter();
         let mut gaps: Vec<Gap> = recorded.map(|(from, to)| Gap { from, to }).collect();
         let newest = self

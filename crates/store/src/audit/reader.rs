@@ -122,10 +122,13 @@ fn entries(db: &dyn Read, from: u64, until: Option<u64>, max: usize) -> Result<V
 fn seals(db: &dyn Read, from: u64, until: u64, max: usize) -> Result<Vec<Seal>, StoreError> {
     // The key of a seal is the last sequence number that it covers.
     let rows = DbRows(db).scan(&Key::Seal(from), &Key::Seal(until), max);
-    let seals = rows.map_err(StoreError::corrupt)?.into_iter().map(|(key, row)| match row {
-        Row::Seal(seal) => Ok(seal),
-        _ => Err(StoreError::corrupt(Fault::WrongRow(key))),
-    });
+    let seals = rows
+        .map_err(StoreError::corrupt)?
+        .into_iter()
+        .map(|(key, row)| match row {
+            Row::Seal(seal) => Ok(seal),
+            _ => Err(StoreError::corrupt(Fault::WrongRow(key))),
+        });
     seals.collect()
 }
 

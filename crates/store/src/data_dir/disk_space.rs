@@ -171,7 +171,9 @@ impl DiskMonitor {
         if free_bytes >= bytes.saturating_add(min_free_bytes / 2) {
             return Ok(());
         }
-        let reason = format!("not enough disk space to write {bytes} bytes and keep a safety margin: {free_bytes} bytes are free");
+        let reason = format!(
+            "not enough disk space to write {bytes} bytes and keep a safety margin: {free_bytes} bytes are free"
+        );
         Err(io::Error::new(io::ErrorKind::StorageFull, reason))
     }
 
@@ -203,7 +205,13 @@ impl DiskPressure {
     /// Returns the pressure for the given free space. To avoid flapping, a level is left only when
     /// the free space exceeds its threshold by 25%.
     fn next(self, free: u64, min_free: u64) -> Self {
-        let is_below = |threshold: u64, is_active: bool| free < if is_active { with_hysteresis(threshold) } else { threshold };
+        let is_below = |threshold: u64, is_active: bool| {
+            free < if is_active {
+                with_hysteresis(threshold)
+            } else {
+                threshold
+            }
+        };
         if is_below(min_free / 2, self == Self::AdminOnly) {
             Self::AdminOnly
         } else if is_below(min_free, self != Self::Everything) {
@@ -256,11 +264,11 @@ fn release_reserve(path: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use super::{DiskPressure, reserve_bytes, min_free};
+    use super::{DiskPressure, min_free, reserve_bytes};
 
     #[test]
     fn pressure_follows_thresholds_with_hysteresis() {
-        use DiskPressure::{Everything, NoCalls, AdminOnly};
+        use DiskPressure::{AdminOnly, Everything, NoCalls};
         // The columns are the previous pressure, the free space and the new pressure. The threshold
         // is 100.
         let rows = [
@@ -287,7 +295,11 @@ mod tests {
         // The columns are the disk size, the threshold and the reserve, in MiB.
         for (total, expected, reserve) in [(130, 26, 6), (10 << 10, 2 << 10, 96), (1 << 20, 2 << 10, 96)] {
             let threshold = min_free(total << 20, None);
-            assert_eq!((mib(threshold), mib(reserve_bytes(threshold))), (expected, reserve), "{total} MiB");
+            assert_eq!(
+                (mib(threshold), mib(reserve_bytes(threshold))),
+                (expected, reserve),
+                "{total} MiB"
+            );
         }
         assert_eq!(min_free(1 << 40, Some(5)), 5);
     }

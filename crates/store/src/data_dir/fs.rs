@@ -9,8 +9,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tempfile::TempPath;
 use parking_lot::Mutex;
+use tempfile::TempPath;
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::{self, Identity, Lock};
@@ -253,7 +253,9 @@ impl DataDir for FsDataDir {
             .suffix(".part")
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(self.dir.join(SNAPSHOTS));
-        let (file, temp_path) = file.map_err(StoreError::io("creating a snapshot file"))?.into_parts();
+        let (file, temp_path) = file
+            .map_err(StoreError::io("creating a snapshot file"))?
+            .into_parts();
         Ok(Box::new(FileSnapshotWriter {
             disk_monitor: self.disk_monitor.clone(),
             file: BufWriter::new(file),
@@ -360,7 +362,13 @@ fn initialize(dir: &Path, cache_bytes: usize, disk_monitor: &DiskMonitor) -> Res
             "the data directory contains {other:?}, but no IDENTITY file"
         )));
     }
-    let log = RocksStore::open(&dir.join(LOG), Kind::Log, Missing::Create, cache_bytes, disk_monitor)?;
+    let log = RocksStore::open(
+        &dir.join(LOG),
+        Kind::Log,
+        Missing::Create,
+        cache_bytes,
+        disk_monitor,
+    )?;
     let state = RocksStore::open(
         &dir.join(state_name(1)),
         Kind::State,

@@ -124,7 +124,9 @@ impl DataDir for MemoryNode {
                 disks.state = state;
                 Ok(())
             }
-            None => Err(StoreError::Corrupt("no new state database has been created".to_owned())),
+            None => Err(StoreError::Corrupt(
+                "no new state database has been created".to_owned(),
+            )),
         }
     }
 

@@ -88,10 +88,16 @@ impl Identity {
         };
         let found = u32::try_from(number("format")?).unwrap_or(u32::MAX);
         if found > FORMAT {
-            return Err(StoreError::NewerFormat { found, supported: FORMAT });
+            return Err(StoreError::NewerFormat {
+                found,
+                supported: FORMAT,
+            });
         }
         if found < FORMAT {
-            return Err(StoreError::OlderFormat { found, supported: FORMAT });
+            return Err(StoreError::OlderFormat {
+                found,
+                supported: FORMAT,
+            });
         }
         Ok(Some(Self {
             cluster_id: value("cluster_id")?.to_owned(),
@@ -122,9 +128,11 @@ pub(crate) fn read_current(dir: &Path) -> Result<Option<u64>, StoreError> {
         .trim_end()
         .strip_prefix("state-")
         .and_then(|number| number.parse().ok());
-    number
-        .map(Some)
-        .ok_or_else(|| StoreError::Corrupt(format!("CURRENT contains {text:?}, which is not the name of a state database")))
+    number.map(Some).ok_or_else(|| {
+        StoreError::Corrupt(format!(
+            "CURRENT contains {text:?}, which is not the name of a state database"
+        ))
+    })
 }
 
 /// Atomically and durably makes state database `number` the active one.

@@ -170,7 +170,9 @@ impl MemorySession {
 
     fn check_usable(&self, image: &DiskImage) -> Result<(), DiskError> {
         if image.generation != self.generation {
-            return Err(DiskError("the database was used after a simulated crash".to_owned()));
+            return Err(DiskError(
+                "the database was used after a simulated crash".to_owned(),
+            ));
         }
         if image.broken {
             return Err(DiskError("an earlier sync failed".to_owned()));

@@ -107,8 +107,8 @@ impl RocksStore {
         wal_check::check(path, kind.durability())?;
         let (cache_divisor, buffer_divisor) = kind.memory_divisors();
         let buffer_bytes = u64::try_from(cache_bytes / buffer_divisor).unwrap_or(u64::MAX);
-        let buffer_bytes =
-            usize::try_from(disk_monitor.scaled(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR)).unwrap_or(usize::MAX);
+        let buffer_bytes = usize::try_from(disk_monitor.scaled(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
+            .unwrap_or(usize::MAX);
         let mut options = Options::default();
         options.create_if_missing(missing == Missing::Create);
         options.create_missing_column_families(true);
@@ -147,9 +147,9 @@ impl RocksStore {
         cache.set_capacity(cache_bytes / cache_divisor);
         cache.set_num_shard_bits(CACHE_SHARD_BITS);
         let cache = Cache::new_lru_cache_opts(&cache);
-        let families = keyspaces
-            .iter()
-            .map(|keyspace| ColumnFamilyDescriptor::new(name(*keyspace), family_options(*keyspace, &cache, buffer_bytes)));
+        let families = keyspaces.iter().map(|keyspace| {
+            ColumnFamilyDescriptor::new(name(*keyspace), family_options(*keyspace, &cache, buffer_bytes))
+        });
         let mut unused = Options::default();
         unused.set_write_buffer_size(UNUSED_WRITE_BUFFER_BYTES);
         let families = families.chain([ColumnFamilyDescriptor::new(UNUSED_FAMILY, unused)]);
@@ -219,7 +219,8 @@ impl Read for RocksStore {
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
         scan(
-            self.db.raw_iterator_cf_opt(self.family(keyspace)?, bounded(until)),
+            self.db
+                .raw_iterator_cf_opt(self.family(keyspace)?, bounded(until)),
             from,
             visit,
         )
@@ -258,12 +259,15 @@ impl KvStore for RocksStore {
     }
 
     fn backlog(&self) -> Backlog {
-        let pending = Keyspace::LOG.iter().chain(Keyspace::STATE).filter_map(|keyspace| {
-            let family = self.db.cf_handle(name(*keyspace))?;
-            self.db
-                .property_int_value_cf(family, "rocksdb.estimate-pending-compaction-bytes")
-                .ok()?
-        });
+        let pending = Keyspace::LOG
+            .iter()
+            .chain(Keyspace::STATE)
+            .filter_map(|keyspace| {
+                let family = self.db.cf_handle(name(*keyspace))?;
+                self.db
+                    .property_int_value_cf(family, "rocksdb.estimate-pending-compaction-bytes")
+                    .ok()?
+            });
         let is_set = |property: &str| matches!(self.db.property_int_value(property), Ok(Some(1..)));
         Backlog {
             compaction_bytes: pending.fold(0, u64::saturating_add),
@@ -279,7 +283,9 @@ impl KvStore for RocksStore {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         let all = Keyspace::LOG.iter().chain(Keyspace::STATE);
-        let all: Vec<_> = all.filter_map(|keyspace| self.db.cf_handle(name(*keyspace))).collect();
+        let all: Vec<_> = all
+            .filter_map(|keyspace| self.db.cf_handle(name(*keyspace)))
+            .collect();
         self.retry_while_full(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))?;
         self.db
             .compact_range_cf_opt(family, None::<&[u8]>, Some(until), &options);
@@ -364,7 +370,10 @@ fn check_table_files(db: &DB, dir: &Path) -> Result<(), StoreError> {
             Ok(file) => format!("expected {} bytes, found {}", table.size, file.len()),
             Err(error) => error.to_string(),
         };
-        return Err(StoreError::Corrupt(format!("table file {}: {problem}", path.display())));
+        return Err(StoreError::Corrupt(format!(
+            "table file {}: {problem}",
+            path.display()
+        )));
     }
     Ok(db.enable_file_deletions().map_err(failed)?)
 }

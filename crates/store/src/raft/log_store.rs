@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime};
 use futures::{Stream, stream};
 use openraft::base::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use tokio::sync::oneshot;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::data_dir::DataDir;
 use crate::error::StoreError;
@@ -512,7 +512,8 @@ fn read_entries(
 /// Decodes a stored entry and checks that its index matches its key.
 fn entry(key: &[u8], value: &[u8]) -> Result<Entry, StoreError> {
     let index = keys::read_number(key).map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))?;
-    let entry = codec::decode_entry(value).map_err(|error| StoreError::Corrupt(format!("log entry {index}: {error}")))?;
+    let entry = codec::decode_entry(value)
+        .map_err(|error| StoreError::Corrupt(format!("log entry {index}: {error}")))?;
     if entry.log_id.index != index {
         let problem = format!("log entry {index} contains the index {}", entry.log_id.index);
         return Err(StoreError::Corrupt(problem));

@@ -127,7 +127,9 @@ impl StateMachine {
         {
             let Entry { log_id, payload } = entry;
             if applied.is_some_and(|applied| applied.index >= log_id.index) {
-                return Err(io::Error::other(format!("log entry {log_id} has already been applied")));
+                return Err(io::Error::other(format!(
+                    "log entry {log_id} has already been applied"
+                )));
             }
             let mut response = ApplyResponse::default();
             match payload {
@@ -160,7 +162,10 @@ impl StateMachine {
         }
         let send = |(responder, response): (ApplyResponder<Raft>, ApplyResponse)| {
             let applied_in = elapsed();
-            responder.send(ApplyResponse { applied_in, ..response });
+            responder.send(ApplyResponse {
+                applied_in,
+                ..response
+            });
         };
         // Plain verdicts can be sent before the write: the log already makes them durable, and
         // their callers cannot expect this state to be fresher than a follower's. If the group also
@@ -236,7 +241,11 @@ impl StateMachine {
                 stop_at,
             )
         };
-        let installed = self.executor.run(install).await.map_err(StoreError::io("installing a snapshot"))?;
+        let installed = self
+            .executor
+            .run(install)
+            .await
+            .map_err(StoreError::io("installing a snapshot"))?;
         let state = StateDb::new(installed?, self.rows_max);
         #[cfg(feature = "fault-injection")]
         crate::testing::injected_bugs::drop_table(state.db.as_ref())?;
@@ -302,7 +311,10 @@ impl RaftStateMachine<Raft> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let (current, data_dir) = (Arc::clone(&self.current), Arc::clone(&self.data_dir));
-        let built = self.executor.run(move || snapshot::build(&current, data_dir.as_ref())).await;
+        let built = self
+            .executor
+            .run(move || snapshot::build(&current, data_dir.as_ref()))
+            .await;
         let built = built.map_err(StoreError::io("building a snapshot"));
         SnapshotBuilder::new(built.and_then(|built| built))
     }
@@ -314,7 +326,11 @@ impl RaftStateMachine<Raft> for StateMachine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         // `max_by_key` returns the last of equal elements, so a real snapshot wins over the
         // placeholder.
-        let known = self.placeholder.clone().into_iter().chain(self.data_dir.snapshot());
+        let known = self
+            .placeholder
+            .clone()
+            .into_iter()
+            .chain(self.data_dir.snapshot());
         Ok(known.max_by_key(|data| data.info().applied).map(|data| Snapshot {
             meta: data.info().meta(),
             snapshot: data,
@@ -346,14 +362,19 @@ fn apply_payload(
     let batch = payload
         .decode()
         .map_err(|error| io::Error::other(StoreError::Corrupt(format!("{prefix}{error}"))))?;
-    machine::apply(rows, input, &batch).map_err(|fault| io::Error::other(StoreError::from_fault(fault, &prefix)))
+    machine::apply(rows, input, &batch)
+        .map_err(|fault| io::Error::other(StoreError::from_fault(fault, &prefix)))
 }
 
 /// Fails if this binary does not support the active state machine version.
 fn check_version(rows: &StateDb) -> Result<(), StoreError> {
-    let cluster = rows.cluster().map_err(|fault| StoreError::from_fault(fault, ""))?;
+    let cluster = rows
+        .cluster()
+        .map_err(|fault| StoreError::from_fault(fault, ""))?;
     match cluster {
-        Some(cluster) => machine::version::check(cluster.version).map_err(|fault| StoreError::from_fault(fault, "")),
+        Some(cluster) => {
+            machine::version::check(cluster.version).map_err(|fault| StoreError::from_fault(fault, ""))
+        }
         None => Ok(()),
     }
 }

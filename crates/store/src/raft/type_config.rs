@@ -66,7 +66,9 @@ impl Payload {
         if decoder.position() == self.0.len() {
             Ok(batch)
         } else {
-            Err(minicbor::decode::Error::message("unexpected bytes after the end of the batch"))
+            Err(minicbor::decode::Error::message(
+                "unexpected bytes after the end of the batch",
+            ))
         }
     }
 }

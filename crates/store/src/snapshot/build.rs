@@ -74,8 +74,7 @@ const TAGS: &[(Keyspace, u8)] = &[(Keyspace::Rows, 1), (Keyspace::Audit, 2)];
 
 /// Returns the keyspace for a record's tag.
 pub(crate) fn keyspace_for_tag(byte: u8) -> Option<Keyspace> {
-    TAGS
-        .iter()
+    TAGS.iter()
         .find(|(_, tag)| *tag == byte)
         .map(|(keyspace, _)| *keyspace)
 }

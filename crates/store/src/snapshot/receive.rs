@@ -6,9 +6,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use parking_lot::Mutex;
 
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::{SnapshotError, StoreError};
@@ -33,7 +33,12 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    pub(crate) fn new(data_dir: Arc<dyn DataDir>, current: Arc<CurrentState>, log: Growth, executor: Executor) -> Self {
+    pub(crate) fn new(
+        data_dir: Arc<dyn DataDir>,
+        current: Arc<CurrentState>,
+        log: Growth,
+        executor: Executor,
+    ) -> Self {
         Self {
             data_dir,
             current,
@@ -54,7 +59,9 @@ impl Snapshots {
     /// none.
     pub fn age(&self) -> Duration {
         match self.executor {
-            Executor::Threads => self.log.age(self.current().and_then(|current| current.modified())),
+            Executor::Threads => self
+                .log
+                .age(self.current().and_then(|current| current.modified())),
             #[cfg(feature = "testing")]
             Executor::Inline => Duration::ZERO,
         }
@@ -80,7 +87,11 @@ impl Snapshots {
         let permit = permit.map_err(|_| StoreError::Busy("another snapshot build"))?;
         // A node that builds its own snapshot no longer needs a partly received one.
         drop(self.interrupted.lock().take());
-        let (current, data_dir, growth) = (Arc::clone(&self.current), Arc::clone(&self.data_dir), self.log.bytes());
+        let (current, data_dir, growth) = (
+            Arc::clone(&self.current),
+            Arc::clone(&self.data_dir),
+            self.log.bytes(),
+        );
         let building = move || {
             let built = snapshot::build(&current, data_dir.as_ref());
             drop(permit);

@@ -103,9 +103,11 @@ impl CurrentState {
     pub fn went_ahead_of(&self) -> Result<Option<u64>, StoreError> {
         let index = self.state().db.get(Keyspace::StateMeta, keys::AHEAD_OF)?;
         let index = index.map(|bytes| keys::read_number(&bytes));
-        index
-            .transpose()
-            .map_err(|error| StoreError::Corrupt(format!("cannot decode the marker for a state that is ahead of the log: {error}")))
+        index.transpose().map_err(|error| {
+            StoreError::Corrupt(format!(
+                "cannot decode the marker for a state that is ahead of the log: {error}"
+            ))
+        })
     }
 
     /// Records that the log entries below `until` are durable.
@@ -221,7 +223,8 @@ impl Progress {
 
 /// Reads the applied log ID and the membership.
 pub(crate) fn read_meta(view: &dyn Read) -> Result<(Option<LogId>, StoredMembership), StoreError> {
-    let corrupt = |name: &'static str| move |error| StoreError::Corrupt(format!("cannot decode the {name}: {error}"));
+    let corrupt =
+        |name: &'static str| move |error| StoreError::Corrupt(format!("cannot decode the {name}: {error}"));
     let applied = match view.get(Keyspace::StateMeta, keys::APPLIED)? {
         Some(bytes) => Some(codec::decode_log_id(&bytes).map_err(corrupt("applied log ID"))?),
         None => None,

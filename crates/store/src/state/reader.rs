@@ -165,7 +165,11 @@ impl StateReader {
 
     /// Reads the public keys of the audit log.
     pub fn keys(&self) -> Result<KeyRing, StoreError> {
-        self.at(|view| view.keys().map(Option::unwrap_or_default).map_err(StoreError::corrupt))?
+        self.at(|view| {
+            view.keys()
+                .map(Option::unwrap_or_default)
+                .map_err(StoreError::corrupt)
+        })?
     }
 
     /// Reads the head of the audit log. Returns `None` if the cluster is not initialized.
@@ -212,7 +216,10 @@ impl StateReader {
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.executor.run(job).await.map_err(StoreError::io("reading the state"))
+        self.executor
+            .run(job)
+            .await
+            .map_err(StoreError::io("reading the state"))
     }
 }
 

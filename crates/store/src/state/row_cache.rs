@@ -99,8 +99,14 @@ impl StateDb {
             match change {
                 Change::Put(Key::Timer(..), row, _) => timers.put(key, Some(row)),
                 Change::Delete(Key::Timer(..)) => timers.put(key, None),
-                Change::Put(changed, row, _) => self.partition(&changed).lock().insert(key, CachedRow::new(Some(row), bytes)),
-                Change::Delete(changed) => self.partition(&changed).lock().insert(key, CachedRow::new(None, bytes)),
+                Change::Put(changed, row, _) => self
+                    .partition(&changed)
+                    .lock()
+                    .insert(key, CachedRow::new(Some(row), bytes)),
+                Change::Delete(changed) => self
+                    .partition(&changed)
+                    .lock()
+                    .insert(key, CachedRow::new(None, bytes)),
             }
         }
     }

@@ -7,7 +7,7 @@ use machine::command::RegisterKey;
 use store::{CrashSurvival, Gap, Options, Store, StoreError};
 
 use crate::fixture::{Backend, apply, entries, reference_hash, with};
-use crate::snapshots::{build, transfer, install};
+use crate::snapshots::{build, install, transfer};
 
 fn options() -> Options {
     Options {
@@ -89,7 +89,10 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
             .map(|entry| machine::row::bytes(entry).len())
             .sum();
         let saved = usize::try_from(size - smaller).unwrap();
-        assert!(saved > entries / 4 * 3, "the snapshot shrank by {saved} bytes, but the entries have {entries}");
+        assert!(
+            saved > entries / 4 * 3,
+            "the snapshot shrank by {saved} bytes, but the entries have {entries}"
+        );
 
         // The archived entries survive a restart.
         drop(store);
@@ -119,7 +122,10 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
             to: last,
         } = to.archive.newest_gap().unwrap().unwrap();
         assert_eq!((first, to.archive.missing_count()), (1, last));
-        assert!(matches!(to.reader.entries(1, 10), Err(StoreError::NotBackfilled(1))));
+        assert!(matches!(
+            to.reader.entries(1, 10),
+            Err(StoreError::NotBackfilled(1))
+        ));
         assert!(matches!(to.reader.entry(last), Err(StoreError::NotBackfilled(_))));
         assert!(matches!(
             to.reader.seals_from(last, 1),

@@ -10,10 +10,12 @@ use machine::restore::Restore;
 use machine::row::{Key, Read as _, Row, SessionStatus};
 use machine::{Scope, invariants};
 use sha2::{Digest as _, Sha256};
-use store::{Backup, BackupError, CHUNK_BYTES, Chunk, Options, RestoreTarget, SnapshotData, Store, StoreError};
+use store::{
+    Backup, BackupError, CHUNK_BYTES, Chunk, Options, RestoreTarget, SnapshotData, Store, StoreError,
+};
 use tempfile::TempDir;
 
-use crate::fixture::{SESSIONS, apply, register_sessions, entries, member, recover};
+use crate::fixture::{SESSIONS, apply, entries, member, recover, register_sessions};
 
 /// Enough additional sessions that a restore takes several steps and the backup has several chunks.
 const EXTRA_SESSIONS: u64 = 1_500;
@@ -21,7 +23,11 @@ const EXTRA_SESSIONS: u64 = 1_500;
 async fn snapshot(dir: &TempDir) -> SnapshotData {
     let mut store = Store::open(&dir.path().join("old"), Options::default()).unwrap();
     apply(&mut store, entries(0..50)).await;
-    apply(&mut store, vec![register_sessions(50, 1_000..1_000 + EXTRA_SESSIONS)]).await;
+    apply(
+        &mut store,
+        vec![register_sessions(50, 1_000..1_000 + EXTRA_SESSIONS)],
+    )
+    .await;
     store.snapshots.build().await.unwrap()
 }
 
@@ -153,9 +159,18 @@ async fn backup_of_newer_version_reports_the_required_version() {
         .for_each(|chunk| receiving.chunk(chunk).unwrap());
     let newer = bytes_of(receiving.finish().await.unwrap());
     let error = Backup::open(&written(&dir, &newer)).unwrap_err();
-    let StoreError::Backup { reason: BackupError::Version(fault), .. } = &error else {
+    let StoreError::Backup {
+        reason: BackupError::Version(fault),
+        ..
+    } = &error
+    else {
         unreachable!("{error:?}")
     };
     assert_eq!(Err(fault), machine::version::check(machine::VERSION + 1).as_ref());
-    assert!(error.to_string().contains(&format!("version {}", machine::VERSION + 1)), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains(&format!("version {}", machine::VERSION + 1)),
+        "{error}"
+    );
 }

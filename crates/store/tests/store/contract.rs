@@ -52,7 +52,10 @@ async fn entry_is_readable_immediately_and_acknowledged_after_sync() {
         .await
         .unwrap();
     assert_eq!(read(&mut store, 0..9).await, entries(0..3));
-    assert!(flushed.try_recv().is_err(), "the append was acknowledged before it was synced");
+    assert!(
+        flushed.try_recv().is_err(),
+        "the append was acknowledged before it was synced"
+    );
     assert_eq!((node.log().waiting(), node.log().syncs()), (1, syncs));
     node.log().resume();
     flushed.await.unwrap().unwrap();

@@ -118,7 +118,9 @@ async fn truncated_table_file_is_rejected_at_startup() {
     for index in 0..24 {
         append(&mut open(&dir).unwrap(), index..index + 1).await;
     }
-    let files = fs::read_dir(dir.path().join("log")).unwrap().map(|file| file.unwrap().path());
+    let files = fs::read_dir(dir.path().join("log"))
+        .unwrap()
+        .map(|file| file.unwrap().path());
     let tables = Vec::from_iter(files.filter(|path| path.extension().is_some_and(|suffix| suffix == "sst")));
     assert!(tables.len() > 16, "only {} tables", tables.len());
     for table in tables {
@@ -146,7 +148,11 @@ async fn state_recovers_the_prefix_before_a_corrupt_record() {
             bytes.resize(later.next_multiple_of(BLOCK_BYTES), 0);
             bytes.extend(next_block);
         });
-        assert_eq!(hash_of(&copy).await, reference_hash(ENTRIES - 5).await, "{description}");
+        assert_eq!(
+            hash_of(&copy).await,
+            reference_hash(ENTRIES - 5).await,
+            "{description}"
+        );
     }
 }
 
@@ -184,7 +190,11 @@ async fn second_wal_is_replayed_only_after_a_complete_first_one() {
         )
         .unwrap();
         for start in 1..=2 {
-            assert_eq!(&hash_of(&copy).await, expected, "{remaining}, {zeros}: start {start}");
+            assert_eq!(
+                &hash_of(&copy).await,
+                expected,
+                "{remaining}, {zeros}: start {start}"
+            );
         }
     }
 }

@@ -34,7 +34,15 @@ async fn locked_directory_reports_the_process_id() {
         disk_monitor,
         identity,
     } = store;
-    drop((state, reader, snapshots, archive, pending_params, disk_monitor, identity));
+    drop((
+        state,
+        reader,
+        snapshots,
+        archive,
+        pending_params,
+        disk_monitor,
+        identity,
+    ));
     assert!(matches!(open(&dir), Err(StoreError::InUse { .. })));
     drop(log);
     open(&dir).unwrap();
@@ -55,11 +63,19 @@ async fn identity_persists_and_cluster_id_is_set_once() {
     assert!(matches!(error, StoreError::OtherCluster { .. }), "{error}");
     let reopened = store.identity.identity();
     assert_eq!(
-        (reopened.raft_id, reopened.created_at, reopened.cluster_id.as_str()),
+        (
+            reopened.raft_id,
+            reopened.created_at,
+            reopened.cluster_id.as_str()
+        ),
         (original.raft_id, original.created_at, "a")
     );
     assert_ne!(
-        open(&TempDir::new().unwrap()).unwrap().identity.identity().raft_id,
+        open(&TempDir::new().unwrap())
+            .unwrap()
+            .identity
+            .identity()
+            .raft_id,
         original.raft_id
     );
 }
@@ -90,12 +106,18 @@ async fn missing_files_and_unsupported_formats_are_rejected() {
     fs::write(&identity, text.replace("format=3", "format=4")).unwrap();
     assert!(matches!(
         open(&dir),
-        Err(StoreError::NewerFormat { found: 4, supported: 3 })
+        Err(StoreError::NewerFormat {
+            found: 4,
+            supported: 3
+        })
     ));
     fs::write(&identity, text.replace("format=3", "format=2")).unwrap();
     assert!(matches!(
         open(&dir),
-        Err(StoreError::OlderFormat { found: 2, supported: 3 })
+        Err(StoreError::OlderFormat {
+            found: 2,
+            supported: 3
+        })
     ));
     fs::write(&identity, "format=3\n").unwrap();
     assert!(matches!(open(&dir), Err(StoreError::Corrupt(_))));
@@ -124,7 +146,8 @@ async fn unfinished_files_are_removed_at_startup() {
     apply(&mut store, entries(0..9)).await;
     let hash = store.reader.state_hash().await.unwrap();
     drop(store);
-    let leftovers = ["state-2/000001.sst", "snapshot/0.part", "IDENTITY.part"].map(|name| dir.path().join(name));
+    let leftovers =
+        ["state-2/000001.sst", "snapshot/0.part", "IDENTITY.part"].map(|name| dir.path().join(name));
     for leftover in &leftovers {
         fs::create_dir_all(leftover.parent().unwrap()).unwrap();
         fs::write(leftover, "half").unwrap();

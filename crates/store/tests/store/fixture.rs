@@ -25,7 +25,10 @@ pub enum Backend {
 
 impl Backend {
     pub fn both() -> [Self; 2] {
-        [Self::Rocks(TempDir::new().unwrap()), Self::Memory(MemoryNode::new(1))]
+        [
+            Self::Rocks(TempDir::new().unwrap()),
+            Self::Memory(MemoryNode::new(1)),
+        ]
     }
 
     /// Returns empty storage on the same backend.
@@ -88,7 +91,12 @@ fn batch(index: u64) -> Batch {
         2 => std::iter::once(init())
             .chain((0..SESSIONS).map(register))
             .collect(),
-        _ => vec![pre_exec(index), post_exec(index), operator(index), Command::FireTimers],
+        _ => vec![
+            pre_exec(index),
+            post_exec(index),
+            operator(index),
+            Command::FireTimers,
+        ],
     };
     let mut seed = [0; 16];
     seed[..8].copy_from_slice(&index.to_be_bytes());

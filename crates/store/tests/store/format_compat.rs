@@ -14,7 +14,7 @@ use store::{MemoryNode, Options, Store};
 use tempfile::TempDir;
 
 use crate::fixture::{apply, read};
-use crate::snapshots::{transfer, install};
+use crate::snapshots::{install, transfer};
 
 /// Formats the store's status in the same way as the `expected` file.
 async fn status(store: &Store) -> String {
@@ -45,11 +45,7 @@ async fn data_directories_of_earlier_binaries_open_and_replay() {
         let expected = fs::read_to_string(dir.path().join("expected")).unwrap();
         let mut store = Store::open(&dir.path().join("data-1"), Options::default()).unwrap();
         assert_eq!(status(&store).await, expected, "the state of {archive:?}");
-        let broken = store
-            .reader
-            .at(|view| invariants::check(view))
-            .unwrap()
-            .unwrap();
+        let broken = store.reader.at(|view| invariants::check(view)).unwrap().unwrap();
         assert_eq!(broken, [""; 0]);
         let chain = store.reader.entries(1, usize::MAX).unwrap();
         let (last, before) = chain.split_last().unwrap();
@@ -76,7 +72,11 @@ async fn data_directories_of_earlier_binaries_open_and_replay() {
             let log = read(&mut store, from..u64::MAX).await;
             assert!(!log.is_empty());
             apply(&mut other, log).await;
-            assert_eq!(status(&other).await, expected, "the log of {archive:?} from {from}");
+            assert_eq!(
+                status(&other).await,
+                expected,
+                "the log of {archive:?} from {from}"
+            );
         }
     }
 }

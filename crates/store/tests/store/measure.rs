@@ -18,7 +18,7 @@ use store::{Entry, Store};
 use tempfile::TempDir;
 
 use crate::archive::seal_all;
-use crate::fixture::{Rng, Backend, apply, calls, register_agents, entries};
+use crate::fixture::{Backend, Rng, apply, calls, entries, register_agents};
 use crate::snapshots::build;
 
 const ENTRIES: u32 = 20_000;

@@ -15,7 +15,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use store::{CrashSurvival, Entry, MemoryNode, Options, Payload, StateHash, Store};
 use tempfile::TempDir;
 
-use crate::fixture::{Rng, Backend, apply, entry, log_id, recover};
+use crate::fixture::{Backend, Rng, apply, entry, log_id, recover};
 use crate::generator::{Generator, Rows};
 use crate::log::{batch, run};
 use crate::seed::seed;
@@ -206,16 +206,13 @@ fn next_index(store: &Store) -> usize {
 }
 
 fn broken_in(store: &Store) -> Vec<String> {
-    store
-        .reader
-        .at(|view| invariants::check(view))
-        .unwrap()
-        .unwrap()
+    store.reader.at(|view| invariants::check(view)).unwrap().unwrap()
 }
 
 /// `Command::Refused` records an authorization failure, so it is accepted regardless of its reply.
 fn is_accepted(command: &Command, reply: &Reply) -> bool {
-    matches!(command, Command::RecordAuthFailure(_)) || !matches!(reply, Reply::Refused(_) | Reply::Reevaluate(_))
+    matches!(command, Command::RecordAuthFailure(_))
+        || !matches!(reply, Reply::Refused(_) | Reply::Reevaluate(_))
 }
 
 const KINDS: [&str; 21] = [

@@ -3,7 +3,7 @@
 use openraft::storage::RaftLogStorage;
 use store::Options;
 
-use crate::fixture::{Rng, Backend, append, apply, entries, log_id, recover, reference_hash};
+use crate::fixture::{Backend, Rng, append, apply, entries, log_id, recover, reference_hash};
 
 #[tokio::test]
 async fn replay_is_independent_of_backend_and_group_size() {

@@ -6,11 +6,14 @@ use std::os::unix::fs::FileExt;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{RaftLogReader, RaftSnapshotBuilder};
 use store::{
-    CHUNK_BYTES, CrashSurvival, Options, Snapshot, SnapshotData, SnapshotInfo, InstallStage, Store, StoreError, Vote,
+    CHUNK_BYTES, CrashSurvival, InstallStage, Options, Snapshot, SnapshotData, SnapshotInfo, Store,
+    StoreError, Vote,
 };
 use tempfile::TempDir;
 
-use crate::fixture::{Backend, append, apply, register_sessions, entries, entry, log_id, recover, reference_hash};
+use crate::fixture::{
+    Backend, append, apply, entries, entry, log_id, recover, reference_hash, register_sessions,
+};
 
 pub async fn build(store: &mut Store) -> SnapshotData {
     store.snapshots.build().await.unwrap()
@@ -38,7 +41,10 @@ async fn fill(store: &mut Store) {
     for step in 0..8 {
         apply(
             store,
-            vec![register_sessions(50 + step, 1_000 + step * 500..1_500 + step * 500)],
+            vec![register_sessions(
+                50 + step,
+                1_000 + step * 500..1_500 + step * 500,
+            )],
         )
         .await;
     }
@@ -281,7 +287,9 @@ async fn truncated_snapshot_is_removed_at_startup() {
     let hash = store.reader.state_hash().await.unwrap();
     build(&mut store).await;
     drop(store);
-    let Backend::Rocks(dir) = &backend else { unreachable!() };
+    let Backend::Rocks(dir) = &backend else {
+        unreachable!()
+    };
     let path = fs::read_dir(dir.path().join("snapshot"))
         .unwrap()
         .next()
@@ -449,7 +457,9 @@ async fn corrupt_snapshot_is_replaced_by_the_next_build() {
     let mut store = backend.open();
     fill(&mut store).await;
     let corrupt = build(&mut store).await;
-    let Backend::Rocks(dir) = &backend else { unreachable!() };
+    let Backend::Rocks(dir) = &backend else {
+        unreachable!()
+    };
     let path = fs::read_dir(dir.path().join("snapshot"))
         .unwrap()
         .next()
@@ -473,7 +483,9 @@ async fn corrupt_snapshot_is_replaced_by_the_next_build() {
 async fn compaction_reclaims_the_space_of_purged_entries() {
     let backend = Backend::Rocks(TempDir::new().unwrap());
     let mut store = backend.open();
-    let Backend::Rocks(dir) = &backend else { unreachable!() };
+    let Backend::Rocks(dir) = &backend else {
+        unreachable!()
+    };
     let on_disk = || {
         let files = fs::read_dir(dir.path().join("log")).unwrap();
         files

@@ -14,7 +14,7 @@ use crate::pagination::{self, Page};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::{ValidationError, bounded, id, parse_enum, optional};
+use crate::validate::{ValidationError, bounded, id, optional, parse_enum};
 
 /// Parses an `approval_id` field.
 pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {
@@ -49,10 +49,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
     let approval = approval_id(&message.approval_id)?;
     let decision = match (parse_enum("decision", message.decision)?, &message.successor) {
         (admin::ApprovalDecision::Unspecified, _) => {
-            return Err(ValidationError::new(
-                "decision",
-                "is required",
-            ));
+            return Err(ValidationError::new("decision", "is required"));
         }
         (admin::ApprovalDecision::Approve, None) => ApprovalDecision::Approve,
         (admin::ApprovalDecision::Reject, None) => ApprovalDecision::Reject,
@@ -61,14 +58,21 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
         (admin::ApprovalDecision::Modify, Some(input)) => {
             ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.nested_in("successor"))?)
         }
-        (admin::ApprovalDecision::Modify, None) => return Err(ValidationError::new("successor", "is required for the decision modify")),
-        (_, Some(_)) => return Err(ValidationError::new("successor", "is valid only for the decision modify")),
+        (admin::ApprovalDecision::Modify, None) => {
+            return Err(ValidationError::new(
+                "successor",
+                "is required for the decision modify",
+            ));
+        }
+        (_, Some(_)) => {
+            return Err(ValidationError::new(
+                "successor",
+                "is valid only for the decision modify",
+            ));
+        }
     };
     let info_digest = Digest::from_slice(&message.info_digest).ok_or_else(|| {
-        ValidationError::new(
-            "info_digest",
-            "must be the 32-byte info_digest of the approval",
-        )
+        ValidationError::new("info_digest", "must be the 32-byte info_digest of the approval")
     })?;
     bounded("note", &message.note, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
@@ -106,9 +110,9 @@ fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
             format!("must be 1 to {PARAMS_BYTES_MAX} bytes"),
         ));
     }
-    let digest = params::inspect(&input.params_json)
-        .digest
-        .ok_or_else(|| ValidationError::new("params_json", "must be a JSON object that can be canonicalized"))?;
+    let digest = params::inspect(&input.params_json).digest.ok_or_else(|| {
+        ValidationError::new("params_json", "must be a JSON object that can be canonicalized")
+    })?;
     if !input.params_hash.is_empty() && input.params_hash != digest.as_bytes() {
         return Err(ValidationError::new("params_hash", "does not match params_json"));
     }
@@ -173,10 +177,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Approv
 pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError> {
     let digest = Digest::from_slice(&message.params_hash);
     if !message.params_json.is_empty() && params::inspect(&message.params_json).digest != digest {
-        return Err(ValidationError::new(
-            "params_json",
-            "does not match params_hash",
-        ));
+        return Err(ValidationError::new("params_json", "does not match params_hash"));
     }
     let approval = Approval {
         session: id("session_id", decision::SessionId::parse(&message.session_id))?,
@@ -208,7 +209,9 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
             exceeded_meter: message.exceeded_meter.clone(),
         }),
     };
-    Ok(Digest::sha256(&approval.review_bytes(&approval_id(&message.approval_id)?)))
+    Ok(Digest::sha256(
+        &approval.review_bytes(&approval_id(&message.approval_id)?),
+    ))
 }
 
 /// Builds the response to an `Approvals.Decide` request.

@@ -49,7 +49,10 @@ pub fn guards(messages: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Val
         let at_index = |error: ValidationError| error.nested_in(&format!("guards[{index}]"));
         let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref()).map_err(at_index)?;
         if guards.iter().any(|(earlier, _)| *earlier == scope) {
-            return Err(at_index(ValidationError::new("scope", "appears more than once in the bundle")));
+            return Err(at_index(ValidationError::new(
+                "scope",
+                "appears more than once in the bundle",
+            )));
         }
         guards.push((scope, guard));
     }

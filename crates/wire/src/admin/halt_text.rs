@@ -48,8 +48,7 @@ pub fn engaged_messages(in_effect: HaltMode, requested: HaltMode, until: &str) -
 /// for when some have not.
 pub const fn released_messages(needs_second_approver: bool) -> [&'static str; 2] {
     if needs_second_approver {
-        return ["still engaged: a second admin must also release it within one hour";
-            2];
+        return ["still engaged: a second admin must also release it within one hour"; 2];
     }
     [
         "released on every node",

@@ -8,7 +8,7 @@ use std::any::Any;
 
 use audit::signed_command::{AdminCommand, TrustStore, browser_key};
 use decision::{DurationNs, Timestamp};
-use machine::command::{Command, RecordMembership, Principal, SessionAction, SetAuthorities};
+use machine::command::{Command, Principal, RecordMembership, SessionAction, SetAuthorities};
 use machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
@@ -97,7 +97,9 @@ pub fn attach(metadata: &mut MetadataMap, at: Timestamp, signature: &[u8]) {
 ///
 /// # Errors
 /// Fails if the metadata value is malformed or the signature is too long.
-pub fn signature_from_metadata(metadata: &MetadataMap) -> Result<Option<(Timestamp, Vec<u8>)>, ValidationError> {
+pub fn signature_from_metadata(
+    metadata: &MetadataMap,
+) -> Result<Option<(Timestamp, Vec<u8>)>, ValidationError> {
     let read = |value: &MetadataValue<_>| {
         let encoded = value.to_bytes().unwrap_or_default();
         match encoded.split_first_chunk() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use decision::labels::{Findings, LABELS_MAX};
-use decision::{Labels, Signal, Keyword};
+use decision::{Keyword, Labels, Signal};
 
 use crate::validate::{ValidationError, id};
 
@@ -34,12 +34,14 @@ pub(crate) fn counts(labels: &Labels) -> HashMap<String, u32> {
 ///
 /// # Errors
 /// Fails if a signal is unknown or a label is malformed.
-pub fn parse_findings(signals: &[String], labels: &HashMap<String, u32>) -> Result<Findings, ValidationError> {
+pub fn parse_findings(
+    signals: &[String],
+    labels: &HashMap<String, u32>,
+) -> Result<Findings, ValidationError> {
     let signals: Option<_> = signals.iter().map(|name| Signal::from_name(name)).collect();
     let parse_label = |(label, count): (&String, &u32)| Ok((id("labels", Keyword::parse(label))?, *count));
     Ok(Findings {
-        signals: signals
-            .ok_or_else(|| ValidationError::new("signals", "contains an unknown signal"))?,
+        signals: signals.ok_or_else(|| ValidationError::new("signals", "contains an unknown signal"))?,
         labels: Labels(
             labels
                 .iter()

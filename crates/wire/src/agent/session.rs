@@ -108,9 +108,5 @@ fn open_windows<'s>(session: &'s Session, guard: &Guard, now: Timestamp) -> Vec<
         return Vec::new();
     };
     let open = |usage: &Window| usage.at(now, window.duration).calls > 0;
-    session
-        .windows
-        .iter()
-        .filter(|(_, usage)| open(usage))
-        .collect()
+    session.windows.iter().filter(|(_, usage)| open(usage)).collect()
 }

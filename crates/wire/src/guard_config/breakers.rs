@@ -52,10 +52,7 @@ fn range_error(field: &str) -> ValidationError {
         "storm.window" => ("storm_window", "must be 2 to 64 if storm_calls is set"),
         "storm.calls" => ("storm_calls", "must be 2 to storm_window, or 0"),
         "cycle.longest" => ("cycle_longest", "must be 2 to 8, or 0"),
-        "cycle.rounds" => (
-            "cycle_rounds",
-            "multiplied by cycle_longest must be at most 64",
-        ),
+        "cycle.rounds" => ("cycle_rounds", "multiplied by cycle_longest must be at most 64"),
         "error_rate.outcomes" => ("error_outcomes", "must be at most 64"),
         "error_rate.ratio" => ("error_ratio", "must be above 0.0 if error_outcomes is set"),
         "polling_tools" => ("polling_tools", "must have at most 64 items"),

@@ -58,9 +58,7 @@ fn write<S: Serializer>(
 ) -> Result<S::Ok, S::Error> {
     match values.find(|(value, _)| *value == number) {
         Some((_, short_name)) => serializer.serialize_str(&short_name),
-        None => Err(serde::ser::Error::custom(format!(
-            "unknown enum value {number}"
-        ))),
+        None => Err(serde::ser::Error::custom(format!("unknown enum value {number}"))),
     }
 }
 

@@ -5,7 +5,7 @@ use machine::ToolLimit;
 use machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
 
 use super::setting::Setting;
-use super::{above_zero, parse_list, check_length, tool};
+use super::{above_zero, check_length, parse_list, tool};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::ValidationError;

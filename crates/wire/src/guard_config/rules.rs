@@ -3,10 +3,10 @@
 use decision::RuleId;
 use decision::params::json::Value;
 use decision::policy::{
-    Decimal, Effect, Expr, RuleListError, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
+    Decimal, Effect, Expr, Predicate, RULES_MAX, Rule, RuleListError, Scalar, TagTest, Test, check_rules,
 };
 
-use super::catalogue::{given, parse_names, given_message};
+use super::catalog::{given, given_message, parse_names};
 use super::setting::Setting;
 use super::{above_zero, non_empty, parse_list, pattern, patterns, texts, tools};
 use crate::money;
@@ -32,7 +32,10 @@ fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, ValidationError> {
     }
     let rules = parse_list("rules", rules, rule)?;
     match check_rules(&rules) {
-        Err(RuleListError::SameId(id)) => Err(ValidationError::new("rules", format!("contains more than one rule with the ID {id}"))),
+        Err(RuleListError::SameId(id)) => Err(ValidationError::new(
+            "rules",
+            format!("contains more than one rule with the ID {id}"),
+        )),
         Err(other) => Err(ValidationError::new("rules", other.to_string())),
         Ok(()) => Ok(rules),
     }
@@ -134,7 +137,12 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
             | Op::NotMatches
             | Op::LongerThan,
             _,
-        ) => return Err(ValidationError::new("values", "must have exactly one item for this operator")),
+        ) => {
+            return Err(ValidationError::new(
+                "values",
+                "must have exactly one item for this operator",
+            ));
+        }
     };
     Ok(Predicate {
         path: predicate.path.clone(),

@@ -12,10 +12,10 @@ use machine::Window;
 use machine::command::AgentPattern;
 use machine::row::guard::POLICY_KEYS_MAX;
 
-use super::{above_zero, non_empty, check_length, breakers, tools};
+use super::{above_zero, breakers, check_length, non_empty, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, parse_enum, optional};
+use crate::validate::{ValidationError, id, optional, parse_enum};
 
 /// A guard setting that a message represents as `Wire`, which is either one field or a tuple of
 /// related fields.
@@ -287,7 +287,10 @@ impl Setting<Vec<String>> for RuleSet {
                 Some((_, rule)) => Ok(set.with(*rule)),
                 None => {
                     let known = ON_DENY.map(|(known, _)| known).join(", ");
-                    Err(ValidationError::new(field, format!("must contain only these rules: {known}")))
+                    Err(ValidationError::new(
+                        field,
+                        format!("must contain only these rules: {known}"),
+                    ))
                 }
             }
         })
@@ -332,7 +335,10 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
         };
         let keys: Option<_> = wire.iter().map(key).collect();
         keys.map(non_empty).ok_or_else(|| {
-            ValidationError::new(field, "must contain Ed25519 public keys of 64 hexadecimal digits each")
+            ValidationError::new(
+                field,
+                "must contain Ed25519 public keys of 64 hexadecimal digits each",
+            )
         })
     }
 

@@ -1,5 +1,5 @@
-use super::WitnessError::{SizeMismatch, Inconsistent, Malformed, OtherChain, Unsigned};
-use super::{WitnessError, Inclusion, Witness, request};
+use super::WitnessError::{Inconsistent, Malformed, OtherChain, SizeMismatch, Unsigned};
+use super::{Inclusion, Witness, WitnessError, request};
 use crate::transparency::merkle::Prover;
 use crate::{ChainHead, Checkpoint, Entry, Frontier, KeyRing, Kind, Signer, WitnessKey, link};
 
@@ -50,12 +50,28 @@ fn witness_cosigns_only_consistent_checkpoints() {
         ("an extension", good.clone(), Ok(5)),
         ("the same checkpoint", build_request(3, "abc", by), Ok(3)),
         ("a fork", build_request(3, "abXde", by), Err(Inconsistent)),
-        ("a fork of equal size", build_request(3, "abX", by), Err(Inconsistent)),
+        (
+            "a fork of equal size",
+            build_request(3, "abX", by),
+            Err(Inconsistent),
+        ),
         ("another head", request(3, &[], &other_head), Err(Inconsistent)),
-        ("a fork from an earlier size", build_request(2, "abXde", by), Err(SizeMismatch(3))),
-        ("a fork from size zero", build_request(0, "Xbcde", by), Err(SizeMismatch(3))),
+        (
+            "a fork from an earlier size",
+            build_request(2, "abXde", by),
+            Err(SizeMismatch(3)),
+        ),
+        (
+            "a fork from size zero",
+            build_request(0, "Xbcde", by),
+            Err(SizeMismatch(3)),
+        ),
         ("a rollback", build_request(2, "ab", by), Err(SizeMismatch(3))),
-        ("a rollback from the current size", build_request(3, "ab", by), Err(Malformed)),
+        (
+            "a rollback from the current size",
+            build_request(3, "ab", by),
+            Err(Malformed),
+        ),
         ("one key twice", build_request(3, "abcd", &[1, 1]), Err(Unsigned)),
         ("one node twice", build_request(3, "abcd", &[2, 3]), Err(Unsigned)),
         ("a retired key", build_request(3, "abcd", &[1, 4]), Err(Unsigned)),
@@ -66,7 +82,11 @@ fn witness_cosigns_only_consistent_checkpoints() {
         ("surplus hashes", padded(63), Err(Inconsistent)),
         ("too many hashes", padded(64), Err(Malformed)),
     ] {
-        assert_eq!(add(Some(&seen), &request).map(|cosigned| cosigned.size), expected, "{case}");
+        assert_eq!(
+            add(Some(&seen), &request).map(|cosigned| cosigned.size),
+            expected,
+            "{case}"
+        );
     }
 }
 

@@ -170,7 +170,11 @@ fn anchors_authenticate_the_entries_that_their_keys_seal() {
             checkpoint,
         };
         let anchored = verify(&full, anchors).unwrap().anchored;
-        assert_eq!((anchored.to, anchored.by), (to, BTreeMap::from_iter(by)), "{name}");
+        assert_eq!(
+            (anchored.to, anchored.by),
+            (to, BTreeMap::from_iter(by)),
+            "{name}"
+        );
     }
 }
 

@@ -76,8 +76,12 @@ pub(crate) const FIELDS: &[(&str, Signed, Flip)] = &[
     ("request_id", Signed::No, |e| e.request_id.push('x')),
     ("chain_id", Signed::No, |e| e.chain_id.push('x')),
     ("detail", Signed::No, |e| e.detail.push('x')),
-    ("authenticated_by_node", Signed::No, |e| e.authenticated_by_node.push('x')),
+    ("authenticated_by_node", Signed::No, |e| {
+        e.authenticated_by_node.push('x')
+    }),
     ("credential_id", Signed::No, |e| e.credential_id.push('x')),
-    ("signed_command", Signed::No, |e| e.signed_command.get_or_insert_default().push('x')),
+    ("signed_command", Signed::No, |e| {
+        e.signed_command.get_or_insert_default().push('x')
+    }),
     ("facts", Signed::No, |e| e.facts = Some(vec![1].into())),
 ];

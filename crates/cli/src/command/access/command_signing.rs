@@ -46,10 +46,18 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
         new.certificates = certificates.map(|block| block.contents).collect();
     }
     new.trust_domain = credentials(&args.remote).name()?.0;
-    new.require_signed_commands = args.require_signed_commands.unwrap_or(new.require_signed_commands);
+    new.require_signed_commands = args
+        .require_signed_commands
+        .unwrap_or(new.require_signed_commands);
     if args.clear_exemptions || !args.signing_exempt.is_empty() {
-        for removed in new.signing_exempt.iter().filter(|name| !args.signing_exempt.contains(name)) {
-            output::warning(&format!("{removed} is no longer exempt from signing, because the list is replaced"));
+        for removed in new
+            .signing_exempt
+            .iter()
+            .filter(|name| !args.signing_exempt.contains(name))
+        {
+            output::warning(&format!(
+                "{removed} is no longer exempt from signing, because the list is replaced"
+            ));
         }
         new.signing_exempt = args.signing_exempt;
     }
@@ -60,7 +68,9 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
     };
     remote.call(request).await.map_err(|error| match error.status() {
         ExitStatus::Unavailable => error,
-        _ => error.with_hint("your certificate (--cert, --key) must be valid under both the current and the new CAs"),
+        _ => error.with_hint(
+            "your certificate (--cert, --key) must be valid under both the current and the new CAs",
+        ),
     })?;
     Ok(Some(new))
 }

@@ -14,7 +14,9 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
             sign_out(&Remote::open(&remote)?, name, reason, output).await
         }
         (None, Some(remote)) => open(&Remote::open(&remote)?, output).await,
-        (None, None) => Err(CliError::usage("no client certificate was given").with_hint("pass --ca, --cert and --key")),
+        (None, None) => {
+            Err(CliError::usage("no client certificate was given").with_hint("pass --ca, --cert and --key"))
+        }
     }
 }
 
@@ -64,6 +66,10 @@ async fn sign_out(
         true => format!("signed {user} out of the console in all browsers"),
         false => format!("found no console sessions for {user}"),
     };
-    output::summary(output, &json!({ "ended": ended, "log_index": log_index }), &message);
+    output::summary(
+        output,
+        &json!({ "ended": ended, "log_index": log_index }),
+        &message,
+    );
     Ok(())
 }

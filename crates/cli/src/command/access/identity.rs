@@ -50,14 +50,17 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
             };
             let response = Remote::open(&remote)?.call(request).await?;
             if response.needs_second_approver {
-                let message = format!("{identity} is still revoked, because reinstating it requires a second user");
+                let message =
+                    format!("{identity} is still revoked, because reinstating it requires a second user");
                 return Err(CliError::new(ExitStatus::NeedsApproval, message)
                     .with_hint("ask a second authorized user to run the same command"));
             }
             let missing = not_confirmed(&response.nodes, response.halt_epoch);
             report(output, &identity, false, &missing, response.log_index);
             if !identity.starts_with("serial/") && !identity.starts_with("spki/") {
-                output::warning("all certificates for this identity are valid again, including any that were stolen");
+                output::warning(
+                    "all certificates for this identity are valid again, including any that were stolen",
+                );
                 output::hint(
                     "revoke a stolen certificate by its `serial/HEX` (see `haltgate pki inspect`), or give its \
                      owner a new identity",
@@ -89,11 +92,16 @@ fn report(output: Output, identity: &str, revoked: bool, missing: &[u64], log_in
             let missing: Vec<String> = missing.iter().map(u64::to_string).collect();
             let (style, extent) = match missing.as_slice() {
                 [] => (Style::Good, " on every node".to_owned()),
-                missing => (Style::Bad, format!(", but not yet confirmed by node {}", missing.join(", "))),
+                missing => (
+                    Style::Bad,
+                    format!(", but not yet confirmed by node {}", missing.join(", ")),
+                ),
             };
             output::headline(style, &output::one_line(&format!("{identity} {action}{extent}")));
             if revoked {
-                output::note("a misspelled name is not detected; compare it with `haltgate pki inspect FILE`");
+                output::note(
+                    "a misspelled name is not detected; compare it with `haltgate pki inspect FILE`",
+                );
             }
         }
     }

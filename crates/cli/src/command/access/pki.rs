@@ -42,8 +42,11 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
             let name = Path::new(&issue.name);
             // Not even --force may overwrite the CA's own files.
             if name.file_name() != Some(name.as_os_str()) || issue.name == CA_FILE_NAME {
-                return Err(CliError::usage(format!("invalid --name {:?}", issue.name))
-                    .with_hint(format!("use a file name without a directory, other than {CA_FILE_NAME:?}")));
+                return Err(
+                    CliError::usage(format!("invalid --name {:?}", issue.name)).with_hint(format!(
+                        "use a file name without a directory, other than {CA_FILE_NAME:?}"
+                    )),
+                );
             }
             let days = Duration::days(i64::from(issue.days));
             let lifetime = match issue.ttl {
@@ -124,8 +127,9 @@ impl CertificateAuthority {
     /// Loads an existing CA.
     pub fn open(dir: &Path) -> Result<Self, CliError> {
         let (cert, key) = (dir.join("ca.crt"), dir.join("ca.key"));
-        let cert = std::fs::read_to_string(&cert)
-            .map_err(|error| file_error(&cert)(error).with_hint("create a CA with `haltgate pki init DIR`"))?;
+        let cert = std::fs::read_to_string(&cert).map_err(|error| {
+            file_error(&cert)(error).with_hint("create a CA with `haltgate pki init DIR`")
+        })?;
         let key = std::fs::read_to_string(&key).map_err(file_error(&key))?;
         let key = KeyPair::from_pem(&key).map_err(CliError::failure)?;
         Ok(Self {
@@ -143,9 +147,7 @@ impl CertificateAuthority {
     pub fn issue(&self, spec: &CertificateSpec<'_>, name: &Path) -> Result<Files, CliError> {
         let (identity, uris) = identity(spec)?;
         let mut params = CertificateParams::new(spec.hosts.to_vec()).map_err(CliError::failure)?;
-        params
-            .distinguished_name
-            .push(DnType::CommonName, spec.identity);
+        params.distinguished_name.push(DnType::CommonName, spec.identity);
         for uri in uris {
             let uri = Ia5String::try_from(uri).map_err(CliError::failure)?;
             params.subject_alt_names.push(SanType::URI(uri));
@@ -180,7 +182,9 @@ fn identity(spec: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), CliEr
             .identity
             .strip_prefix("org/")
             .and_then(|rest| rest.split('/').next())
-            .ok_or_else(|| CliError::usage("--agent is valid only for an identity of the form org/ORG/sidecar/NAME"))?;
+            .ok_or_else(|| {
+                CliError::usage("--agent is valid only for an identity of the form org/ORG/sidecar/NAME")
+            })?;
         let agents = spec.agents.iter();
         uris.extend(agents.map(|agent| uri(&format!("org/{organization}/agent/{agent}"))));
     }
@@ -276,15 +280,19 @@ pub fn create_private_dir(path: &Path) -> Result<(), CliError> {
 /// Creates a temporary directory in `parent` that only its owner can access.
 pub fn private_temp_dir(parent: &Path, prefix: &str) -> Result<TempDir, CliError> {
     let permissions = std::fs::Permissions::from_mode(0o700);
-    let created = tempfile::Builder::new().prefix(prefix).permissions(permissions).tempdir_in(parent);
+    let created = tempfile::Builder::new()
+        .prefix(prefix)
+        .permissions(permissions)
+        .tempdir_in(parent);
     created.map_err(file_error(parent))
 }
 /// Writes a certificate and its key. Fails if either file exists.
 fn write(files: &Files, cert: &str, key: &str) -> Result<(), CliError> {
     if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
         let existing = existing.display();
-        return Err(CliError::failure(format!("{existing} already exists"))
-            .with_hint("choose another name or directory; `haltgate pki issue --force` replaces a certificate"));
+        return Err(CliError::failure(format!("{existing} already exists")).with_hint(
+            "choose another name or directory; `haltgate pki issue --force` replaces a certificate",
+        ));
     }
     write_private_file(&files.key, key)?;
     write_private_file(&files.cert, cert)
@@ -339,7 +347,11 @@ mod tests {
             let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(files.cert).unwrap()).unwrap();
             let (_, cert) = X509Certificate::from_der(&pem.contents).unwrap();
             let uses = cert.extended_key_usage().unwrap().unwrap().value;
-            assert_eq!((uses.client_auth, uses.server_auth), (true, is_server), "{identity}");
+            assert_eq!(
+                (uses.client_auth, uses.server_auth),
+                (true, is_server),
+                "{identity}"
+            );
         }
     }
 

@@ -29,10 +29,14 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             output::object(output, &row, FIELDS);
             Ok(())
         }
-        Approvals::Approve { decide } => submit_decision(decide, ApprovalDecision::Approve, None, output).await,
+        Approvals::Approve { decide } => {
+            submit_decision(decide, ApprovalDecision::Approve, None, output).await
+        }
         Approvals::Reject { decide } => submit_decision(decide, ApprovalDecision::Reject, None, output).await,
         Approvals::Defer { decide } => submit_decision(decide, ApprovalDecision::Defer, None, output).await,
-        Approvals::Escalate { decide } => submit_decision(decide, ApprovalDecision::Escalate, None, output).await,
+        Approvals::Escalate { decide } => {
+            submit_decision(decide, ApprovalDecision::Escalate, None, output).await
+        }
         Approvals::Modify { decide, params } => {
             let successor = Successor {
                 params_json: params.into_bytes(),
@@ -71,11 +75,12 @@ async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, 
         ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated
     );
     if is_open {
-        let digest = wire::admin::approval::info_digest(&fetched)
-            .map_err(CliError::failure)?;
+        let digest = wire::admin::approval::info_digest(&fetched).map_err(CliError::failure)?;
         if digest.as_bytes() != fetched.info_digest.as_slice() {
-            return Err(CliError::failure("info_digest does not match the request that the node returned")
-                .with_hint("do not approve this request, because the node may be faulty or compromised"));
+            return Err(
+                CliError::failure("info_digest does not match the request that the node returned")
+                    .with_hint("do not approve this request, because the node may be faulty or compromised"),
+            );
         }
     }
     Ok(fetched)
@@ -89,8 +94,11 @@ async fn submit_decision(
 ) -> Result<(), CliError> {
     let remote = Remote::open(&decide.remote)?;
     let info_digest = match decide.info_digest {
-        Some(hex) => unhex(&hex, "info_digest")
-            .map_err(|_| CliError::usage(format!("invalid --info-digest {hex:?}: expected lowercase hexadecimal")))?,
+        Some(hex) => unhex(&hex, "info_digest").map_err(|_| {
+            CliError::usage(format!(
+                "invalid --info-digest {hex:?}: expected lowercase hexadecimal"
+            ))
+        })?,
         // Without a digest, show the user which call the decision applies to.
         None => {
             let fetched = fetch(&remote, decide.approval.clone()).await?;

@@ -29,9 +29,13 @@ pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
     show(output, &request, &response);
     match response.verdict() {
         sp::Verdict::Allow => Ok(()),
-        sp::Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsApproval, response.human_readable_reason)
-            .with_hint(resubmit_hint(&request))),
-        sp::Verdict::Deny | sp::Verdict::Unspecified => Err(CliError::failure(response.human_readable_reason)),
+        sp::Verdict::Hitl => Err(
+            CliError::new(ExitStatus::NeedsApproval, response.human_readable_reason)
+                .with_hint(resubmit_hint(&request)),
+        ),
+        sp::Verdict::Deny | sp::Verdict::Unspecified => {
+            Err(CliError::failure(response.human_readable_reason))
+        }
     }
 }
 
@@ -113,7 +117,9 @@ async fn submit(
         }
         if announced_id != response.approval_id {
             announced_id.clone_from(&response.approval_id);
-            output::note(&format!("waiting for a decision on approval request {announced_id}"));
+            output::note(&format!(
+                "waiting for a decision on approval request {announced_id}"
+            ));
         }
         let waiting = client.wait_approval(&response.session_id, &response.approval_id, remaining);
         let Ok(decided) = waiting.await else {
@@ -148,7 +154,10 @@ fn follow_up(
             approval_id,
             ..request
         },
-        None => sp::PreExecRequest { approval_id, ..request },
+        None => sp::PreExecRequest {
+            approval_id,
+            ..request
+        },
     }
 }
 
@@ -183,7 +192,12 @@ fn show(output: Output, request: &sp::PreExecRequest, response: &sp::PreExecResp
         };
         output::headline(
             style,
-            output::one_line(&format!("{} {}", response.verdict().as_str_name(), response.reason)).trim(),
+            output::one_line(&format!(
+                "{} {}",
+                response.verdict().as_str_name(),
+                response.reason
+            ))
+            .trim(),
         );
     }
     output::object(output, &value, FIELDS);

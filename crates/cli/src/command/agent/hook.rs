@@ -70,7 +70,10 @@ pub async fn claude_code(args: ClaudeCode) -> Result<(), CliError> {
     Ok(())
 }
 
-#[expect(clippy::exit, reason = "only this exit status blocks the tool, and the panic hook must use it too")]
+#[expect(
+    clippy::exit,
+    reason = "only this exit status blocks the tool, and the panic hook must use it too"
+)]
 fn block(reason: &str) {
     crate::output::error(&CliError::usage(reason));
     std::process::exit(BLOCK_EXIT_STATUS);
@@ -106,11 +109,7 @@ async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
 /// Returns the reason if the response blocks the tool. Only a well-formed response can allow it.
 fn denial_reason(response: &Value) -> Result<Option<String>, BoxError> {
     let output = response.get("hookSpecificOutput");
-    let field = |name| {
-        output
-            .and_then(|output| output.get(name))
-            .and_then(Value::as_str)
-    };
+    let field = |name| output.and_then(|output| output.get(name)).and_then(Value::as_str);
     let reason = field("permissionDecisionReason").unwrap_or("denied");
     match (field("hookEventName"), field("permissionDecision")) {
         (Some("PreToolUse"), None | Some("allow")) => Ok(None),
@@ -130,10 +129,7 @@ async fn post_event(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value,
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
     let tcp = TcpStream::connect(address).await?;
-    let ca = args
-        .ca
-        .as_deref()
-        .ok_or(HookError::MissingCa)?;
+    let ca = args.ca.as_deref().ok_or(HookError::MissingCa)?;
     let tls = TlsConnector::from(Arc::new(tls_config(ca)?))
         .connect(name, tcp)
         .await?;

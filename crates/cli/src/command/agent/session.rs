@@ -155,8 +155,12 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
 }
 
 fn warn_latched(scope: &str) {
-    output::warning(&format!("{scope} is still blocked by a circuit breaker that another session tripped"));
-    output::hint(&format!("reset it with `haltgate session reset --scope {scope} --justification TEXT`"));
+    output::warning(&format!(
+        "{scope} is still blocked by a circuit breaker that another session tripped"
+    ));
+    output::hint(&format!(
+        "reset it with `haltgate session reset --scope {scope} --justification TEXT`"
+    ));
 }
 
 /// Returns the agents and guards that are still blocked by a trip in a session that has ended.
@@ -186,7 +190,10 @@ async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliErr
         }
         return Ok(());
     }
-    let message = format!("circuit breaker of {scope} reset (log index {})", response.log_index);
+    let message = format!(
+        "circuit breaker of {scope} reset (log index {})",
+        response.log_index
+    );
     output::summary(
         output,
         &json!({ "scope": scope, "log_index": response.log_index }),

@@ -13,8 +13,8 @@ use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
 use crate::args::{self, Output, TakeCheckpoint};
 use crate::atomic_file::AtomicFile;
-use crate::command::audit::{key, next_entry};
 use crate::command::audit::witness as witness_server;
+use crate::command::audit::{key, next_entry};
 use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus, file_error};
 use crate::export::hex;
@@ -96,7 +96,9 @@ pub async fn fetch(remote: &Remote, size: u64) -> Result<Checkpoint, CliError> {
     let response = remote.call(proto::AuditGetCheckpointRequest { size }).await?;
     let checkpoint = Checkpoint::parse(&response.checkpoint.unwrap_or_default().note)?;
     if ![0, checkpoint.size].contains(&size) {
-        return Err(CliError::failure("the node returned a checkpoint of a different size than requested"));
+        return Err(CliError::failure(
+            "the node returned a checkpoint of a different size than requested",
+        ));
     }
     Ok(checkpoint)
 }
@@ -112,7 +114,8 @@ async fn fetch_cosigned(all: &args::RemoteArgs) -> Result<(Remote, Checkpoint), 
             .await
             .map(|checkpoint| (remote, checkpoint.size))
     };
-    let warn_unsigned = |endpoint: &str, error: &CliError| output::warning(&format!("{endpoint} did not sign: {error}"));
+    let warn_unsigned =
+        |endpoint: &str, error: &CliError| output::warning(&format!("{endpoint} did not sign: {error}"));
     // Wait for unreachable nodes first, so that the size chosen below is still recent when the
     // others receive it.
     let mut others = Vec::new();
@@ -161,7 +164,9 @@ async fn fetch_cosigned(all: &args::RemoteArgs) -> Result<(Remote, Checkpoint), 
             )));
         }
         if missing.is_empty() || retries.next().is_none() {
-            missing.iter().for_each(|(endpoint, error)| warn_unsigned(endpoint, error));
+            missing
+                .iter()
+                .for_each(|(endpoint, error)| warn_unsigned(endpoint, error));
             let is_majority = others.len() + 1 - missing.len() > all.endpoints.len() / 2;
             return is_majority.then_some((remote, checkpoint)).ok_or_else(too_few);
         }
@@ -219,8 +224,10 @@ async fn submit(
             }
         }
     }
-    Err(CliError::unavailable("another client submitted a newer checkpoint meanwhile")
-        .with_hint("run the command again"))
+    Err(
+        CliError::unavailable("another client submitted a newer checkpoint meanwhile")
+            .with_hint("run the command again"),
+    )
 }
 
 /// Builds a consistency proof from `old` entries to the checkpoint `to`, and advances `tree` to it.

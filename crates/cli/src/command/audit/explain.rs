@@ -33,7 +33,11 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let entry = match (&args.file, &args.remote) {
         (Some(path), _) => find(path, sequence, &mut guards)?,
         (None, Some(remote)) => fetch(&Remote::open(remote)?, sequence, &mut guards).await?,
-        (None, None) => return Err(CliError::usage("either --file or the connection options are required")),
+        (None, None) => {
+            return Err(CliError::usage(
+                "either --file or the connection options are required",
+            ));
+        }
     };
     let unreadable = || {
         CliError::failure(format!(
@@ -63,7 +67,11 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     // The signature is only displayed here. `audit verify` verifies it.
     let proof = entry.signed_command.as_deref().and_then(Proof::parse);
     let signed = proof.and_then(|proof| {
-        let method = if proof.signed.len() > 1 { "signed in the console for" } else { "signed with" };
+        let method = if proof.signed.len() > 1 {
+            "signed in the console for"
+        } else {
+            "signed with"
+        };
         let serial = revocation_keys(proof.certificates.first()?).into_iter().next()?;
         Some(format!(
             "{} command, {method} certificate {serial}",
@@ -89,7 +97,10 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     );
     match guard {
         _ if output == Output::Json => {}
-        Some(guard) => output::outln!("\n{}", toml::to_string(&guard).map_err(CliError::failure)?.trim_end()),
+        Some(guard) => output::outln!(
+            "\n{}",
+            toml::to_string(&guard).map_err(CliError::failure)?.trim_end()
+        ),
         None if entry.facts.is_none() => output::outln!("\nThis entry has no recorded facts."),
         None => {
             output::headline(Style::Heading, "\nFacts (unset values are omitted)");
@@ -108,8 +119,8 @@ fn matched(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) -> Vec<S
     let single_guard = Digest::from_slice(&entry.policy_digest);
     let mut rules = Vec::new();
     for (digest, hits) in metadata.guards.iter().chain(&single_guard).zip(&metadata.rules) {
-        for index in
-            (0..decision::policy::RULES_MAX).filter(|index| (hits.matching | hits.unevaluable) >> index & 1 == 1)
+        for index in (0..decision::policy::RULES_MAX)
+            .filter(|index| (hits.matching | hits.unevaluable) >> index & 1 == 1)
         {
             let named = guards
                 .get(digest)
@@ -163,5 +174,8 @@ fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, CliErr
             guards.insert(guard.digest(), guard);
         }
     }
-    Err(CliError::failure(format!("{} has no entry {sequence}", path.display())))
+    Err(CliError::failure(format!(
+        "{} has no entry {sequence}",
+        path.display()
+    )))
 }

@@ -64,8 +64,10 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
     let known = keys(remote).await?;
     let is_active_key = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
     if !known.iter().any(|key| key.node == node) {
-        return Err(CliError::failure(format!("node {node} has never had a signing key"))
-            .with_hint("run `haltgate audit key list` to see the nodes and their keys"));
+        return Err(
+            CliError::failure(format!("node {node} has never had a signing key"))
+                .with_hint("run `haltgate audit key list` to see the nodes and their keys"),
+        );
     }
     let mut retired = Vec::new();
     // There is no active key if it was just retired. The node then generates one anyway.

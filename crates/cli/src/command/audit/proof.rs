@@ -20,8 +20,13 @@ pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) ->
     let checkpoint = trust_anchors::checkpoint(checkpoint)?;
     let size = checkpoint.size;
     let index = sequence.checked_sub(1).filter(|index| *index < size);
-    let index = index.ok_or_else(|| CliError::usage(format!("entry {sequence} is not in the checkpoint, which covers entries 1 to {size}")))?;
-    let invalid = |reason: &dyn std::fmt::Display| CliError::failure(format!("{}: {reason}", export.display()));
+    let index = index.ok_or_else(|| {
+        CliError::usage(format!(
+            "entry {sequence} is not in the checkpoint, which covers entries 1 to {size}"
+        ))
+    })?;
+    let invalid =
+        |reason: &dyn std::fmt::Display| CliError::failure(format!("{}: {reason}", export.display()));
     let reader = BufReader::new(File::open(export).map_err(file_error(export))?);
     let mut lines = serde_json::Deserializer::from_reader(reader).into_iter();
     let (mut prover, mut extra) = (Prover::inclusion(index, size), Vec::new());

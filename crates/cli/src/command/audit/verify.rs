@@ -46,13 +46,22 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
     } else {
         Unsealed::Refuse
     };
-    let (verified, commands, replayed) =
-        verify_file(&args.file, ExportChecker::new(&trusted)?.replaying(args.replay), unsealed)?;
+    let (verified, commands, replayed) = verify_file(
+        &args.file,
+        ExportChecker::new(&trusted)?.replaying(args.replay),
+        unsealed,
+    )?;
     let unauthenticated = not_authenticated(&verified);
     let restores = restore_link::Restores::load(&args.file, args.restored_as.as_deref())?;
     match output {
         Output::Json => {
-            let report = report_json(&verified, &commands, replayed, &trusted, unauthenticated.as_deref());
+            let report = report_json(
+                &verified,
+                &commands,
+                replayed,
+                &trusted,
+                unauthenticated.as_deref(),
+            );
             output::outln!("{}", restores.add_to_json(report));
         }
         Output::Table => {
@@ -91,8 +100,11 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
 impl TrustedInputs {
     fn read(args: &VerifyAudit) -> Result<Self, CliError> {
         let hash = |text: &String, flag: &'static str| {
-            fixed(text, flag)
-                .map_err(|_| CliError::usage(format!("invalid {flag}: expected 64 lowercase hexadecimal digits")))
+            fixed(text, flag).map_err(|_| {
+                CliError::usage(format!(
+                    "invalid {flag}: expected 64 lowercase hexadecimal digits"
+                ))
+            })
         };
         let mut keys = args
             .key
@@ -172,8 +184,7 @@ type Checked = Result<(Verified, SignedCommandVerifier, Option<Replayed>), CliEr
 
 fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Checked {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);
-    verify_lines(lines, checker, unsealed)
-        .map_err(|error| error.context(path.display()))
+    verify_lines(lines, checker, unsealed).map_err(|error| error.context(path.display()))
 }
 
 /// Verifies the lines of an export. An error identifies the line or entry that is invalid.
@@ -188,7 +199,11 @@ fn verify_lines(mut lines: impl BufRead, mut checker: ExportChecker, unsealed: U
                 let commands = std::mem::replace(&mut checker.commands, Ok(SignedCommandVerifier::default()))
                     .map_err(|(sequence, error)| CliError::failure(format!("entry {sequence}: {error}")));
                 let verified = checker.finish(unsealed)?;
-                return Ok((verified, commands?, replayed.transpose().map_err(CliError::failure)?));
+                return Ok((
+                    verified,
+                    commands?,
+                    replayed.transpose().map_err(CliError::failure)?,
+                ));
             }
             Ok(_) => checker.line(&line)?,
             Err(error) => return Err(CliError::failure(error)),
@@ -300,7 +315,10 @@ fn not_authenticated(verified: &Verified) -> Option<String> {
     let sealed = verified.last.saturating_sub(verified.unsealed);
     match verified.anchored.to {
         to if to >= sealed => None,
-        0 => Some("the export is not authenticated by a trusted key or checkpoint, so it could be forged".to_owned()),
+        0 => Some(
+            "the export is not authenticated by a trusted key or checkpoint, so it could be forged"
+                .to_owned(),
+        ),
         to => Some(format!(
             "entries {} to {sealed} are not authenticated by a trusted key or checkpoint",
             to.saturating_add(1)
@@ -362,8 +380,16 @@ fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
     lines
 }
 
-fn describe_commands(SignedCommandVerifier { signed, unsigned: vouched, .. }: &SignedCommandVerifier) -> String {
-    format!("admin commands (other than stops): {signed} signed by their issuer, {vouched} authenticated only by a node")
+fn describe_commands(
+    SignedCommandVerifier {
+        signed,
+        unsigned: vouched,
+        ..
+    }: &SignedCommandVerifier,
+) -> String {
+    format!(
+        "admin commands (other than stops): {signed} signed by their issuer, {vouched} authenticated only by a node"
+    )
 }
 
 fn describe_replay(Replayed { verdicts }: Replayed) -> String {

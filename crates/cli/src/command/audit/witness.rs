@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use audit::transparency::checkpoint::NOTE_BYTES_MAX;
-use audit::transparency::witness::{WitnessError, Witness};
+use audit::transparency::witness::{Witness, WitnessError};
 use audit::{Checkpoint, Signer, WitnessKey};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
@@ -39,9 +39,13 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError>
             witness_key,
         } => {
             let (status, note) = send_request(&url, &latest_checkpoint_path(&chain), None).await?;
-            let parsed = Checkpoint::parse(&note).ok().filter(|checkpoint| checkpoint.chain_id == chain);
+            let parsed = Checkpoint::parse(&note)
+                .ok()
+                .filter(|checkpoint| checkpoint.chain_id == chain);
             let checkpoint = parsed.ok_or_else(|| {
-                CliError::failure(format!("{url} returned no checkpoint for chain {chain} (HTTP status {status})"))
+                CliError::failure(format!(
+                    "{url} returned no checkpoint for chain {chain} (HTTP status {status})"
+                ))
             })?;
             let witnesses = trust_anchors::witnessed(&checkpoint, &[witness_key])?;
             match output {
@@ -64,7 +68,11 @@ fn latest_checkpoint_path(chain_id: &str) -> String {
 }
 
 /// Sends a request to a witness, and retries once if it fails. All requests are idempotent.
-pub async fn send_request(url: &str, path: &str, body: Option<String>) -> Result<(StatusCode, String), CliError> {
+pub async fn send_request(
+    url: &str,
+    path: &str,
+    body: Option<String>,
+) -> Result<(StatusCode, String), CliError> {
     let client = HttpClient::new(None, true).map_err(CliError::usage)?;
     let request = Request::builder()
         .method(if body.is_some() { "POST" } else { "GET" })
@@ -96,7 +104,9 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
     let routes = Router::new()
         .route(
             ADD_CHECKPOINT_PATH,
-            post(async |State(server), body: String| serialized(server, move |server| server.add(&body)).await),
+            post(async |State(server), body: String| {
+                serialized(server, move |server| server.add(&body)).await
+            }),
         )
         .route(
             &latest_checkpoint_path(&args.chain),
@@ -152,8 +162,7 @@ impl WitnessServer {
         dir.sync_all().map_err(file_error(&args.dir))?;
         let signer = Signer::from_seed(&seed);
         let witness = Witness {
-            key: WitnessKey::new(&args.name, signer.public())
-                .map_err(CliError::usage)?,
+            key: WitnessKey::new(&args.name, signer.public()).map_err(CliError::usage)?,
             signer,
             chain_id: args.chain.clone(),
             signers: args.signers.get(),
@@ -171,7 +180,12 @@ impl WitnessServer {
         let note = fs::read_to_string(&self.latest).map_err(file_error(&self.latest))?;
         let Witness { key, chain_id, .. } = &self.witness;
         match Checkpoint::parse(&note) {
-            Ok(checkpoint) if checkpoint.chain_id == *chain_id && key.cosignature(&checkpoint.body(), &checkpoint.signatures).is_ok() => {
+            Ok(checkpoint)
+                if checkpoint.chain_id == *chain_id
+                    && key
+                        .cosignature(&checkpoint.body(), &checkpoint.signatures)
+                        .is_ok() =>
+            {
                 Ok(Some(checkpoint))
             }
             _ if note == NO_CHECKPOINT => Ok(None),
@@ -207,7 +221,8 @@ impl WitnessServer {
             // timestamp.
             (Ok(repeated), Some(latest)) if repeated.size == latest.size => latest,
             (Ok(new), _) => {
-                AtomicFile::write(&self.latest, new.to_note().as_bytes()).map_err(file_error(&self.latest))?;
+                AtomicFile::write(&self.latest, new.to_note().as_bytes())
+                    .map_err(file_error(&self.latest))?;
                 if let Err(error) = self.dir.sync_all() {
                     // Exit, because the next request would otherwise return a co-signature that a
                     // power failure could undo.
@@ -234,5 +249,10 @@ fn declined(reason: WitnessError) -> Response {
         WitnessError::SizeMismatch(_) => (StatusCode::CONFLICT, "text/x.tlog.size"),
         WitnessError::Inconsistent => (StatusCode::UNPROCESSABLE_ENTITY, "text/plain"),
     };
-    (status, [(header::CONTENT_TYPE, content_type)], format!("{reason}\n")).into_response()
+    (
+        status,
+        [(header::CONTENT_TYPE, content_type)],
+        format!("{reason}\n"),
+    )
+        .into_response()
 }

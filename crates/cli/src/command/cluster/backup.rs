@@ -26,15 +26,19 @@ const AUDIT_FILE: &str = "audit.jsonl";
 
 pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> {
     if args.local && args.remote.endpoints.len() != 1 {
-        return Err(CliError::usage("--local requires exactly one node").with_hint("select it with --endpoints"));
+        return Err(
+            CliError::usage("--local requires exactly one node").with_hint("select it with --endpoints")
+        );
     }
     let (dir, remote) = (&args.dir, Remote::open(&args.remote)?);
     let (state, audit_log) = (dir.join(STATE_FILE), dir.join(AUDIT_FILE));
     let part = state.with_extension("part");
     // The leftovers of a failed attempt may be overwritten.
     if state.exists() || audit_log.exists() && !part.exists() {
-        return Err(CliError::usage(format!("{} already contains a backup", dir.display()))
-            .with_hint("choose another directory"));
+        return Err(
+            CliError::usage(format!("{} already contains a backup", dir.display()))
+                .with_hint("choose another directory"),
+        );
     }
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(file_error(dir))?;
@@ -48,7 +52,8 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
         (false, false) => Some(export(&remote, &audit_log).await?),
     };
     if let Some(entries) = entries.filter(|entries| *entries < backup.head.sequence) {
-        let message = format!("the exported audit log ends at entry {entries}, which is older than the state");
+        let message =
+            format!("the exported audit log ends at entry {entries}, which is older than the state");
         return Err(CliError::failure(message).with_hint("run the backup again"));
     }
     let renamed = fs::rename(&part, &state).and_then(|()| File::open(dir)?.sync_all());
@@ -107,7 +112,9 @@ fn report(output: Output, backup: &Backup, restored_as: Option<&str>) {
     });
     output::summary(output, &value, &message);
     if restored_as.is_some() {
-        output::warning("spending, halts, revocations and guard changes made after the backup are NOT restored");
+        output::warning(
+            "spending, halts, revocations and guard changes made after the backup are NOT restored",
+        );
         output::hint(
             "start this node, join the others and reapply those changes, and then run `haltgate kill release global`",
         );

@@ -45,7 +45,10 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
     }
     let settings = settings_files(args.claude_settings);
     problems.extend(settings.iter().flat_map(|file| check_hooks(file)));
-    if settings.iter().any(|file| !haltgate_hooks(file).unwrap_or_default().is_empty()) {
+    if settings
+        .iter()
+        .any(|file| !haltgate_hooks(file).unwrap_or_default().is_empty())
+    {
         problems.extend(check_double_guarding(Path::new(".")));
     }
     match output {
@@ -80,7 +83,10 @@ async fn check_api_keys(remote: &Remote, configured_key: Option<&str>) -> Vec<Pr
         let until = output::utc(key.expires_at_ns.into());
         Problem::new(
             format!("API key {} of {} expires at {until}", key.key_id, key.identity),
-            format!("issue a replacement with `haltgate api-key issue {}`", key.identity),
+            format!(
+                "issue a replacement with `haltgate api-key issue {}`",
+                key.identity
+            ),
         )
     });
     // A key has the form `hg_<id>_<secret>`.
@@ -195,12 +201,10 @@ fn settings_files(file: Option<PathBuf>) -> Vec<PathBuf> {
     }
     let home = std::env::var_os("HOME").map(PathBuf::from);
     let dirs = [Some(PathBuf::new()), home].into_iter().flatten();
-    dirs.flat_map(|dir| {
-        ["settings.json", "settings.local.json"].map(|file| dir.join(".claude").join(file))
-    })
-    .chain([PathBuf::from("/etc/claude-code/managed-settings.json")])
-    .filter(|file| file.exists())
-    .collect()
+    dirs.flat_map(|dir| ["settings.json", "settings.local.json"].map(|file| dir.join(".claude").join(file)))
+        .chain([PathBuf::from("/etc/claude-code/managed-settings.json")])
+        .filter(|file| file.exists())
+        .collect()
 }
 
 /// Returns the `PreToolUse` hooks in a Claude Code settings file that call Haltgate.
@@ -228,18 +232,29 @@ fn check_hooks(file: &Path) -> Vec<Problem> {
     let hooks = match haltgate_hooks(file) {
         Ok(hooks) => hooks,
         Err(error) => {
-            let problem = format!("{}: cannot read the Claude Code settings: {error}", file.display());
-            return vec![Problem::new(problem, format!("correct the file with `$EDITOR {}`", shell_quote(file)))];
+            let problem = format!(
+                "{}: cannot read the Claude Code settings: {error}",
+                file.display()
+            );
+            return vec![Problem::new(
+                problem,
+                format!("correct the file with `$EDITOR {}`", shell_quote(file)),
+            )];
         }
     };
-    let open = hooks.iter().filter(|hook| text_field(hook, "onFailure") != "block");
+    let open = hooks
+        .iter()
+        .filter(|hook| text_field(hook, "onFailure") != "block");
     open.map(|_| {
         Problem::new(
             format!(
                 "{}: the hook fails open, so the tool runs if no node responds",
                 file.display()
             ),
-            format!("make it fail closed with `jq '{JQ_FILTER}' {0} > {0}.new && mv {0}.new {0}`", shell_quote(file)),
+            format!(
+                "make it fail closed with `jq '{JQ_FILTER}' {0} > {0}.new && mv {0}.new {0}`",
+                shell_quote(file)
+            ),
         )
     })
     .collect()
@@ -273,7 +288,7 @@ fn check_double_guarding(dir: &Path) -> Vec<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use super::{check_hooks, check_double_guarding};
+    use super::{check_double_guarding, check_hooks};
 
     #[test]
     fn hook_that_fails_open_is_reported() {
@@ -302,7 +317,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("plain.py"), "import haltgate").unwrap();
         assert_eq!(check_double_guarding(dir.path()), []);
-        std::fs::write(dir.path().join("both.py"), "from haltgate.claude_agent import guard").unwrap();
+        std::fs::write(
+            dir.path().join("both.py"),
+            "from haltgate.claude_agent import guard",
+        )
+        .unwrap();
         assert_eq!(check_double_guarding(dir.path()).len(), 1);
     }
 }

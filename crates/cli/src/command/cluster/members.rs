@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::{Join, Members, MemberAction, Output, RemoteArgs};
+use crate::args::{Join, MemberAction, Members, Output, RemoteArgs};
 use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus};
 use crate::output;
@@ -48,7 +48,11 @@ pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
         MemberAction::Remove => {
             let is_target = |member: &admin::Member| args.member.is_some_and(|id| has_id(member, id));
             if args.ignore_not_found && !response.members.iter().any(is_target) {
-                output::summary(output, &json!({ "removed": false }), "member not found; nothing to remove");
+                output::summary(
+                    output,
+                    &json!({ "removed": false }),
+                    "member not found; nothing to remove",
+                );
                 return Ok(());
             }
             let raft_id = selected()?;
@@ -89,8 +93,10 @@ fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, CliError> {
         [one] => Ok(*one),
         [] => Err(CliError::failure(format!("member {id} not found"))
             .with_hint("run `haltgate members` to list the members")),
-        several => Err(CliError::usage(format!("node {id} has several Raft IDs: {several:?}"))
-            .with_hint("pass the Raft ID instead of the node ID")),
+        several => Err(
+            CliError::usage(format!("node {id} has several Raft IDs: {several:?}"))
+                .with_hint("pass the Raft ID instead of the node ID"),
+        ),
     }
 }
 
@@ -156,7 +162,11 @@ pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
 
 /// Adds the node as a learner and then promotes it, printing progress. A step can outlast its
 /// request, so the member list determines which step is next.
-async fn wait_until_voter(remote: &Remote, joining: &admin::Member, timeout: Duration) -> Result<u64, CliError> {
+async fn wait_until_voter(
+    remote: &Remote,
+    joining: &admin::Member,
+    timeout: Duration,
+) -> Result<u64, CliError> {
     let deadline = Instant::now() + timeout;
     let mut last_progress = String::new();
     loop {
@@ -194,7 +204,10 @@ async fn wait_until_voter(remote: &Remote, joining: &admin::Member, timeout: Dur
             last_progress = progress;
         }
         if Instant::now() >= deadline {
-            let message = format!("timed out before node {} became a voter ({last_progress})", joining.node_id);
+            let message = format!(
+                "timed out before node {} became a voter ({last_progress})",
+                joining.node_id
+            );
             return Err(CliError::unavailable(message)
                 .with_hint("the join continues in the background; check it with `haltgate members`"));
         }

@@ -31,12 +31,12 @@ pub async fn run(args: Server) -> Result<(), CliError> {
     let on_listening = || {
         output::announce("ready");
         if let Err(error) = notify_service_manager() {
-            output::warning(&format!("cannot notify the service manager through NOTIFY_SOCKET: {error}"));
+            output::warning(&format!(
+                "cannot notify the service manager through NOTIFY_SOCKET: {error}"
+            ));
         }
     };
-    daemon::run(config, on_listening)
-        .await
-        .map_err(CliError::failure)
+    daemon::run(config, on_listening).await.map_err(CliError::failure)
 }
 
 /// Notifies the service manager that the node is listening (systemd's `Type=notify`).
@@ -61,8 +61,10 @@ pub async fn probe(args: Probe) -> Result<(), CliError> {
     }
     let path = if args.live { "/livez" } else { "/readyz" };
     let response = timeout(PROBE_TIMEOUT, http_get(http, path)).await;
-    let response = response.map_err(|_elapsed| CliError::unavailable(format!("the request to {http} timed out")))?;
-    let response = response.map_err(|error| CliError::unavailable(format!("cannot reach {http}: {error}")))?;
+    let response =
+        response.map_err(|_elapsed| CliError::unavailable(format!("the request to {http} timed out")))?;
+    let response =
+        response.map_err(|error| CliError::unavailable(format!("cannot reach {http}: {error}")))?;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let is_healthy = matches!(body.lines().next(), Some("ready" | "ok"));
     if !head.starts_with("HTTP/1.") || head.split(' ').nth(1) != Some("200") || !is_healthy {
@@ -79,6 +81,8 @@ async fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
     let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
     node.write_all(request.as_bytes()).await?;
     let mut response = String::new();
-    node.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
+    node.take(RESPONSE_BYTES_MAX)
+        .read_to_string(&mut response)
+        .await?;
     Ok(response)
 }

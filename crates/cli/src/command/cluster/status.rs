@@ -41,8 +41,14 @@ const FIXES_BY_KEYWORD: [(&str, &str); 6] = [
         "channel",
         "repair the receiver, or correct the [[channel]] section on each node and run `systemctl restart haltgate`",
     ),
-    ("tls.ca", "compare the node's tls.ca with the output of `haltgate command-signing show`"),
-    ("clock", "synchronize the node's clock, for example with `chronyc makestep`"),
+    (
+        "tls.ca",
+        "compare the node's tls.ca with the output of `haltgate command-signing show`",
+    ),
+    (
+        "clock",
+        "synchronize the node's clock, for example with `chronyc makestep`",
+    ),
     (
         "certificate",
         "issue a new certificate with `haltgate pki issue node/ID --dir DIR --name NAME --host HOST --force`",
@@ -68,7 +74,9 @@ impl Problem {
 
     /// Creates a problem from text that a node reported.
     fn from_node(text: String) -> Self {
-        let known = FIXES_BY_KEYWORD.iter().find(|(keyword, _)| text.contains(keyword));
+        let known = FIXES_BY_KEYWORD
+            .iter()
+            .find(|(keyword, _)| text.contains(keyword));
         Self::new(text, known.map_or(LOG_FIX, |(_, fix)| *fix))
     }
 
@@ -153,8 +161,11 @@ async fn suggest_ready_nodes(args: &RemoteArgs, status: &ClusterStatusResponse) 
     for endpoint in args.endpoints.clone() {
         let pool = Pool::open(std::slice::from_ref(&endpoint), &credentials(args)).ok()?;
         queries.spawn(async move {
-            let peer = pool.call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT).await;
-            peer.is_ok_and(|peer| peer.ready && peer.node_id != own_id).then_some(endpoint)
+            let peer = pool
+                .call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT)
+                .await;
+            peer.is_ok_and(|peer| peer.ready && peer.node_id != own_id)
+                .then_some(endpoint)
         });
     }
     let mut ready: Vec<String> = queries.join_all().await.into_iter().flatten().collect();
@@ -162,7 +173,10 @@ async fn suggest_ready_nodes(args: &RemoteArgs, status: &ClusterStatusResponse) 
     (!ready.is_empty()).then(|| {
         Problem::new(
             "other nodes are ready, so this node's view of the cluster may be wrong",
-            format!("query them with `haltgate status --endpoints {}`", ready.join(",")),
+            format!(
+                "query them with `haltgate status --endpoints {}`",
+                ready.join(",")
+            ),
         )
     })
 }
@@ -180,8 +194,13 @@ async fn revoked_nodes(remote: &Remote, status: &ClusterStatusResponse) -> Vec<u
     if status.leader_id == 0 || status.members.iter().all(|member| member.reachable) {
         return Vec::new();
     }
-    let revoked = remote.list(admin::IdentitiesListRequest::default()).await.unwrap_or_default();
-    let nodes = revoked.iter().filter_map(|revoked| revoked.identity.strip_prefix("node/"));
+    let revoked = remote
+        .list(admin::IdentitiesListRequest::default())
+        .await
+        .unwrap_or_default();
+    let nodes = revoked
+        .iter()
+        .filter_map(|revoked| revoked.identity.strip_prefix("node/"));
     nodes.filter_map(|id| id.parse().ok()).collect()
 }
 
@@ -196,7 +215,10 @@ async fn peer_problems(args: &RemoteArgs, status: &ClusterStatusResponse) -> Vec
         };
         let (node, own_version) = (member.node_id, describe_version(status));
         queries.spawn(async move {
-            match pool.call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT).await {
+            match pool
+                .call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT)
+                .await
+            {
                 Ok(peer) if peer.ready => {
                     let version = describe_version(&peer);
                     let mismatch = (version != own_version).then(|| {
@@ -206,12 +228,18 @@ async fn peer_problems(args: &RemoteArgs, status: &ClusterStatusResponse) -> Vec
                              `dpkg -i haltgate_*.deb && systemctl restart haltgate`",
                         )
                     });
-                    let warnings = peer.warnings.iter().map(|warning| format!("node {node}: {warning}"));
+                    let warnings = peer
+                        .warnings
+                        .iter()
+                        .map(|warning| format!("node {node}: {warning}"));
                     warnings.map(Problem::from_node).chain(mismatch).collect()
                 }
                 Ok(peer) => vec![not_ready(&peer)],
                 Err(error) => vec![Problem::new(
-                    format!("node {node} is reachable by its peers but not by clients: {}", error.message()),
+                    format!(
+                        "node {node} is reachable by its peers but not by clients: {}",
+                        error.message()
+                    ),
                     LOG_FIX,
                 )],
             }
@@ -224,7 +252,10 @@ async fn peer_problems(args: &RemoteArgs, status: &ClusterStatusResponse) -> Vec
 
 /// Includes the state machine version, because two builds with one version number can differ in it.
 fn describe_version(status: &ClusterStatusResponse) -> String {
-    format!("version {} (state machine version {})", status.version, status.newest_version)
+    format!(
+        "version {} (state machine version {})",
+        status.version, status.newest_version
+    )
 }
 
 fn not_ready(status: &ClusterStatusResponse) -> Problem {
@@ -235,7 +266,11 @@ fn not_ready(status: &ClusterStatusResponse) -> Problem {
 /// Reports active halts. They are intentional, but an operator may have forgotten to release one.
 fn halt_problem(halts: &[admin::Halt]) -> Option<Problem> {
     (!halts.is_empty()).then(|| {
-        let shown: Vec<String> = halts.iter().take(HALTS_SHOWN_MAX).map(kill::describe_halt).collect();
+        let shown: Vec<String> = halts
+            .iter()
+            .take(HALTS_SHOWN_MAX)
+            .map(kill::describe_halt)
+            .collect();
         let more = and_more(halts.len().saturating_sub(HALTS_SHOWN_MAX));
         Problem::new(
             format!("the kill switch is engaged: {}{more}", shown.join(", ")),
@@ -249,7 +284,10 @@ fn halt_problem(halts: &[admin::Halt]) -> Option<Problem> {
 fn latch_problem(scopes: &[String]) -> Option<Problem> {
     let (first, others) = scopes.split_first()?;
     Some(Problem::new(
-        format!("a tripped circuit breaker still blocks {first}{}", and_more(others.len())),
+        format!(
+            "a tripped circuit breaker still blocks {first}{}",
+            and_more(others.len())
+        ),
         "see how to reset it with `haltgate session list`",
     ))
 }
@@ -288,7 +326,10 @@ fn node_problems(status: &ClusterStatusResponse, revoked: &[u64]) -> Vec<Problem
     let backfilling = status.members.iter().filter(|member| member.missing_entries > 0);
     problems.extend(backfilling.map(|member| {
         Problem::new(
-            format!("node {} is still fetching {} old audit entries", member.node_id, member.missing_entries),
+            format!(
+                "node {} is still fetching {} old audit entries",
+                member.node_id, member.missing_entries
+            ),
             "do not remove or wipe another node while `haltgate status` shows this",
         )
     }));
@@ -314,17 +355,26 @@ fn node_problems(status: &ClusterStatusResponse, revoked: &[u64]) -> Vec<Problem
 /// Reports that quorum is lost, or that one more failure would lose it.
 fn quorum_problem(status: &ClusterStatusResponse, revoked: &[u64]) -> Option<Problem> {
     let voters = || status.members.iter().filter(|member| member.voter);
-    let (all, up) = (voters().count(), voters().filter(|member| member.reachable).count());
+    let (all, up) = (
+        voters().count(),
+        voters().filter(|member| member.reachable).count(),
+    );
     let fix = match voters().any(|member| !member.reachable && !revoked.contains(&member.node_id)) {
         true => RESTART_FIX,
         false => "reinstate or replace the revoked nodes; see `haltgate identity list`",
     };
     Some(if all > 0 && up <= all / 2 {
-        Problem::new(format!("no quorum: {up} of {all} voters are up, so no calls are allowed"), fix)
+        Problem::new(
+            format!("no quorum: {up} of {all} voters are up, so no calls are allowed"),
+            fix,
+        )
     } else if status.leader_id == 0 && all > 0 {
         Problem::new("no leader is known, so no calls are allowed", LOG_FIX)
     } else if up < all && up.saturating_sub(1) <= all / 2 {
-        Problem::new(format!("{up} of {all} voters are up, and one more failure will lose quorum"), fix)
+        Problem::new(
+            format!("{up} of {all} voters are up, and one more failure will lose quorum"),
+            fix,
+        )
     } else if all == 2 {
         Problem::new(
             "the cluster has 2 voters, and a failure of either will lose quorum",
@@ -338,10 +388,16 @@ fn quorum_problem(status: &ClusterStatusResponse, revoked: &[u64]) -> Option<Pro
 /// Returns the labels and values of the text output, in display order.
 fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
     let head = status.chain_head.clone().unwrap_or_default();
-    let leader = status.members.iter().find(|member| member.raft_id == status.leader_id);
+    let leader = status
+        .members
+        .iter()
+        .find(|member| member.raft_id == status.leader_id);
     let snapshot = match status.snapshot_index {
         0 => "none".to_owned(),
-        index => format!("at index {index} (log purged up to index {})", status.purged_index),
+        index => format!(
+            "at index {index} (log purged up to index {})",
+            status.purged_index
+        ),
     };
     let mut state_machine = format!("version {}", status.active_version);
     if status.newest_version > status.active_version {
@@ -352,10 +408,22 @@ fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> 
     }
     let mut fields = vec![
         ("role", format!("{} (term {})", role_name(status), status.term)),
-        ("leader", leader.map_or("unknown".to_owned(), |leader| format!("node {}", leader.node_id))),
-        ("raft log", format!("{} of {} entries applied", status.applied_index, status.last_log_index)),
+        (
+            "leader",
+            leader.map_or("unknown".to_owned(), |leader| format!("node {}", leader.node_id)),
+        ),
+        (
+            "raft log",
+            format!(
+                "{} of {} entries applied",
+                status.applied_index, status.last_log_index
+            ),
+        ),
         ("snapshot", snapshot),
-        ("audit log", format!("{} entries, {} signed", head.sequence, status.sealed_to)),
+        (
+            "audit log",
+            format!("{} entries, {} signed", head.sequence, status.sealed_to),
+        ),
         ("audit head", hex(&head.hash)),
         ("halt epoch", status.halt_epoch.to_string()),
         ("state machine", state_machine),
@@ -364,13 +432,20 @@ fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> 
     ];
     if !status.state_hash.is_empty() {
         let hash = hex(&status.state_hash);
-        fields.push(("state hash", format!("{hash} (at index {})", status.state_hash_index)));
+        fields.push((
+            "state hash",
+            format!("{hash} (at index {})", status.state_hash_index),
+        ));
     }
     fields
 }
 
 fn role_name(status: &ClusterStatusResponse) -> String {
-    status.role().as_str_name().trim_start_matches("NODE_ROLE_").to_lowercase()
+    status
+        .role()
+        .as_str_name()
+        .trim_start_matches("NODE_ROLE_")
+        .to_lowercase()
 }
 
 fn status_json(status: &ClusterStatusResponse, problems: &[Problem]) -> Value {
@@ -443,7 +518,10 @@ mod tests {
         };
         let mut halts = vec![halt("org/acme", admin::HaltMode::Halt)];
         assert_eq!(halt_problem(&[]), None);
-        assert_eq!(halt_problem(&halts).unwrap().problem, "the kill switch is engaged: org/acme (halt)");
+        assert_eq!(
+            halt_problem(&halts).unwrap().problem,
+            "the kill switch is engaged: org/acme (halt)"
+        );
         halts.extend(["org/b", "org/c", "org/d"].map(|scope| halt(scope, admin::HaltMode::Drain)));
         assert_eq!(
             halt_problem(&halts).unwrap().problem,
@@ -490,16 +568,28 @@ mod tests {
         for (status, expected) in [
             (unsigned(8_000), ""),
             (ahead(4_000), ""),
-            (ahead(3_600_000), "log time is 3600 s ahead of the clocks, so timeouts take up to 10% longer"),
+            (
+                ahead(3_600_000),
+                "log time is 3600 s ahead of the clocks, so timeouts take up to 10% longer",
+            ),
             (unsigned(1_000), "8000 audit entries are not signed yet"),
             (status(true, 1, &[true, true, true]), ""),
-            (status(true, 1, &[true, true]), "the cluster has 2 voters, and a failure of either will lose quorum"),
+            (
+                status(true, 1, &[true, true]),
+                "the cluster has 2 voters, and a failure of either will lose quorum",
+            ),
             (
                 status(true, 1, &[true, true, false]),
                 "node 3 is unreachable; 2 of 3 voters are up, and one more failure will lose quorum",
             ),
-            (status(true, 1, &[true, true, true, true, false]), "node 5 is unreachable"),
-            (status(false, 1, &[true, true, true]), "node 1 is not ready: catching up"),
+            (
+                status(true, 1, &[true, true, true, true, false]),
+                "node 5 is unreachable",
+            ),
+            (
+                status(false, 1, &[true, true, true]),
+                "node 1 is not ready: catching up",
+            ),
             (status(false, 0, &[]), "node 1 is not ready: catching up"),
             (
                 status(false, 0, &[true, true, true]),
@@ -519,7 +609,11 @@ mod tests {
     #[test]
     fn restart_is_not_suggested_for_a_revoked_node() {
         let status = status(true, 1, &[true, true, false]);
-        assert!(node_problems(&status, &[]).iter().all(|problem| problem.fix == RESTART_FIX));
+        assert!(
+            node_problems(&status, &[])
+                .iter()
+                .all(|problem| problem.fix == RESTART_FIX)
+        );
         let problems = node_problems(&status, &[3]);
         assert!(problems.iter().all(|problem| problem.fix != RESTART_FIX));
         assert!(problems[0].fix.contains("haltgate identity reinstate node/3"));

@@ -22,9 +22,9 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use workload::{Call, Calls, Decider, Measurements, Pool, SharedCounters, Verdict, run_closed_loop};
 
 use crate::args::{Bench, Output};
+use crate::command::development::process_cluster::ProcessCluster;
 use crate::error::CliError;
 use crate::output;
-use crate::command::development::process_cluster::ProcessCluster;
 
 use resource_usage::ResourceUsage;
 use sessions::Sessions;
@@ -118,11 +118,7 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<RunResult
     let usage = ResourceUsage::measure(cluster).await?.since(before);
     let mut all = Measurements::default();
     for connection in connections {
-        all.merge(
-            connection
-                .await
-                .map_err(CliError::failure)?,
-        );
+        all.merge(connection.await.map_err(CliError::failure)?);
     }
     Ok(RunResult {
         measured: all,
@@ -211,7 +207,10 @@ impl Connection {
         let end = start + window;
         let mut measured = match schedule {
             Schedule::ClosedLoop => run_closed_loop(&mut self.node, &mut self.calls, start, end).await,
-            Schedule::OpenLoop { first, interval } => self.run_open_loop(Instant::now() + first, interval, start, end).await,
+            Schedule::OpenLoop { first, interval } => {
+                self.run_open_loop(Instant::now() + first, interval, start, end)
+                    .await
+            }
             Schedule::Stream(in_flight) => self.run_stream(in_flight, start, end).await,
         };
         if let Err(status) = opened {
@@ -313,7 +312,10 @@ fn build_request(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
             );
             (Vec::new(), format!("{start:.<198}\"}}").into_bytes())
         }
-        false => (Digest::sha256(call.params.as_bytes()).as_bytes().to_vec(), Vec::new()),
+        false => (
+            Digest::sha256(call.params.as_bytes()).as_bytes().to_vec(),
+            Vec::new(),
+        ),
     };
     sp::PreExecRequest {
         session_id: sessions.id(call.pool, call.session),

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use audit::Unsealed;
-use client::{Call, Client, ToolOutput, GuardedSession, RunError, Registration, request_id};
+use client::{Call, Client, GuardedSession, Registration, RunError, ToolOutput, request_id};
 use decision::NanoUsd;
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -12,9 +12,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::command::audit::export;
 use crate::command::audit::key::keys;
 use crate::command::audit::verify::{TrustedInputs, verify};
+use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 
 const NODES: usize = 3;
 
@@ -85,7 +85,9 @@ impl Demo {
                 })
                 .await;
             match result {
-                Err(RunError::Tool(error)) => step(&format!("call {attempt}: ALLOW, but the tool failed: {error}")),
+                Err(RunError::Tool(error)) => {
+                    step(&format!("call {attempt}: ALLOW, but the tool failed: {error}"))
+                }
                 Err(denial) => step(&format!("call {attempt}: {denial}")),
                 Ok(()) => return Err(CliError::failure("the failing tool unexpectedly succeeded")),
             }
@@ -222,7 +224,10 @@ impl Demo {
             Err(error) => {
                 let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));
                 step("changed one DENY to ALLOW in a copy of the export");
-                step(&format!("verification of the copy fails: {}", error.trim_start_matches(&prefix)));
+                step(&format!(
+                    "verification of the copy fails: {}",
+                    error.trim_start_matches(&prefix)
+                ));
                 Ok(())
             }
             Ok(_) => Err(CliError::failure("the tampered export passed verification")),

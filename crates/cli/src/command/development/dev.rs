@@ -12,8 +12,8 @@ use tempfile::TempDir;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Dev, Output};
-use crate::command::development::local_cluster::{self, Ports};
 use crate::command::access::pki;
+use crate::command::development::local_cluster::{self, Ports};
 use crate::connection::{Remote, parse_dollars};
 use crate::error::{CliError, file_error};
 use crate::output::{self, outln};
@@ -47,8 +47,14 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
     }
     let mut config = Config::load(&file)?;
     let configured_port = config.listen.grpc.port();
-    if args.base_port.is_some_and(|base| base != 0 && base != configured_port) {
-        let message = format!("{} was created with --base-port {configured_port}", args.dir.display());
+    if args
+        .base_port
+        .is_some_and(|base| base != 0 && base != configured_port)
+    {
+        let message = format!(
+            "{} was created with --base-port {configured_port}",
+            args.dir.display()
+        );
         return Err(CliError::usage(message).with_hint("use that port or a different directory"));
     }
     let memory = args.memory.then(MemoryDir::new).transpose()?;
@@ -209,7 +215,10 @@ impl DevNode {
             outln!("  Socket     unix://{}", socket.display());
         }
         outln!("  gRPC       {}", self.grpc);
-        outln!("  Console    https://{}/console (sign in with `haltgate console`)", self.https);
+        outln!(
+            "  Console    https://{}/console (sign in with `haltgate console`)",
+            self.https
+        );
         outln!("  Metrics    http://{}/metrics\n", self.http);
         outln!("To run `haltgate` commands as the cluster admin, load its credentials:\n");
         outln!("  . {dir}/env\n");

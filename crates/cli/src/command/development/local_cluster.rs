@@ -75,10 +75,8 @@ pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
 pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, CliError> {
     match base {
         0 => free_ports(usize::from(nodes)),
-        base => {
-            consecutive_ports(base, nodes)
-                .ok_or_else(|| CliError::usage(format!("--base-port {base} is too high for {nodes} nodes")))
-        }
+        base => consecutive_ports(base, nodes)
+            .ok_or_else(|| CliError::usage(format!("--base-port {base} is too high for {nodes} nodes"))),
     }
 }
 
@@ -140,7 +138,8 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
         });
     }
     for node in &nodes {
-        std::fs::write(&node.config, configuration(node, &nodes, settings)).map_err(file_error(&node.config))?;
+        std::fs::write(&node.config, configuration(node, &nodes, settings))
+            .map_err(file_error(&node.config))?;
     }
     let clients = clients(&authority, &dir.join("clients"))?;
     let layout = Layout {

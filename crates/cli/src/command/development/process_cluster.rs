@@ -105,7 +105,10 @@ impl ProcessCluster {
         for index in self.indexes() {
             while self.status(index).await.map_or(0, |status| status.applied_index) < target {
                 if Instant::now() > deadline {
-                    return Err(CliError::failure(format!("timed out waiting for node {} to catch up", index + 1)));
+                    return Err(CliError::failure(format!(
+                        "timed out waiting for node {} to catch up",
+                        index + 1
+                    )));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

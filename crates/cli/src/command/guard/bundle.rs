@@ -41,8 +41,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
         Bundle::Sign { with, guards } => {
             // `signer` would generate a new key if the path were misspelled.
             std::fs::metadata(&with).map_err(file_error(&with))?;
-            let guards = wire::admin::bundle::guards(&read(guards)?)
-                .map_err(CliError::usage)?;
+            let guards = wire::admin::bundle::guards(&read(guards)?).map_err(CliError::usage)?;
             let bundle = PutBundle::signed_data(&guards);
             let signature = hex(&bundle.sign(&signer(&with)?));
             output::summary(
@@ -80,5 +79,7 @@ pub fn signature(digits: &str) -> Result<Vec<u8>, CliError> {
 }
 
 pub fn print_lint_warnings(warnings: &[String]) {
-    warnings.iter().for_each(|warning| output::warning(&format!("ineffective setting: {warning}")));
+    warnings
+        .iter()
+        .for_each(|warning| output::warning(&format!("ineffective setting: {warning}")));
 }

@@ -22,7 +22,9 @@ pub enum GuardFileError {
 /// Reads a guard file and validates it as a node would, so that an error can name the file.
 pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
     let text = std::fs::read_to_string(path).map_err(file_error(path))?;
-    parse(&text).map_err(|error| file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format"))
+    parse(&text).map_err(|error| {
+        file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format")
+    })
 }
 
 pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {

@@ -86,7 +86,12 @@ fn row(tool: &Value, prefix: &str) -> Result<ToolFact, ImportError> {
         inspect: arguments
             .into_iter()
             .flatten()
-            .filter_map(|(key, _)| inspect(key, required.is_some_and(|keys| keys.iter().any(|name| name == key))))
+            .filter_map(|(key, _)| {
+                inspect(
+                    key,
+                    required.is_some_and(|keys| keys.iter().any(|name| name == key)),
+                )
+            })
             .collect(),
         ..ToolFact::default()
     })

@@ -12,7 +12,7 @@ use std::path::Path;
 use decision::breaker::patterns::{CYCLE_MAX, Cycle, Storm};
 use decision::{Digest, Loops, ToolName};
 use flate2::read::GzDecoder;
-use machine::{Guard, BreakerSimulator};
+use machine::{BreakerSimulator, Guard};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -101,8 +101,8 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
         } else {
             Vec::new()
         };
-        let rates =
-            REPORTING_MODES.map(|(reported, label)| rates_json(&namings, &guard, reported, "reported", label));
+        let rates = REPORTING_MODES
+            .map(|(reported, label)| rates_json(&namings, &guard, reported, "reported", label));
         let settings = settings
             .iter()
             .map(|(name, varied)| rates_json(&namings, varied, Reported::AsRecorded, "setting", name));
@@ -114,8 +114,10 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
         outln!("{all}");
         return Ok(());
     }
-    outln!("| Tools | Reported | Solved sessions stopped (tripped) | Never-repeating sessions stopped (tripped) | \
-         All sessions stopped (tripped) | Real loops caught |");
+    outln!(
+        "| Tools | Reported | Solved sessions stopped (tripped) | Never-repeating sessions stopped (tripped) | \
+         All sessions stopped (tripped) | Real loops caught |"
+    );
     outln!("|---|---|---|---|---|---|");
     for (naming, sessions) in &namings {
         for (reported, label) in REPORTING_MODES {
@@ -197,7 +199,9 @@ fn read(path: &Path) -> Result<[Naming; 2], CliError> {
     let bytes = std::fs::read(path).map_err(file_error(path))?;
     let mut text = String::new();
     let read = if bytes.starts_with(&[0x1f, 0x8b]) {
-        GzDecoder::new(&*bytes).take(FILE_BYTES_MAX).read_to_string(&mut text)
+        GzDecoder::new(&*bytes)
+            .take(FILE_BYTES_MAX)
+            .read_to_string(&mut text)
     } else {
         (&*bytes).take(FILE_BYTES_MAX).read_to_string(&mut text)
     };
@@ -277,8 +281,7 @@ impl Rates {
     fn measure(sessions: &[Session], guard: &Guard, reported: Reported) -> Result<Self, CliError> {
         let mut rates = Self::default();
         for session in sessions {
-            let (stopped, tripped) =
-                replay(session, guard, reported).map_err(CliError::failure)?;
+            let (stopped, tripped) = replay(session, guard, reported).map_err(CliError::failure)?;
             let groups = [
                 (session.solved, &mut rates.solved),
                 (!session.repeats(), &mut rates.non_repeating),
@@ -291,7 +294,8 @@ impl Rates {
             }
             if let Some(seen) = session.real_loop() {
                 rates.loops = rates.loops.saturating_add(1);
-                let caught = stopped.is_some_and(|stopped| stopped <= seen.saturating_add(CAUGHT_WITHIN_CALLS));
+                let caught =
+                    stopped.is_some_and(|stopped| stopped <= seen.saturating_add(CAUGHT_WITHIN_CALLS));
                 rates.caught = rates.caught.saturating_add(usize::from(caught));
             }
         }
@@ -334,7 +338,10 @@ fn replay(
     let mut stopped = None;
     for (index, call) in session.calls.iter().enumerate() {
         let number = u64::try_from(index).unwrap_or(u64::MAX).saturating_add(1);
-        if !replay.evaluate(number, call.tool.clone(), call.arguments).is_empty() {
+        if !replay
+            .evaluate(number, call.tool.clone(), call.arguments)
+            .is_empty()
+        {
             stopped.get_or_insert(index.saturating_add(1));
             if replay.tripped {
                 break;
@@ -373,10 +380,18 @@ const SETTINGS: [(&str, Setter); 11] = [
     ("cycle_longest", |guard, value| {
         guard.breakers.cycle = nonzero(value).map(|longest| Cycle { longest, rounds: 2 });
     }),
-    ("loop_repeats", |guard, value| loops(guard).repeats = nonzero(value)),
-    ("max_repeats_same_result", |guard, value| loops(guard).max_repeats_same_result = nonzero(value)),
-    ("max_repeats_any_result", |guard, value| loops(guard).max_repeats_any_result = nonzero(value)),
-    ("max_polling_repeats", |guard, value| loops(guard).max_polling_repeats = nonzero(value)),
+    ("loop_repeats", |guard, value| {
+        loops(guard).repeats = nonzero(value)
+    }),
+    ("max_repeats_same_result", |guard, value| {
+        loops(guard).max_repeats_same_result = nonzero(value)
+    }),
+    ("max_repeats_any_result", |guard, value| {
+        loops(guard).max_repeats_any_result = nonzero(value)
+    }),
+    ("max_polling_repeats", |guard, value| {
+        loops(guard).max_polling_repeats = nonzero(value)
+    }),
     ("unreported_streak_threshold", |guard, value| {
         loops(guard).unreported_streak_threshold = nonzero(value)
     }),
@@ -401,9 +416,7 @@ const TRIED_VALUES: [(&str, &[u32]); 9] = [
 /// Returns the call at which a session is first stopped, and the settings that would each stop it
 /// there on their own.
 fn first_stop(session: &Session, guard: &Guard) -> Result<Option<Value>, CliError> {
-    let simulate = |guard: &Guard| {
-        replay(session, guard, Reported::AsRecorded).map_err(CliError::failure)
-    };
+    let simulate = |guard: &Guard| replay(session, guard, Reported::AsRecorded).map_err(CliError::failure);
     let (Some(at), tripped) = simulate(guard)? else {
         return Ok(None);
     };
@@ -491,7 +504,7 @@ mod tests {
 
     use machine::Guard;
 
-    use super::{REPORTING_MODES, Rates, Reported, read, replay, setting_rows, first_stop, variations};
+    use super::{REPORTING_MODES, Rates, Reported, first_stop, read, replay, setting_rows, variations};
 
     /// Synthetic sessions: three productive ones, and one for each kind of loop.
     const SESSIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sessions.jsonl");

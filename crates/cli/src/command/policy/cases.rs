@@ -48,10 +48,13 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Cl
     let cases: Cases = toml::from_str(&text).map_err(file_error(path))?;
     let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
     let guard = files::read(&guard.ok_or_else(|| {
-        CliError::usage("no guard file was specified").with_hint("pass --guard, or set `guard` in the test file")
+        CliError::usage("no guard file was specified")
+            .with_hint("pass --guard, or set `guard` in the test file")
     })?)?;
     let (count, failed) = (cases.calls.len(), failures(cases, &guard)?);
-    failed.iter().for_each(|failure| output::error(&CliError::failure(failure)));
+    failed
+        .iter()
+        .for_each(|failure| output::error(&CliError::failure(failure)));
     let message = format!(
         "{} of {count} calls got the expected verdict",
         count - failed.len()
@@ -59,7 +62,10 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Cl
     output::summary(output, &json!({ "calls": count, "failed": failed }), &message);
     match failed.is_empty() && count > 0 {
         true => Ok(()),
-        false => Err(CliError::failure(format!("{}: the policy test failed", path.display()))),
+        false => Err(CliError::failure(format!(
+            "{}: the policy test failed",
+            path.display()
+        ))),
     }
 }
 

@@ -67,7 +67,11 @@ async fn find_existing(
         return Ok(None);
     }
     state.limits.check_identity(ctx)?;
-    state.cluster.read(ctx, |view| query::find_by_session_key(view, register, log_index(view)))
+    state
+        .cluster
+        .read(ctx, |view| {
+            query::find_by_session_key(view, register, log_index(view))
+        })
         .await
 }
 
@@ -107,13 +111,17 @@ pub async fn heartbeat(
         None => state.cluster.read(ctx, read).await?,
     };
     let (session, remaining, halt, now) = found.ok_or(Refusal::SessionNotFound)?;
-    state.admission.check_may_act_on(ctx, &heartbeat.session, &session)?;
+    state
+        .admission
+        .check_may_act_on(ctx, &heartbeat.session, &session)?;
     state.node.record_heartbeat(heartbeat.session.clone());
     let ack = wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
     // The drift may be false: an agent can receive a verdict before this node has applied it.
     if ack.drift_detected
-        && let Ok(Ok(Some((_, remaining, halt, now)))) =
-            state.node.read(CATCH_UP_TIMEOUT.min(ctx.time_left() / 2), read).await
+        && let Ok(Ok(Some((_, remaining, halt, now)))) = state
+            .node
+            .read(CATCH_UP_TIMEOUT.min(ctx.time_left() / 2), read)
+            .await
     {
         return Ok(wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now));
     }

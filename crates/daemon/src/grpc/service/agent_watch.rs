@@ -21,7 +21,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::{Streamed, approvals};
-use crate::grpc::subscription::{RESYNC_INTERVAL, Subscription, SEND_BUFFER_MAX};
+use crate::grpc::subscription::{RESYNC_INTERVAL, SEND_BUFFER_MAX, Subscription};
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
@@ -55,8 +55,7 @@ pub async fn wait_approval(
         Some(session) => found.session == *session,
         None => ctx.principal().may_act_as(&found.organization, &found.agent),
     });
-    let found =
-        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("approval {id} not found")))?;
+    let found = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("approval {id} not found")))?;
     let session = found.session.clone();
     let agent = (found.organization, found.agent);
     let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
@@ -84,7 +83,9 @@ async fn stream_approval(
     let mut keep_alive = KeepAliveGuard::default();
     loop {
         keep_alive.refresh(&state.node, [&session]);
-        let found = state.cluster.read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
+        let found = state
+            .cluster
+            .read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
         let now = match found {
             Ok((Some(row), index)) => {
                 let arguments = approvals::load_params(&state.node, &id, &row).await;
@@ -92,7 +93,9 @@ async fn stream_approval(
             }
             // A finished approval is deleted after an hour. An agent that is later than that must
             // call PreExec again.
-            Ok((None, _)) => Err(RpcError::new(Code::NotFound, format!("approval {id} not found")).to_status()),
+            Ok((None, _)) => {
+                Err(RpcError::new(Code::NotFound, format!("approval {id} not found")).to_status())
+            }
             Err(failure) => Err(failure.to_status()),
         };
         let ends = match &now {
@@ -131,7 +134,9 @@ pub async fn watch_control(
     message: proto::WatchControlRequest,
 ) -> Result<Streamed<proto::WatchControlResponse>, RpcError> {
     if message.session_ids.is_empty() || message.session_ids.len() > SESSIONS_MAX {
-        return Err(ValidationError::new("session_ids", format!("must contain 1 to {SESSIONS_MAX} IDs")).into());
+        return Err(
+            ValidationError::new("session_ids", format!("must contain 1 to {SESSIONS_MAX} IDs")).into(),
+        );
     }
     let ids = message
         .session_ids
@@ -140,7 +145,8 @@ pub async fn watch_control(
         .collect::<Result<BTreeSet<_>, _>>()?;
     let ids = Vec::from_iter(ids);
     let subscription = Subscription::new(state, ctx);
-    let sessions = state.cluster
+    let sessions = state
+        .cluster
         .read(ctx, |view| {
             ids.iter()
                 .map(|id| view.session(id))
@@ -154,7 +160,13 @@ pub async fn watch_control(
         agents.insert((session.organization, session.agent));
     }
     let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    fair_scheduler::spawn(stream_control(Arc::clone(state), ids, agents, subscription, sender));
+    fair_scheduler::spawn(stream_control(
+        Arc::clone(state),
+        ids,
+        agents,
+        subscription,
+        sender,
+    ));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
@@ -229,7 +241,9 @@ async fn stream_control(
 fn affects(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, AgentId)>) -> bool {
     match scope {
         Scope::Global => true,
-        Scope::Organization(organization) | Scope::Guard(organization, _) => agents.iter().any(|(own, _)| own == organization),
+        Scope::Organization(organization) | Scope::Guard(organization, _) => {
+            agents.iter().any(|(own, _)| own == organization)
+        }
         Scope::Agent(organization, agent) => agents.contains(&(organization.clone(), agent.clone())),
         Scope::Session(id) => ids.contains(id),
     }

@@ -19,7 +19,7 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::Streamed;
-use crate::grpc::subscription::{Subscription, SEND_BUFFER_MAX};
+use crate::grpc::subscription::{SEND_BUFFER_MAX, Subscription};
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
 
@@ -34,7 +34,8 @@ pub async fn list(
 ) -> Result<proto::ApprovalsListResponse, RpcError> {
     let page = approval::approvals_page(&message)?;
     let by = ctx.principal();
-    let (listed, log_index) = state.cluster
+    let (listed, log_index) = state
+        .cluster
         .read_at(ctx, |view, _| query::approvals(view, &by, message.all, page))
         .await?;
     Ok(proto::ApprovalsListResponse {
@@ -89,7 +90,8 @@ pub async fn decide(
         && let Some(decision) = &row.decided
     {
         let waited = Duration::from_nanos(decision.at.since(row.opened_at).nanos());
-        state.metrics
+        state
+            .metrics
             .approvals_waited_seconds_total
             .inc_by(waited.as_secs_f64());
     }
@@ -113,16 +115,20 @@ async fn prepare_params(
         return Ok(());
     };
     match &decide.decision {
-        ApprovalDecision::Approve if !message.without_params && load_params(&state.node, id, &row).await.call.is_empty() => {
-            let reason =
-                "no reachable node has the parameters of this call; have the agent retry the call, or approve it with --without-params";
+        ApprovalDecision::Approve
+            if !message.without_params && load_params(&state.node, id, &row).await.call.is_empty() =>
+        {
+            let reason = "no reachable node has the parameters of this call; have the agent retry the call, or approve it with --without-params";
             Err(RpcError::new(Code::FailedPrecondition, reason))
         }
         ApprovalDecision::Modify(successor) => {
             let params = message.successor.clone().unwrap_or_default().params_json;
             let organization = row.organization.clone();
             let part = ParamsKind::Successor(successor.digest);
-            let stored = state.node.pending_params().put(organization, id.clone(), part, params);
+            let stored = state
+                .node
+                .pending_params()
+                .put(organization, id.clone(), part, params);
             match stored.await {
                 true => Ok(()),
                 false => Err(RpcError::new(
@@ -143,7 +149,10 @@ async fn prepare_params(
 pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> ApprovalParams {
     let fetch = async |part: fn(Digest) -> ParamsKind, digest: Option<Digest>, wanted: bool| {
         let digest = digest.filter(|_| wanted)?;
-        let params = node.pending_params().get(&row.organization, id, part(digest)).await?;
+        let params = node
+            .pending_params()
+            .get(&row.organization, id, part(digest))
+            .await?;
         let is_intact = decision::params::inspect(&params).digest == Some(digest);
         is_intact.then_some(params)
     };
@@ -171,11 +180,18 @@ pub async fn watch(
         limit: OPEN_MAX,
         after: None,
     };
-    let open = state.cluster
+    let open = state
+        .cluster
         .read(ctx, |view| query::approvals(view, &by, false, page))
         .await?;
     let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    fair_scheduler::spawn(stream_changes(Arc::clone(state), by, subscription, open.items, sender));
+    fair_scheduler::spawn(stream_changes(
+        Arc::clone(state),
+        by,
+        subscription,
+        open.items,
+        sender,
+    ));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
@@ -194,7 +210,11 @@ async fn stream_changes(
     };
     for (id, row) in &open {
         if sender
-            .send(Ok(response(Some(approval::approval(id, row, ApprovalParams::default())))))
+            .send(Ok(response(Some(approval::approval(
+                id,
+                row,
+                ApprovalParams::default(),
+            )))))
             .await
             .is_err()
         {

@@ -111,7 +111,10 @@ pub async fn get_checkpoint(
     ctx: &RequestContext,
     message: proto::AuditGetCheckpointRequest,
 ) -> Result<proto::AuditGetCheckpointResponse, RpcError> {
-    let (chain, keys) = state.cluster.read(ctx, |view| Ok((view.chain()?, view.keys()?))).await?;
+    let (chain, keys) = state
+        .cluster
+        .read(ctx, |view| Ok((view.chain()?, view.keys()?)))
+        .await?;
     let chain = chain.ok_or(machine::Refusal::NotInitialized)?;
     let (tree, head) = match message.size {
         0 => (chain.frontier, chain.head.hash),
@@ -140,12 +143,18 @@ pub async fn get_checkpoint(
 
 /// Computes the Merkle tree at an earlier size, and the hash of its last entry, from this node's
 /// entries.
-async fn earlier_tree(node: &cluster::Node, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), RpcError> {
+async fn earlier_tree(
+    node: &cluster::Node,
+    now: Frontier,
+    size: u64,
+) -> Result<(Frontier, [u8; 32]), RpcError> {
     let current = now.size();
     let absent = || {
         RpcError::new(
             Code::NotFound,
-            format!("no checkpoint is available for size {size}; the audit log has {current} entries, and only recent sizes are supported"),
+            format!(
+                "no checkpoint is available for size {size}; the audit log has {current} entries, and only recent sizes are supported"
+            ),
         )
     };
     let mut tree = now.back_to(size);
@@ -164,10 +173,12 @@ async fn earlier_tree(node: &cluster::Node, now: Frontier, size: u64) -> Result<
         }
         Some((tree, hash(size)?))
     });
-    read.await
-        .ok()
-        .flatten()
-        .ok_or_else(|| RpcError::new(Code::DaemonUnavailable, "this node cannot read the required audit entries; try another node"))
+    read.await.ok().flatten().ok_or_else(|| {
+        RpcError::new(
+            Code::DaemonUnavailable,
+            "this node cannot read the required audit entries; try another node",
+        )
+    })
 }
 
 pub async fn list_keys(
@@ -175,7 +186,10 @@ pub async fn list_keys(
     ctx: &RequestContext,
     _: proto::AuditListKeysRequest,
 ) -> Result<proto::AuditListKeysResponse, RpcError> {
-    let (keys, cluster) = state.cluster.read(ctx, |view| Ok((view.keys()?, view.cluster()?))).await?;
+    let (keys, cluster) = state
+        .cluster
+        .read(ctx, |view| Ok((view.keys()?, view.cluster()?)))
+        .await?;
     Ok(proto::AuditListKeysResponse {
         keys: keys
             .unwrap_or_default()
@@ -240,7 +254,9 @@ impl AuditStream {
                 // A finite export also works while the cluster has no leader.
                 End::At(_) | End::Head(_) => {
                     let authenticated = self.state.admission.authenticate(&self.caller);
-                    authenticated.map(drop).map_err(|failure| self.state.cluster.status(failure))
+                    authenticated
+                        .map(drop)
+                        .map_err(|failure| self.state.cluster.status(failure))
                 }
             };
             if let Err(status) = allowed {
@@ -334,7 +350,10 @@ impl AuditStream {
     }
 
     async fn fail(&self, reason: String) -> Result<bool, Closed> {
-        let status = self.state.cluster.status(RpcError::new(Code::DaemonUnavailable, reason));
+        let status = self
+            .state
+            .cluster
+            .status(RpcError::new(Code::DaemonUnavailable, reason));
         let _sent = self.sender.send(Err(status)).await;
         Err(Closed)
     }

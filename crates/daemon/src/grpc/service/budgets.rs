@@ -59,7 +59,9 @@ pub async fn allocate(
     let (id, guard) = (allocate.account.clone(), allocate.guard.clone());
     let (source, allocation, position) = state.propose(ctx, allocate).await?;
     let (account, log_index) = updated_account(&state.cluster, ctx, &id, &source, position).await?;
-    let guard_account = id.organization().map(|organization| AccountId::Guard(organization.clone(), guard));
+    let guard_account = id
+        .organization()
+        .map(|organization| AccountId::Guard(organization.clone(), guard));
     let allocation = guard_account.map(|id| admin::account(&id, &allocation, 0, position.time));
     Ok(proto::BudgetsAllocateResponse {
         account,
@@ -115,7 +117,8 @@ pub async fn get(
     let id = admin::account_id("scope", &message.scope)?;
     state.admission.check_role(ctx, rbac::account_target(&id))?;
     let by = ctx.principal();
-    let ((accessible, found), log_index) = state.cluster
+    let ((accessible, found), log_index) = state
+        .cluster
         .read_at(ctx, |view, _| {
             let found = match view.account(&id)? {
                 Some(account) => {
@@ -149,10 +152,14 @@ pub async fn list(
         state.admission.check_role(ctx, rbac::account_target(below))?;
     }
     let by = ctx.principal();
-    let ((accounts, next), log_index) = state.cluster
+    let ((accounts, next), log_index) = state
+        .cluster
         .read_at(ctx, |view, _| {
             let listed = query::accounts(view, &by, filter)?;
-            let accounts = listed.items.iter().map(|(id, account)| list_item(view, id, account));
+            let accounts = listed
+                .items
+                .iter()
+                .map(|(id, account)| list_item(view, id, account));
             Ok((accounts.collect::<Result<_, _>>()?, listed.next))
         })
         .await?;

@@ -39,7 +39,10 @@ pub async fn init(
     }
     let members = requested_members(state, &message)?;
     wire::request_id(&message.request_id)?;
-    let exists = state.cluster.read_local(|view| machine::row::Read::chain(view))?.is_some();
+    let exists = state
+        .cluster
+        .read_local(|view| machine::row::Read::chain(view))?
+        .is_some();
     if exists {
         check_same_members(&state.node, &members)?;
     } else {
@@ -60,7 +63,10 @@ pub async fn init(
 
 /// Returns the members in the message or, if it has none, those in the configuration. They must be
 /// distinct and include this node.
-fn requested_members(state: &ServerState, message: &proto::ClusterInitRequest) -> Result<Vec<Member>, RpcError> {
+fn requested_members(
+    state: &ServerState,
+    message: &proto::ClusterInitRequest,
+) -> Result<Vec<Member>, RpcError> {
     let members = if message.members.is_empty() {
         state.config.members()
     } else {
@@ -90,7 +96,8 @@ fn check_same_members(node: &Node, members: &[Member]) -> Result<(), RpcError> {
     if known.len() == members.len() && names(&known) == names(members) {
         return Ok(());
     }
-    let reason = "a cluster with different members already exists; use `haltgate join` to add nodes one at a time";
+    let reason =
+        "a cluster with different members already exists; use `haltgate join` to add nodes one at a time";
     Err(RpcError::new(Code::FailedPrecondition, reason))
 }
 
@@ -177,7 +184,12 @@ pub async fn add_learner(
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     let by = ctx.principal();
-    let log_index = await_change(&state.cluster, ctx, Box::pin(state.node.membership().add_learner(&by, raft_id, member))).await?;
+    let log_index = await_change(
+        &state.cluster,
+        ctx,
+        Box::pin(state.node.membership().add_learner(&by, raft_id, member)),
+    )
+    .await?;
     Ok(proto::ClusterAddLearnerResponse { log_index })
 }
 
@@ -191,7 +203,12 @@ pub async fn promote(
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     require_member(&state.node, raft_id)?;
-    let log_index = await_change(&state.cluster, ctx, Box::pin(state.node.membership().promote(&ctx.principal(), raft_id))).await?;
+    let log_index = await_change(
+        &state.cluster,
+        ctx,
+        Box::pin(state.node.membership().promote(&ctx.principal(), raft_id)),
+    )
+    .await?;
     Ok(proto::ClusterPromoteResponse { log_index })
 }
 
@@ -208,7 +225,10 @@ pub async fn remove(
     require_member(&state.node, raft_id)?;
     let force = if message.force { Force::Yes } else { Force::No };
     let by = ctx.principal();
-    let removed = state.node.membership().remove(&by, raft_id, force, &message.justification);
+    let removed = state
+        .node
+        .membership()
+        .remove(&by, raft_id, force, &message.justification);
     let log_index = await_change(&state.cluster, ctx, Box::pin(removed)).await?;
     Ok(proto::ClusterRemoveResponse { log_index })
 }
@@ -236,7 +256,11 @@ pub async fn activate_version(
     let wanted = message.version;
     wire::request_id(&message.request_id)?;
     let wanted = (wanted != 0).then_some(wanted);
-    let activated = state.node.membership().activate_version(&ctx.principal(), wanted).await;
+    let activated = state
+        .node
+        .membership()
+        .activate_version(&ctx.principal(), wanted)
+        .await;
     let (version, log_index) = activated.map_err(|error| state.cluster.membership_error(&error))?;
     Ok(proto::ClusterActivateVersionResponse { version, log_index })
 }
@@ -269,7 +293,9 @@ pub async fn snapshot(
         Ok(Ok(status)) if status.stopped.is_none() => Ok(proto::ClusterSnapshotResponse {
             snapshot_index: status.snapshot,
         }),
-        Ok(_) => Err(state.cluster.unavailable(&Unavailable::Stopped("Raft has stopped".to_owned()))),
+        Ok(_) => Err(state
+            .cluster
+            .unavailable(&Unavailable::Stopped("Raft has stopped".to_owned()))),
         Err(_elapsed) => Err(state.cluster.unavailable(&Unavailable::Deadline)),
     }
 }
@@ -281,7 +307,12 @@ pub async fn backup(
 ) -> Result<Streamed<proto::ClusterBackupResponse>, RpcError> {
     let chain = match message.local {
         true => state.cluster.read_local(|view| machine::row::Read::chain(view))?,
-        false => state.cluster.read(ctx, |view| machine::row::Read::chain(view)).await?,
+        false => {
+            state
+                .cluster
+                .read(ctx, |view| machine::row::Read::chain(view))
+                .await?
+        }
     };
     chain.ok_or(machine::Refusal::NotInitialized)?;
     tracing::info!(by = ctx.principal().name, message.local, "starting a backup");
@@ -372,7 +403,11 @@ async fn await_change(
 }
 
 /// Returns the initial settings of a new cluster, which come from this node's configuration.
-pub fn bootstrap_config(config: &Config, by: Principal, members: Vec<Member>) -> Result<BootstrapConfig, ConfigError> {
+pub fn bootstrap_config(
+    config: &Config,
+    by: Principal,
+    members: Vec<Member>,
+) -> Result<BootstrapConfig, ConfigError> {
     let default_guard = config.default_guard()?;
     let authorities = signing_cas::initial(config)?;
     Ok(BootstrapConfig {

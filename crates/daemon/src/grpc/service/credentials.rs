@@ -50,7 +50,8 @@ pub async fn list(
 ) -> Result<proto::CredentialsListResponse, RpcError> {
     let page = admin::credentials_page(&message)?;
     let by = ctx.principal();
-    let (listed, log_index) = state.cluster
+    let (listed, log_index) = state
+        .cluster
         .read_at(ctx, |view, _| query::credentials(view, &by, page))
         .await?;
     Ok(proto::CredentialsListResponse {
@@ -59,7 +60,9 @@ pub async fn list(
             .iter()
             .map(|(id, credential)| admin::credential(id, credential))
             .collect(),
-        next_page_token: listed.next.map_or(String::new(), |(organization, id)| format!("{organization}/{id}")),
+        next_page_token: listed
+            .next
+            .map_or(String::new(), |(organization, id)| format!("{organization}/{id}")),
         log_index,
     })
 }
@@ -82,7 +85,8 @@ pub async fn open_console(
     message: proto::CredentialsOpenConsoleRequest,
 ) -> Result<proto::CredentialsOpenConsoleResponse, RpcError> {
     let url = state.config.console_url().ok_or_else(|| {
-        let reason = "this node does not serve the console; set listen.https and console.enabled, or use another node";
+        let reason =
+            "this node does not serve the console; set listen.https and console.enabled, or use another node";
         RpcError::new(Code::FailedPrecondition, reason)
     })?;
     let until = match &ctx.caller.credential {
@@ -112,7 +116,8 @@ pub async fn open_console(
         let proof = view
             .get::<Credential>(token.id())?
             .and_then(|opened| opened.console?.proof);
-        let must_sign = |known: TrustStore| known.requires_signature(CommandKind::Release, &ctx.identity.to_string());
+        let must_sign =
+            |known: TrustStore| known.requires_signature(CommandKind::Release, &ctx.identity.to_string());
         Ok(proof.is_none() && view.get(&())?.is_some_and(must_sign))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {

@@ -44,7 +44,9 @@ pub async fn put(
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
         log_index: position.log_index,
-        lint_warnings: state.cluster.read_local(|view| lint_warnings(view, &scope, &guard))?,
+        lint_warnings: state
+            .cluster
+            .read_local(|view| lint_warnings(view, &scope, &guard))?,
     })
 }
 
@@ -65,7 +67,9 @@ pub async fn put_bundle(
         ..Default::default()
     };
     for ((scope, guard), version) in guards.into_iter().zip(versions) {
-        let warnings = state.cluster.read_local(|view| lint_warnings(view, &scope, &guard))?;
+        let warnings = state
+            .cluster
+            .read_local(|view| lint_warnings(view, &scope, &guard))?;
         response
             .lint_warnings
             .extend(warnings.iter().map(|warning| format!("{scope}: {warning}")));
@@ -83,7 +87,8 @@ pub async fn get(
 ) -> Result<proto::GuardsGetResponse, RpcError> {
     let scope = admin::guard_scope("scope", &message.scope)?;
     state.admission.check_role(ctx, rbac::guard_read_target(&scope))?;
-    let (found, log_index) = state.cluster
+    let (found, log_index) = state
+        .cluster
         .read_at(ctx, |view, _| query::guard(view, &scope, message.effective))
         .await?;
     let (owner, guard) =
@@ -101,7 +106,8 @@ pub async fn list(
 ) -> Result<proto::GuardsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ctx.principal();
-    let (listed, log_index) = state.cluster
+    let (listed, log_index) = state
+        .cluster
         .read_at(ctx, |view, _| query::guards(view, &by, page))
         .await?;
     Ok(proto::GuardsListResponse {
@@ -123,11 +129,16 @@ pub async fn check(
 ) -> Result<proto::GuardsCheckResponse, RpcError> {
     let (subject, call) = dry_run::check(message)?;
     if let Subject::Agent { organization, .. } = &subject {
-        state.admission.check_role(ctx, Target::Organization(organization))?;
+        state
+            .admission
+            .check_role(ctx, Target::Organization(organization))?;
     }
     let request = wire::agent::pre_exec(&call, ctx.principal())?;
-    let checked = state.cluster
-        .read(ctx, |view| evaluate_check(&state.admission, view, ctx, &subject, &request))
+    let checked = state
+        .cluster
+        .read(ctx, |view| {
+            evaluate_check(&state.admission, view, ctx, &subject, &request)
+        })
         .await?;
     Ok(dry_run::check_response(&checked?))
 }

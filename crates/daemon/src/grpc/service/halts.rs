@@ -39,7 +39,8 @@ pub async fn engage(
     let scope = engage.scope.clone();
     let reply = state.propose(ctx, engage).await?;
     let nodes = confirm(&state.node, ctx, ctx.arrived, reply.position.halt_epoch).await;
-    state.metrics
+    state
+        .metrics
         .halt_confirm_seconds
         .observe(ctx.arrived.elapsed().as_secs_f64());
     state.cluster.wait_applied(ctx, reply.position.log_index).await;
@@ -80,13 +81,18 @@ pub async fn list(
 ) -> Result<proto::HaltsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ctx.principal();
-    let ((listed, halt_epoch), log_index) = state.cluster
+    let ((listed, halt_epoch), log_index) = state
+        .cluster
         .read_at(ctx, |view, _| {
             let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
             Ok((query::halts(view, &by, page)?, epoch))
         })
         .await?;
-    let nodes = state.node.membership().poll(NODE_TIMEOUT.min(ctx.time_left())).await;
+    let nodes = state
+        .node
+        .membership()
+        .poll(NODE_TIMEOUT.min(ctx.time_left()))
+        .await;
     Ok(proto::HaltsListResponse {
         nodes: voters_first(nodes, &state.node.status())
             .iter()
@@ -105,12 +111,7 @@ pub async fn list(
 
 /// Polls the nodes until every reachable one has applied `epoch` or the time is up. The result
 /// contains only the epochs that the nodes themselves reported.
-pub async fn confirm(
-    node: &Node,
-    ctx: &RequestContext,
-    started: Instant,
-    epoch: u64,
-) -> Vec<MemberReport> {
+pub async fn confirm(node: &Node, ctx: &RequestContext, started: Instant, epoch: u64) -> Vec<MemberReport> {
     let until = (started + RESPONSE_TARGET).max(Instant::now() + CONFIRM_TIMEOUT_MIN.min(ctx.time_left()));
     loop {
         let left = until.saturating_duration_since(Instant::now());

@@ -15,7 +15,7 @@ use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::service::cluster::{require_leader, list_members};
+use crate::grpc::service::cluster::{list_members, require_leader};
 use crate::grpc::service::halts::{confirm, node_epoch};
 use crate::identity::parse_uri;
 use crate::state::ServerState;
@@ -95,7 +95,12 @@ async fn check_quorum_remains(
 ) -> Result<Option<u64>, RpcError> {
     let revocation = &state.admission.revocation;
     let known = state.node.status().members;
-    let has_key = |name: &str| revocation.node_revocation_keys(name).iter().any(|own| own == mark);
+    let has_key = |name: &str| {
+        revocation
+            .node_revocation_keys(name)
+            .iter()
+            .any(|own| own == mark)
+    };
     // Other revocations must not wait for unreachable nodes.
     if ctx.identity.organization().is_some() || !known.iter().any(|known| has_key(&known.member.name)) {
         return Ok(None);
@@ -111,7 +116,8 @@ async fn check_quorum_remains(
     let voters = || members.iter().filter(|member| member.voter);
     let all = voters().count();
     let available = voters().filter(|voter| voter.reachable && is_trusted(voter));
-    let (lost, remaining): (Vec<_>, Vec<_>) = available.partition(|voter| has_key(&voter.node_id.to_string()));
+    let (lost, remaining): (Vec<_>, Vec<_>) =
+        available.partition(|voter| has_key(&voter.node_id.to_string()));
     if lost.is_empty() || remaining.len() > all / 2 {
         return Ok(Some(epoch));
     }
@@ -149,7 +155,8 @@ pub async fn list(
 ) -> Result<proto::IdentitiesListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ctx.principal();
-    let (listed, log_index) = state.cluster
+    let (listed, log_index) = state
+        .cluster
         .read_at(ctx, |view, _| query::revoked(view, &by, page))
         .await?;
     Ok(proto::IdentitiesListResponse {
@@ -168,7 +175,10 @@ pub async fn get_authorities(
     ctx: &RequestContext,
     _: proto::IdentitiesGetAuthoritiesRequest,
 ) -> Result<proto::IdentitiesGetAuthoritiesResponse, RpcError> {
-    let (found, log_index) = state.cluster.read_at(ctx, |view, _| view.get::<TrustStore>(&())).await?;
+    let (found, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| view.get::<TrustStore>(&()))
+        .await?;
     // Tenants must not see the user names of other organizations.
     let own = ctx
         .identity

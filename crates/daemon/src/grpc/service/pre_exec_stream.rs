@@ -98,7 +98,11 @@ async fn read(
         let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
         let bytes = bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
         let (resume, resumed) = oneshot::channel();
-        let permit = state.admission.stream_buffer.try_acquire(&quota_key, bytes).ok_or(resume);
+        let permit = state
+            .admission
+            .stream_buffer
+            .try_acquire(&quota_key, bytes)
+            .ok_or(resume);
         let has_permit = permit.is_ok();
         if buffer.send((message, permit)).is_err() || is_last || (!has_permit && resumed.await.is_err()) {
             return;
@@ -173,7 +177,10 @@ async fn respond(
         ))
     };
     let response = response.await.unwrap_or_else(on_panic);
-    Ok((response.map_err(|failure| state.cluster.status(failure))?, ctx.completed()))
+    Ok((
+        response.map_err(|failure| state.cluster.status(failure))?,
+        ctx.completed(),
+    ))
 }
 
 /// The responses of a stream, in request order.

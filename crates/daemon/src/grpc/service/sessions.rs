@@ -25,7 +25,8 @@ pub async fn list(
         state.admission.check_role(ctx, rbac::scope_target(scope))?;
     }
     let by = ctx.principal();
-    let ((listed, latched), log_index) = state.cluster
+    let ((listed, latched), log_index) = state
+        .cluster
         .read_at(ctx, |view, index| {
             let latched = match filter.page.after {
                 None => query::latched(view, &by)?,
@@ -40,7 +41,10 @@ pub async fn list(
             .iter()
             .map(|session| wire::agent::session::state(session, DetailLevel::Summary))
             .collect(),
-        next_page_token: listed.next.map(|position| position.to_string()).unwrap_or_default(),
+        next_page_token: listed
+            .next
+            .map(|position| position.to_string())
+            .unwrap_or_default(),
         latched: latched.iter().map(ToString::to_string).collect(),
         log_index,
     })
@@ -52,7 +56,8 @@ pub async fn get(
     message: proto::SessionsGetRequest,
 ) -> Result<proto::SessionsGetResponse, RpcError> {
     let id = agent::session_id(&message.session_id)?;
-    let (found, log_index) = state.cluster
+    let (found, log_index) = state
+        .cluster
         .read_at(ctx, |view, index| query::session_view(view, &id, index))
         .await?;
     let found = found.ok_or(Refusal::SessionNotFound)?;

@@ -42,7 +42,8 @@ pub async fn verify_authorization(
 ) -> Result<proto::VerifyAuthorizationResponse, RpcError> {
     let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
     let by = ctx.principal();
-    let (found, log_index) = state.cluster
+    let (found, log_index) = state
+        .cluster
         .read_at(ctx, |view, _| {
             let Some(session) = view.session(&ticket.session)? else {
                 return Ok(None);
@@ -80,7 +81,11 @@ pub async fn verify_authorization(
 
 /// Parses a ticket and verifies its signature, first with the local keys and then with the
 /// cluster's current ones.
-async fn verify_ticket(access: &ClusterAccess, ctx: &RequestContext, bytes: &[u8]) -> Result<Ticket, RpcError> {
+async fn verify_ticket(
+    access: &ClusterAccess,
+    ctx: &RequestContext,
+    bytes: &[u8],
+) -> Result<Ticket, RpcError> {
     let keys = |view: &store::StateView<'_>| {
         let chain_id = view.cluster()?.map(|cluster| cluster.chain_id);
         Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))

@@ -81,7 +81,9 @@ fn describe(error: &Error) -> &'static str {
         ErrorKind::InvalidIssuer => "token was issued by another issuer",
         ErrorKind::InvalidAudience => "token was issued for another client",
         ErrorKind::InvalidSignature => "the signature is invalid",
-        ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => "the signature algorithm is not allowed",
+        ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => {
+            "the signature algorithm is not allowed"
+        }
         _ => "token is malformed",
     }
 }

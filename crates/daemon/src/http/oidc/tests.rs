@@ -25,7 +25,8 @@ fn assert_identities(section: &OidcSection, rows: impl IntoIterator<Item = (Valu
 #[test]
 fn claims_map_to_user_identity() {
     let section = section(r#"claims = { organization = "org", role = "roles", name = "login" }"#);
-    let claims = |org: Value, roles: Value, login: Value| json!({ "org": org, "roles": roles, "login": login });
+    let claims =
+        |org: Value, roles: Value, login: Value| json!({ "org": org, "roles": roles, "login": login });
     let long = "a".repeat(65);
     assert_identities(
         &section,
@@ -68,7 +69,10 @@ fn claims_map_to_user_identity() {
             (claims(json!("acme"), json!("admin"), json!("*")), None),
             (claims(json!("acme"), json!("admin"), json!("ada\u{202e}")), None),
             (claims(json!("acme"), json!("admin"), json!(long)), None),
-            (claims(json!("haltgate.probe"), json!("admin"), json!("ada")), None),
+            (
+                claims(json!("haltgate.probe"), json!("admin"), json!("ada")),
+                None,
+            ),
         ],
     );
 }
@@ -94,7 +98,9 @@ fn role_mapping_takes_precedence_over_claims() {
 fn untrusted_text_is_escaped_and_truncated() {
     let section = section(r#"claims = { organization = "org", role = "role" }"#);
     let claims = json!({ "org": "acme", "role": "admin", "sub": format!("\u{202e}{}", "a".repeat(65_536)) });
-    let reason = map_claims(&section, claims.as_object().unwrap()).unwrap_err().to_string();
+    let reason = map_claims(&section, claims.as_object().unwrap())
+        .unwrap_err()
+        .to_string();
     assert!(reason.len() < 300 && reason.contains("\\u{202e}aaa"), "{reason}");
 }
 
@@ -200,7 +206,8 @@ fn role_mapping_must_fix_organization_and_role() {
         ("node/1", false),
     ];
     for (identity, valid) in rows {
-        let text = format!("role_mappings = [{{ claim = \"sub\", value = \"x\", identity = \"{identity}\" }}]");
+        let text =
+            format!("role_mappings = [{{ claim = \"sub\", value = \"x\", identity = \"{identity}\" }}]");
         assert_eq!(section(&text).role_mappings[0].is_valid(), valid, "{identity}");
     }
 }

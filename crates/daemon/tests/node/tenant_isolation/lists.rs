@@ -193,7 +193,11 @@ async fn lists_are_unaffected_by_other_tenants() {
     populate_acme(&node).await.unwrap();
     for ((list, before), (_, after)) in before.into_iter().zip(all_lists(&node).await) {
         assert!(before.lines().count() >= 2, "{list}: {before}");
-        assert_eq!(without_log_indexes(&before), without_log_indexes(&after), "{list}");
+        assert_eq!(
+            without_log_indexes(&before),
+            without_log_indexes(&after),
+            "{list}"
+        );
     }
     // The watch delivers the two existing approvals and then the new one, with none from `acme`.
     let mut agent = ShackleDaemonClient::new(node.connect("org/globex/agent/bot-1").await.unwrap());

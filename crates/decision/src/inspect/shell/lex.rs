@@ -138,7 +138,9 @@ impl<'t> Lexer<'t> {
                 [b';', ..] => (1, Some(Terminator::Sequence)),
                 [b'(', after @ ..] => {
                     // This could be arithmetic, a function definition, an array or a pattern.
-                    self.mark_ambiguous_if(matches!(after, [b'(' | b'\\', ..]) || !self.command.words.is_empty());
+                    self.mark_ambiguous_if(
+                        matches!(after, [b'(' | b'\\', ..]) || !self.command.words.is_empty(),
+                    );
                     brackets += 1;
                     (1, Some(Terminator::OpenParen))
                 }
@@ -160,7 +162,9 @@ impl<'t> Lexer<'t> {
                     // After a redirection, a keyword is treated as the name of a program.
                     self.mark_ambiguous_if(!self.command.redirects.is_empty() && is_keyword(&word));
                     // `{name}>file` sets a variable.
-                    self.mark_ambiguous_if(word.last() == Some(&Part::Bare("}")) && self.rest.starts_with(['<', '>']));
+                    self.mark_ambiguous_if(
+                        word.last() == Some(&Part::Bare("}")) && self.rest.starts_with(['<', '>']),
+                    );
                     self.command.words.push(word);
                     continue;
                 }
@@ -174,7 +178,8 @@ impl<'t> Lexer<'t> {
 
     /// Finishes the current command. A newline after `|` or `&&` does not produce an empty command.
     fn end(&mut self, end: Terminator) {
-        if end != Terminator::Sequence || !self.command.words.is_empty() || !self.command.redirects.is_empty() {
+        if end != Terminator::Sequence || !self.command.words.is_empty() || !self.command.redirects.is_empty()
+        {
             let command = take(&mut self.command);
             self.script.commands.push(Command { end, ..command });
         }

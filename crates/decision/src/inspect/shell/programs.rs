@@ -44,7 +44,10 @@ impl<'a> Arguments<'a> {
 pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals {
     use Signal as S;
     let mut found = Signals::NONE;
-    let paths = || args.operands().map(|path| NormalizedPath::resolve(directory, path));
+    let paths = || {
+        args.operands()
+            .map(|path| NormalizedPath::resolve(directory, path))
+    };
     let verb = |starts: &[&str]| {
         args.operands()
             .any(|word| starts.iter().any(|start| word.starts_with(start)))
@@ -144,14 +147,19 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
                 S::ShellPublish,
                 name == "npm" && args.contains_any("pu pub publ publi publis") || verb(&["unpu"]),
             );
-            found.insert_if(S::ShellPublish, args.contains_any("publish unpublish upload push deploy"));
+            found.insert_if(
+                S::ShellPublish,
+                args.contains_any("publish unpublish upload push deploy"),
+            );
         }
         "docker" | "podman" | "docker-compose" | "nerdctl" => {
             let is_forced = args.contains_any("rm rmi remove")
                 && (args.contains_any("volume") || args.option("fv", &["force", "volumes"]));
             found.insert_if(
                 S::ShellContainerDestroy,
-                is_forced || args.contains_any("prune") || args.contains_any("down") && args.option("v", &["volumes"]),
+                is_forced
+                    || args.contains_any("prune")
+                    || args.contains_any("down") && args.option("v", &["volumes"]),
             );
             found.insert_if(S::ShellPublish, args.contains_any("push --push"));
             found.insert_if(S::ShellPrivilege, args.contains_any("--privileged"));
@@ -160,7 +168,8 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
         "aws" | "az" | "gcloud" | "gsutil" | "doctl" | "gh" | "terraform" | "tofu" | "pulumi" => {
             found.insert_if(
                 S::ShellCloudDelete,
-                args.contains_any("rm rb -destroy --delete") || verb(&["delete", "terminate", "destroy", "purge"]),
+                args.contains_any("rm rb -destroy --delete")
+                    || verb(&["delete", "terminate", "destroy", "purge"]),
             );
             found.insert_if(S::ShellEgress, name == "gh" || args.contains_any("cp sync api"));
         }
@@ -177,8 +186,8 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
         }
         "tee" | "cp" | "mv" | "ln" | "install" => {
             found.insert_if(S::ShellDiskWrite, paths().any(|normalized| normalized.is_disk()));
-            let writes_last =
-                in_word_list(name, "cp install") && !args.option("tmogS", &["target-directory", "suffix", "mode"]);
+            let writes_last = in_word_list(name, "cp install")
+                && !args.option("tmogS", &["target-directory", "suffix", "mode"]);
             let mut written = paths().skip(if writes_last {
                 args.operands().count().saturating_sub(1)
             } else {
@@ -186,7 +195,9 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             });
             found.insert_if(
                 S::PathSystem,
-                written.any(|normalized| normalized.is_system() && !normalized.may_be_stream() || normalized.is_git_metadata()),
+                written.any(|normalized| {
+                    normalized.is_system() && !normalized.may_be_stream() || normalized.is_git_metadata()
+                }),
             );
         }
         // These common programs have options that run another program or write a file.
@@ -282,7 +293,8 @@ fn assigns_variable(format: &str) -> bool {
 pub(super) fn is_glob_sensitive(program: &str, are_paths: bool) -> bool {
     const ANALYZED: &str = "find git tar rsync sort rg test [ printf wait export jobs set npm pnpm yarn cargo docker kubectl helm aws gh terraform";
     let name = program.rsplit('/').next().unwrap_or(program);
-    in_word_list(name, "sed awk gawk mawk sh bash dash ash zsh ksh") || !are_paths && in_word_list(name, ANALYZED)
+    in_word_list(name, "sed awk gawk mawk sh bash dash ash zsh ksh")
+        || !are_paths && in_word_list(name, ANALYZED)
 }
 
 /// Returns the index of the pattern argument of `grep` or `jq`, which is not a file even if it
@@ -368,7 +380,8 @@ fn git(args: Arguments<'_>) -> Signals {
         ["user.name" | "user.email", _] | ["--global" | "--local", "user.name" | "user.email", _]
     );
     let sets = verb == "config" && args.operands().count() > 1 && !sets_identity;
-    let runs_per_item = in_word_list(verb, "bisect submodule") && args.contains_any("run foreach visualize view");
+    let runs_per_item =
+        in_word_list(verb, "bisect submodule") && args.contains_any("run foreach visualize view");
     found.insert_if(
         Signal::ShellUnresolved,
         runs || sets || runs_per_item || !in_word_list(verb, GIT_SUBCOMMANDS),
@@ -419,7 +432,9 @@ const WRAPPERS: [(&str, &str, &str, usize); 14] = [
 /// Returns the command that a wrapper runs, and whether all of the wrapper's own arguments were
 /// recognized. Returns `None` if `name` is not a wrapper.
 pub(super) fn wrapped_command<'a>(name: &str, mut rest: &'a [&'a str]) -> Option<(&'a [&'a str], bool)> {
-    let (_, flags, with_value, operands) = WRAPPERS.into_iter().find(|(names, ..)| in_word_list(name, names))?;
+    let (_, flags, with_value, operands) = WRAPPERS
+        .into_iter()
+        .find(|(names, ..)| in_word_list(name, names))?;
     let mut is_understood = true;
     loop {
         rest = match rest {

@@ -64,13 +64,21 @@ impl<'a> Evaluator<'a> {
             Variable::Args => Operand::from_json(call.params?),
             Variable::Tags => Operand::Tags(call.tags),
             Variable::Signals if context.is_partial => return None,
-            Variable::Signals => call
-                .params
-                .map(|_| Operand::List(context.signals.iter().map(|signal| text(signal.as_str())).collect()))?,
+            Variable::Signals => call.params.map(|_| {
+                Operand::List(
+                    context
+                        .signals
+                        .iter()
+                        .map(|signal| text(signal.as_str()))
+                        .collect(),
+                )
+            })?,
             Variable::Target => match context.target {
                 Some(keys) => keys
                     .iter()
-                    .try_fold(Operand::from_json(call.params?), |cursor, key| self.field(&cursor, key)?)?,
+                    .try_fold(Operand::from_json(call.params?), |cursor, key| {
+                        self.field(&cursor, key)?
+                    })?,
                 None => text(""),
             },
             Variable::Model => text(context.model),
@@ -199,7 +207,10 @@ impl<'a> Evaluator<'a> {
         match (left.length(), right.length()) {
             (Some(one), Some(other)) if one != other => Some(false),
             (Some(length), Some(_)) => self.short_circuit(false, length, |evaluator, index| {
-                let (one, other) = (evaluator.list_item(left, index)?, evaluator.list_item(right, index)?);
+                let (one, other) = (
+                    evaluator.list_item(left, index)?,
+                    evaluator.list_item(right, index)?,
+                );
                 evaluator.equal(&one, &other)
             }),
             _ => {

@@ -281,7 +281,9 @@ impl<'t> Parser<'t> {
             } else {
                 ""
             };
-            return Err(self.error(format!("`{op}` cannot be applied to operands of these types{hint}")));
+            return Err(self.error(format!(
+                "`{op}` cannot be applied to operands of these types{hint}"
+            )));
         }
         let nodes: Vec<_> = operands
             .iter()
@@ -360,9 +362,11 @@ impl<'t> Parser<'t> {
     }
 
     fn check_depth(&self, depth: usize) -> Result<(), ExprError> {
-        (depth <= EXPR_DEPTH_MAX)
-            .then_some(())
-            .ok_or_else(|| self.error(format!("the expression is nested more than {EXPR_DEPTH_MAX} levels deep")))
+        (depth <= EXPR_DEPTH_MAX).then_some(()).ok_or_else(|| {
+            self.error(format!(
+                "the expression is nested more than {EXPR_DEPTH_MAX} levels deep"
+            ))
+        })
     }
 
     fn error(&self, message: impl Into<String>) -> ExprError {

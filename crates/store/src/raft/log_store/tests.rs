@@ -2,9 +2,9 @@ use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 
 use super::READ_BYTES_MAX;
+use crate::data_dir::memory::MemoryNode;
 use crate::error::StoreError;
 use crate::keys;
-use crate::data_dir::memory::MemoryNode;
 use crate::kv::memory::CrashSurvival;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;

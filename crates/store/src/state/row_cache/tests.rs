@@ -112,10 +112,7 @@ fn assert_scans_match(
         Ok(Vec::new())
     };
     let view = db.view();
-    prop_assert_eq!(
-        DbRows(view.as_ref()).scan(&from, &until, limit),
-        expected.clone()
-    );
+    prop_assert_eq!(DbRows(view.as_ref()).scan(&from, &until, limit), expected.clone());
     prop_assert_eq!(cache.scan(&from, &until, limit), expected);
     Ok(())
 }

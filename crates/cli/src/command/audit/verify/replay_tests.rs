@@ -21,7 +21,7 @@ use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 
-use super::{TrustedInputs, ExportChecker, verify_lines};
+use super::{ExportChecker, TrustedInputs, verify_lines};
 use crate::error::CliError;
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
@@ -68,7 +68,9 @@ fn verified(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, CliErro
         write(Line::Seal(SealLine::from(&seal(&signer(), &range).unwrap())));
     }
     ring.iter().for_each(|key| write(Line::Key(KeyLine::from(key))));
-    let checker = ExportChecker::new(&TrustedInputs::default()).unwrap().replaying(replay);
+    let checker = ExportChecker::new(&TrustedInputs::default())
+        .unwrap()
+        .replaying(replay);
     let checked = verify_lines(file.as_bytes(), checker, Unsealed::Refuse);
     checked.map(|(_, _, replayed)| replayed)
 }
@@ -107,7 +109,9 @@ fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
 #[test]
 fn replay_identifies_forged_and_re_signed_entries() {
     let chain = chain(300);
-    let has_guards = |entry: &Entry| DecisionInputs::from_entry(entry).is_some_and(|value| !value.metadata.guards.is_empty());
+    let has_guards = |entry: &Entry| {
+        DecisionInputs::from_entry(entry).is_some_and(|value| !value.metadata.guards.is_empty())
+    };
     let verdict = chain.iter().position(has_guards).unwrap();
     let guard = chain
         .iter()
@@ -118,7 +122,10 @@ fn replay_identifies_forged_and_re_signed_entries() {
         forge(&mut forged[index]);
         assert_eq!(verified(&forged, false).unwrap(), None);
         let message = verified(&forged, true).unwrap_err().to_string();
-        assert!(message.starts_with(&format!("entry {}: ", blamed + 1)), "{message}");
+        assert!(
+            message.starts_with(&format!("entry {}: ", blamed + 1)),
+            "{message}"
+        );
     };
     assert_detected(verdict, verdict, |value| {
         with_facts(value, |value| value.enforced.circuit_tripped ^= true)
@@ -128,7 +135,9 @@ fn replay_identifies_forged_and_re_signed_entries() {
     });
     assert_detected(verdict, verdict, |value| value.facts = None);
     assert_detected(verdict, verdict, |value| value.reason = "timeout".to_owned());
-    assert_detected(verdict, verdict, |value| value.all_reasons.push("timeout".to_owned()));
+    assert_detected(verdict, verdict, |value| {
+        value.all_reasons.push("timeout".to_owned())
+    });
     assert_detected(verdict, verdict, |value| value.verdict = None);
     assert_detected(guard, guard, |value| value.facts.as_mut().unwrap()[30] ^= 1);
     assert_detected(guard, guard, |value| value.facts = None);
@@ -138,5 +147,10 @@ fn replay_identifies_forged_and_re_signed_entries() {
         facts: None,
         ..value.clone()
     }));
-    assert!(verified(&bare, true).unwrap_err().to_string().starts_with("entry 1: "));
+    assert!(
+        verified(&bare, true)
+            .unwrap_err()
+            .to_string()
+            .starts_with("entry 1: ")
+    );
 }

@@ -49,7 +49,10 @@ impl Restores {
             format!("restored from chain {chain} at entry {sequence}; verify that chain with --restored-as to check the link")
         });
         let into = self.into.as_ref().map(|successor| {
-            let counts = successor.lost.iter().map(|(kind, count)| format!("{count} {kind}"));
+            let counts = successor
+                .lost
+                .iter()
+                .map(|(kind, count)| format!("{count} {kind}"));
             let lost = match counts.collect::<Vec<_>>().join(", ") {
                 counts if counts.is_empty() => "no entries were lost".to_owned(),
                 counts => format!("later entries were LOST: {counts}"),
@@ -67,10 +70,11 @@ impl Restores {
             |head| json!({ "chain_id": head.chain_id, "sequence": head.sequence, "hash": hex(&head.hash) }),
         );
         let into = self.into.as_ref();
-        let into =
-            into.map(|successor| json!({
+        let into = into.map(|successor| {
+            json!({
                 "chain_id": successor.chain_id, "sequence": successor.sequence, "lost": successor.lost,
-            }));
+            })
+        });
         if let Some(fields) = report.as_object_mut() {
             fields.insert("restored_from".to_owned(), from.into());
             fields.insert("restored_as".to_owned(), into.into());
@@ -83,7 +87,10 @@ impl Successor {
     fn load(export: &Path, newer: &Path) -> Result<Self, CliError> {
         let first = entries(newer)?.next().transpose()?;
         let (Some(head), Some(first)) = (first.as_ref().and_then(origin), first) else {
-            return Err(CliError::failure(format!("{} is not the audit log of a restored cluster", newer.display())));
+            return Err(CliError::failure(format!(
+                "{} is not the audit log of a restored cluster",
+                newer.display()
+            )));
         };
         let (mut is_linked, mut lost) = (false, BTreeMap::new());
         for entry in entries(export)? {

@@ -4,7 +4,7 @@ use audit::{ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Si
 use decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
 
-use super::{TrustedInputs, ExportChecker, not_authenticated, verify_lines};
+use super::{ExportChecker, TrustedInputs, not_authenticated, verify_lines};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
 const ENTRIES: u64 = 300;
@@ -73,8 +73,11 @@ fn export(keys: &[Signer; 3]) -> (Vec<Value>, Checkpoint) {
         range.push(linked.entry);
         if sequence % SEAL_ENTRIES == 0 {
             // The third key is retired halfway through.
-            let key_index = usize::try_from(sequence / SEAL_ENTRIES).unwrap() % if sequence < 150 { 3 } else { 2 };
-            write(&Line::Seal(SealLine::from(&seal(&keys[key_index], &range).unwrap())));
+            let key_index =
+                usize::try_from(sequence / SEAL_ENTRIES).unwrap() % if sequence < 150 { 3 } else { 2 };
+            write(&Line::Seal(SealLine::from(
+                &seal(&keys[key_index], &range).unwrap(),
+            )));
             range.clear();
         }
     }
@@ -197,7 +200,8 @@ fn forged_export_is_rejected_or_not_authenticated() {
     let (_, checkpoint) = export(&keys);
     let forged = text(&export(&[signer(4), signer(5), signer(6)]).0).join("\n");
     let read = |trusted: &TrustedInputs| {
-        verify_lines(forged.as_bytes(), ExportChecker::new(trusted)?, Unsealed::Refuse).map(|(verified, ..)| verified)
+        verify_lines(forged.as_bytes(), ExportChecker::new(trusted)?, Unsealed::Refuse)
+            .map(|(verified, ..)| verified)
     };
     let message = not_authenticated(&read(&TrustedInputs::default()).unwrap()).unwrap();
     assert!(

@@ -3,8 +3,8 @@
 
 use serde_json::json;
 
-use crate::error::CliError;
 use crate::command::development::process_cluster::ProcessCluster;
+use crate::error::CliError;
 
 /// Resource counters. `client`, `leader` and `followers` are CPU time in microseconds, summed over
 /// all threads and including kernel time.

@@ -11,10 +11,10 @@ use wire::proto::shackle::v1 as sp;
 use workload::Pool;
 
 use crate::args::{Bench, Preset};
+use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 use crate::command::guard::files;
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 
 const ORGANIZATION: &str = "org-0001";
 const NANOS_PER_USD: i64 = 1_000_000_000;
@@ -94,7 +94,8 @@ async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<V
     let mut opening = JoinSet::new();
     for first in 0..SETUP_CONCURRENCY.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
-        let client = Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.timeout(CLUSTER_TIMEOUT);
+        let client =
+            Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.timeout(CLUSTER_TIMEOUT);
         opening.spawn(async move {
             let mut opened = Vec::new();
             let mut number = first;

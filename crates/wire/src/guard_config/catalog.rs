@@ -5,10 +5,10 @@ use decision::catalog::{
     BlastRadius, Catalog, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink, TOOL_ROWS_MAX, ToolFact,
 };
 use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
-use decision::{Pattern, Keyword};
+use decision::{Keyword, Pattern};
 
 use super::setting::Setting;
-use super::{non_empty, parse_list, check_length, patterns, texts, tool};
+use super::{check_length, non_empty, parse_list, patterns, texts, tool};
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, optional};
 
@@ -24,7 +24,10 @@ impl Setting<Vec<proto::ToolFact>> for Option<Catalog> {
     }
 
     fn write(&self) -> Vec<proto::ToolFact> {
-        self.iter().flat_map(|rows| rows.0.iter()).map(tool_fact_message).collect()
+        self.iter()
+            .flat_map(|rows| rows.0.iter())
+            .map(tool_fact_message)
+            .collect()
     }
 }
 
@@ -71,10 +74,12 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
         (Kind::Url, host) if host.contains(['/', ':']) && !host.ends_with(']') => {
             Some("must contain hosts without a scheme, port or path")
         }
-        (Kind::Url, host) if host.len() > 1 && host.ends_with('*') => {
-            Some("must not contain a host that ends with `*`, because an attacker could register a matching domain")
+        (Kind::Url, host) if host.len() > 1 && host.ends_with('*') => Some(
+            "must not contain a host that ends with `*`, because an attacker could register a matching domain",
+        ),
+        (Kind::Mail, address) if !address.contains('@') => {
+            Some("must contain mail addresses, such as *@example.com")
         }
-        (Kind::Mail, address) if !address.contains('@') => Some("must contain mail addresses, such as *@example.com"),
         _ => None,
     };
     if let Some(reason) = allowlist.iter().find_map(find_problem) {
@@ -163,7 +168,11 @@ pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationEr
         labels: parse_list("labels", &given.labels, test)?,
         sinks: sinks(&given.sinks)?,
         types: parse_names("types", &given.types)?,
-        blast_radius_at_least: one_or_none("blast_radius_at_least", &given.blast_radius_at_least, BlastRadius::ALL)?,
+        blast_radius_at_least: one_or_none(
+            "blast_radius_at_least",
+            &given.blast_radius_at_least,
+            BlastRadius::ALL,
+        )?,
         irreversible: given.irreversible,
     })
 }
@@ -200,7 +209,10 @@ fn parse_name(field: &'static str, text: &str) -> Result<Keyword, ValidationErro
 
 fn sinks(names: &[String]) -> Result<Vec<Sink>, ValidationError> {
     check_length("sinks", names.len())?;
-    names.iter().map(|name| one_of("sinks", name, Sink::ALL)).collect()
+    names
+        .iter()
+        .map(|name| one_of("sinks", name, Sink::ALL))
+        .collect()
 }
 
 fn keys(field: &'static str, keys: &[String], min_keys: usize) -> Result<Vec<String>, ValidationError> {
