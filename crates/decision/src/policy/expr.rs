@@ -1,7 +1,8 @@
 //! Policy expressions, which use a subset of the Common Expression Language (CEL).
 //!
 //! An expression is parsed and type-checked once, when its guard is stored. The cluster replicates
-//! and evaluates the syntax tree, not the text. `docs/cookbook.md` has examples.
+//! and evaluates the syntax tree, not the text. `docs/reference/expressions.md` describes the
+//! language.
 
 mod eval;
 mod parse;
