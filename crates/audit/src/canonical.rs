@@ -63,7 +63,7 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
         signed_command,
     } = entry;
     let mut fields = Fields::starting_with(ENTRY_LABEL);
-    fields.one_to_thirteen(entry);
+    fields.signed_fields(entry);
     fields.bytes(15, previous_hash);
     fields.number(100, *sequence);
     fields.number(101, kind.number());
@@ -102,7 +102,7 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
 /// are exactly the fields 1–13 in order.
 pub fn signed_bytes(entry: &Entry) -> Vec<u8> {
     let mut fields = Fields::starting_with(&[]);
-    fields.one_to_thirteen(entry);
+    fields.signed_fields(entry);
     fields.0
 }
 
@@ -116,7 +116,7 @@ impl Fields {
         Self(bytes)
     }
 
-    fn one_to_thirteen(&mut self, entry: &Entry) {
+    fn signed_fields(&mut self, entry: &Entry) {
         self.bytes(1, &entry.entry_id);
         self.number(2, entry.timestamp.nanos());
         self.bytes(3, entry.session_id.as_bytes());

@@ -29,7 +29,7 @@ pub enum Detail {
         mode: HaltMode,
         /// A stricter mode that was already engaged and remains in effect.
         stays: Option<HaltMode>,
-        /// The halt epoch after the change.
+        /// The halt epoch, which counts the changes to the kill switch, after this change.
         epoch: u64,
         /// The operator's incident ID, or empty.
         incident_id: String,
@@ -50,7 +50,7 @@ pub enum Detail {
         /// The operator's incident ID, or empty.
         incident_id: String,
     },
-    /// A hold was settled.
+    /// The budget that was reserved for a call (its hold) was replaced with the actual cost.
     Settled {
         /// The amount that was reserved.
         held: NanoUsd,
@@ -107,7 +107,7 @@ pub enum Detail {
         /// The digest of the backup.
         backup: Digest,
     },
-    /// This number of benchmark sessions was loaded.
+    /// Sessions were loaded for a benchmark. The value is their number.
     Loaded(usize),
     /// Unstructured text from a user or a node.
     Text(String),

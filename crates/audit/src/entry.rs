@@ -162,9 +162,11 @@ impl Entry {
     }
 }
 
-/// Truncates `entries` after the entry with which their facts and signed commands reach `remaining`
-/// bytes. A limit on the count is not enough, because entries that contain a guard are much larger
-/// than others.
+/// Truncates `entries` so that their facts and signed commands take about `remaining` bytes. The
+/// entry that reaches the limit is the last one kept.
+///
+/// Limiting the number of entries would not be enough, because an entry that contains a guard is
+/// much larger than the others.
 pub fn up_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<Entry> {
     entries.retain(|entry| {
         let fits = remaining > 0;
@@ -185,7 +187,7 @@ decision::string_enum! {
         1 Genesis "genesis",
         /// A tool call received a verdict.
         2 Verdict "verdict",
-        /// A hold was replaced with the call's actual cost.
+        /// The budget that was reserved for a call (its hold) was replaced with the actual cost.
         3 Settlement "settlement",
         /// A hold was closed without a report from the agent.
         4 HoldExpired "hold_expired",
@@ -226,7 +228,8 @@ decision::string_enum! {
         22 VersionActivated "version_activated",
         /// A node's public key was retired and may not sign later entries. `detail` is the key ID.
         23 KeyRetired "key_retired",
-        /// The latched breaker of an agent or a guard was reset. `detail` is the scope.
+        /// A tripped circuit breaker that applies to a whole agent or guard was reset. `detail` is
+        /// the scope.
         24 LatchReset "latch_reset",
         /// The body of an existing guard was recorded because this chain did not contain it yet, as
         /// happens after a restore.

@@ -38,17 +38,17 @@ pub struct DecisionInputs<'f> {
 /// Information about a call that is recorded in addition to the inputs of `decide`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CallMetadata<'f> {
-    /// The digests of the guards on the path, outermost first. It is empty if there is only one
-    /// guard, whose digest is then the entry's `policy_digest`.
+    /// The digests of all guards that apply to the session, outermost first. The list is empty if
+    /// there is only one guard, because the entry's `policy_digest` is then the digest of that
+    /// guard.
     pub guards: Vec<Digest>,
     /// The model that the agent named for the call.
     pub model: Option<&'f str>,
     /// The agent's estimate of the call's token usage.
     pub estimated_tokens: Option<u64>,
-    /// The version of the inspectors that produced the signals, or 0 if no guard inspects
-    /// arguments.
+    /// The version of the argument inspectors, or 0 if no guard inspects arguments.
     pub inspectors: u32,
-    /// The signals that the inspectors found in the arguments.
+    /// The risks that the inspectors detected in the arguments.
     pub signals: Signals,
     /// For each guard, the policy rules that matched both the arguments and the session's state, or
     /// that could not be evaluated.
@@ -59,7 +59,7 @@ pub struct CallMetadata<'f> {
     pub points: u32,
     /// The risk level with which the call was evaluated.
     pub level: u32,
-    /// The first meter on the path that cannot cover the call, with its usage.
+    /// The first meter (a usage limit per period) that the call would exceed, with its usage.
     pub exceeded_meter: Option<&'f str>,
 }
 
@@ -93,8 +93,8 @@ decision::string_enum! {
         0 Reported "reported",
         /// The cost was computed from token counts and the guards' prices.
         1 Priced "priced",
-        /// The hold was charged, because the cost is unknown or the guard charges at least the
-        /// hold.
+        /// The amount that was reserved for the call was charged, because the cost is unknown or
+        /// the guard sets `settle_at_least_hold`.
         2 Held "held",
         /// The hold expired before the agent reported a cost.
         3 Expired "expired",

@@ -1,5 +1,5 @@
-//! Audit replay, which recomputes each verdict from the facts recorded in its entry (invariant
-//! I16).
+//! Audit replay, which recomputes each verdict from the inputs (facts) that its entry records. This
+//! checks invariant I16 of the specification.
 //!
 //! Signatures show that the cluster wrote an entry. Replay also shows that the verdict follows from
 //! the recorded inputs, and that the log contains every guard that the entry refers to.
@@ -54,7 +54,7 @@ pub struct Replayer {
     guards: BTreeSet<Digest>,
     /// Guards that were referenced before their bodies appeared, each with the first entry that
     /// referenced it. After a restore, the bodies are recorded later.
-    awaited: BTreeMap<Digest, u64>,
+    unresolved_guards: BTreeMap<Digest, u64>,
 }
 
 impl Replayer {
@@ -77,7 +77,7 @@ impl Replayer {
     /// # Errors
     /// Fails if a verdict refers to a guard whose body is not in the log.
     pub fn finish(self) -> Result<Replayed, ReplayMismatch> {
-        match self.awaited.into_iter().min_by_key(|(_, sequence)| *sequence) {
+        match self.unresolved_guards.into_iter().min_by_key(|(_, sequence)| *sequence) {
             None => Ok(self.counts),
             Some((digest, sequence)) => Err(ReplayMismatch {
                 sequence,
@@ -92,7 +92,7 @@ impl Replayer {
             return Err(ReplayError::PolicyDigest);
         }
         if entry.kind == Kind::GuardRecorded {
-            self.awaited.remove(&digest);
+            self.unresolved_guards.remove(&digest);
         }
         self.guards.insert(digest);
         Ok(())
@@ -104,7 +104,7 @@ impl Replayer {
             .into_iter()
             .filter(|digest| !self.guards.contains(digest))
         {
-            self.awaited.entry(digest).or_insert(entry.sequence);
+            self.unresolved_guards.entry(digest).or_insert(entry.sequence);
         }
         self.counts.verdicts = self.counts.verdicts.saturating_add(1);
         Ok(())

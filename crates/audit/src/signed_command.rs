@@ -224,7 +224,8 @@ impl fmt::Display for Statement {
 
 /// Writes one line, with `%` and newlines in the value percent-encoded.
 ///
-/// INVARIANT: A value cannot end its line, so different commands always have different text.
+/// INVARIANT: An encoded value contains no newline, so it cannot inject another line. Different
+/// commands therefore always have different text.
 fn line(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
     write!(f, "{name} ")?;
     value.chars().try_for_each(|character| match character {

@@ -239,7 +239,8 @@ impl Verifier {
     /// Completes verification by checking the unsealed entries and every checkpoint.
     pub fn finish(mut self, unsealed: Unsealed) -> Result<Verified, ChainError> {
         self.check_not_failed()?;
-        // The log never registered the key of these seals, which `accept_seal` reports.
+        // Any remaining early seal uses a key that the log never registered. `accept_seal` reports
+        // that error.
         for seal in std::mem::take(&mut self.early_seals) {
             self.accept_seal(&seal)?;
         }
@@ -344,9 +345,9 @@ impl Verifier {
         Ok(())
     }
 
-    /// Adds the chain's first key to the ring, because no earlier key exists that could authorize
-    /// it. Returns whether the seal can be verified now, which is not the case if its key is
-    /// registered in a later entry.
+    /// Adds the chain's first key to the ring without authorization, because no earlier key exists.
+    /// Returns `false` if the entry that registers the key has not been pushed yet, in which case
+    /// the seal must wait.
     fn admit_first_key(&mut self, seal: &Seal) -> bool {
         let is_first = self.start == Start::Genesis && self.sealed == Some((0, [0; 32]));
         if !is_first || self.trusted_ids.contains(&seal.key_id) {

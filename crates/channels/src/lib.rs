@@ -40,7 +40,8 @@ const PAGE_SIZE: usize = 1_000;
 /// How often the cursor is saved when there is nothing to send. This limits how much of the log a
 /// new leader has to read again.
 const CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// The timeout for saving the cursor. After a failure, the next save includes the progress.
+/// The timeout for saving the cursor. A failure is harmless, because the cursor is saved again
+/// later.
 const CURSOR_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delivery state of one notification channel on this node.
@@ -104,8 +105,9 @@ impl Channel {
 
     /// Delivers notifications whenever this node is the leader. This function never returns.
     pub async fn run(self: Arc<Self>, node: Node) {
-        // `start` is the last audit entry from before this node became the leader. A new channel
-        // starts there, so that it does not miss entries written before it saves its first cursor.
+        // A channel without a saved cursor begins after `start`, which is the newest audit entry
+        // from before this node became the leader. Using the current end of the log instead would
+        // skip any entries that are written before the first cursor is saved.
         let mut start = node.progress().head_sequence;
         loop {
             let head = node.progress().head_sequence;

@@ -57,8 +57,8 @@ impl Message {
             return Ok(None);
         };
         let is_request = entry.kind == Kind::Verdict;
-        // A retry of a pending call shares the original approval request, so it is not notified
-        // again.
+        // An agent that retries a pending call gets another audit entry for the same approval
+        // request. Only the first entry causes a notification.
         let is_retry = is_request
             && (approval.opened_at != entry.timestamp
                 || approval.call_number != entry.call_number
@@ -205,8 +205,9 @@ impl Message {
     }
 }
 
-/// Describes the remaining facts that `info_digest` covers, so that an approver in Slack sees
-/// everything that a button confirms. A nonempty result starts with a period.
+/// Describes the findings, model, tokens and exceeded meter of an approval request. A click on a
+/// Slack button confirms these details too, so the message must display them. A nonempty result
+/// starts with a period, because it is appended to a sentence.
 fn approval_details(approval: &Approval) -> String {
     let metering = &approval.metering;
     let sentences = [

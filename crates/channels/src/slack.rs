@@ -187,11 +187,11 @@ impl Slack {
 /// Formats the arguments for display. Invisible characters, and sequences that Slack would decode
 /// as HTML entities, are written as JSON escapes.
 fn display_params(message: &Message) -> Option<String> {
-    let mut info_digest = escape_invisible(message.params.as_deref()?);
+    let mut escaped = escape_invisible(message.params.as_deref()?);
     for entity in ["amp;", "lt;", "gt;"] {
-        info_digest = info_digest.replace(&format!("&{entity}"), &format!("\\u0026{entity}"));
+        escaped = escaped.replace(&format!("&{entity}"), &format!("\\u0026{entity}"));
     }
-    Some(info_digest)
+    Some(escaped)
 }
 
 fn truncate(text: &str) -> String {

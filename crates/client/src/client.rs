@@ -111,10 +111,12 @@ impl Client {
         self.pool.call(&request, self.deadline).await
     }
 
-    /// Reports the outcome and cost of a call. Repeated reports settle the call only once.
+    /// Reports the outcome and cost of a call. The call is charged only once, even if the report is
+    /// repeated.
     ///
     /// # Errors
-    /// Fails if the report was not accepted. The hold then expires and is charged.
+    /// Fails if the report was not accepted. The amount that was reserved for the call is then
+    /// charged when the reservation expires.
     pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<(), Status> {
         self.pool.call(report, self.rpc_timeout).await
     }
@@ -133,7 +135,8 @@ impl Client {
         self.pool.call(&request, self.rpc_timeout).await
     }
 
-    /// Ends a session. Its open holds are settled according to its guard's policy.
+    /// Ends a session. Budget that is still reserved for unreported calls is charged or released,
+    /// according to the guard's `unsettled_policy`.
     pub async fn end_session(&self, session: &str) -> Result<sp::EndSessionResponse, Status> {
         let request = sp::EndSessionRequest {
             session_id: session.to_owned(),
@@ -142,7 +145,8 @@ impl Client {
         self.pool.call(&request, self.rpc_timeout).await
     }
 
-    /// Redeems a ticket. The call may run only if the response has `redeemed` set.
+    /// Redeems a ticket, which is a signed, single-use authorization for one call. The call may run
+    /// only if the response has `redeemed` set.
     ///
     /// # Errors
     /// Fails if the request was rejected or timed out. The tool must not run in that case.

@@ -35,9 +35,9 @@ use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
 /// overload.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// The retry delay for a stop command whose TLS handshake was dropped. During a connection flood
-/// from the client's address, a node may accept only one handshake in twenty, so it can take
-/// hundreds of attempts to get through reliably.
+/// The retry delay for a stop command whose TLS handshake was dropped. It is short because hundreds
+/// of attempts may be needed: if a node is flooded with connections from the client's address, it
+/// may accept only one handshake in twenty.
 const HANDSHAKE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// Each attempt gets the remaining time divided by this number. That leaves time to try another
 /// node if one is frozen and never responds.
@@ -149,10 +149,10 @@ impl Pool {
         (connections.opened, channel)
     }
 
-    /// Returns whether newer connections exist than the ones created at `rejected`, and creates
-    /// them if enough time has passed. A node may have rejected the old connection because its
-    /// certificate expired.
-    fn opened_since(&self, rejected: Instant) -> bool {
+    /// Reconnects after a node has rejected the connections that were created at the time
+    /// `rejected`, possibly because their certificate expired. Reconnecting is rate limited.
+    /// Returns whether newer connections are now available.
+    fn try_reconnect(&self, rejected: Instant) -> bool {
         let mut connections = self.connections.lock();
         if connections.opened == rejected && rejected.elapsed() >= CERTIFICATE_POLL_INTERVAL {
             self.renew(&mut connections);
@@ -242,8 +242,9 @@ impl Pool {
                 self.retry(Some(node), message, remaining, invoke).await
             })
             .collect();
-        // Once several nodes have the request, one may reject what another has executed, for
-        // example because its certificate files are older. So wait for all of them.
+        // After `HEDGE_DELAY`, several nodes have the request. One may reject it while another
+        // executes it, for example if their certificate files differ. An error is therefore
+        // returned only after every attempt has failed.
         let mut best_error = Status::unavailable("the request was not sent to any node");
         let rank = |status: &Status| (is_permanent(status), error_detail(status).is_some());
         while let Some(response) = in_flight.next().await {
@@ -325,7 +326,7 @@ impl Pool {
                     }
                     return Ok(response.into_inner());
                 }
-                Ok(Err(status)) if status.code() == Code::Unauthenticated && self.opened_since(opened) => {
+                Ok(Err(status)) if status.code() == Code::Unauthenticated && self.try_reconnect(opened) => {
                     continue;
                 }
                 Ok(Err(status)) if is_permanent(&status) => return Err(status),

@@ -233,13 +233,14 @@ impl GuardedSession {
             request_id: request_id(),
             ..sp::PostExecNotification::default()
         };
-        // If the report is lost, the hold remains and is charged when it expires.
+        // If the report is lost, the amount that was reserved for the call is charged when the
+        // reservation expires.
         let _ = self.client.post_exec(&report).await;
         outcome.map(|output| output.value)
     }
 
-    /// Reserves the next unused call number that is not less than `at_least`, which is the number
-    /// suggested for a successor.
+    /// Reserves the next unused call number that is not less than `at_least`. For a call that an
+    /// approver has edited, `at_least` is the number that the cluster suggested. Otherwise it is 0.
     fn next_number(&self, at_least: u64) -> u64 {
         let next = |last: u64| Some(last.saturating_add(1).max(at_least));
         let last = self
@@ -248,8 +249,8 @@ impl GuardedSession {
         next(last.unwrap_or(u64::MAX)).unwrap_or(u64::MAX)
     }
 
-    /// Requests a verdict, waiting for approval if necessary. Returns the allowed call, which is a
-    /// successor if an approver edited the parameters.
+    /// Requests a verdict, waiting for approval if necessary. Returns the allowed call, whose
+    /// parameters an approver may have edited.
     async fn authorize<E>(
         &self,
         mut prepared: PreparedCall,
@@ -285,8 +286,8 @@ impl GuardedSession {
         }
     }
 
-    /// Waits for an approver's decision. Returns the call to submit next, which is either the
-    /// original call or its successor.
+    /// Waits for an approver's decision. Returns the call to submit next. That is the original call
+    /// or, if the approver edited the parameters, its replacement (the successor).
     async fn await_approval<E>(
         &self,
         prepared: PreparedCall,

@@ -115,8 +115,8 @@ impl Credentials {
         })
     }
 
-    /// Signs an admin command with the certificate's key. It is safe to share the key with TLS,
-    /// because TLS never signs a message with the same prefix.
+    /// Signs an admin command with the certificate's key. TLS uses the same key, which is safe
+    /// because a statement starts with a prefix that no TLS message has.
     ///
     /// # Errors
     /// Fails if the key cannot be read or has an unsupported type.

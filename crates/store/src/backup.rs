@@ -29,8 +29,8 @@ use crate::state::rows::DbRows;
 use crate::store::Options;
 use crate::testing::fail_point;
 
-/// The log position of a restore. All of its changes count as one log entry, which is already
-/// purged.
+/// The Raft log position of a restored state. The new cluster starts as if a single log entry had
+/// produced that state and had then been purged.
 const RESTORE_POSITION: Position = Position { term: 1, index: 1 };
 
 /// A backup file that has been verified and that this binary can restore.

@@ -52,8 +52,9 @@ pub(crate) const PURGED: &[u8] = &[3];
 // The keys in `Keyspace::StateMeta`.
 pub(crate) const APPLIED: &[u8] = &[1];
 pub(crate) const MEMBERSHIP: &[u8] = &[2];
-/// Present only if the state was written ahead of the durable log. The value is the index of the
-/// first log entry that was not durable.
+/// A node can apply a committed entry before its own copy of that log entry is durable. This key
+/// exists only if the last write to the state did so. Its value is the index of the first log entry
+/// that was not durable.
 pub(crate) const AHEAD_OF: &[u8] = &[3];
 /// In the archive, the list of ranges of missing audit entries.
 pub(crate) const MISSING: &[u8] = &[4];

@@ -30,8 +30,9 @@ const BYTES_MAX: usize = 256 << 20;
 pub enum ParamsKind {
     /// The parameters of the original call.
     Call,
-    /// The parameters of a successor, which an approver creates by editing the call. They are keyed
-    /// by digest, because concurrent edits are stored before the log determines which one wins.
+    /// The parameters of a successor, which an approver creates by editing the call. Several
+    /// approvers can submit edits at once, and each edit is stored before Raft decides which one
+    /// takes effect. The digest distinguishes them.
     Successor(Digest),
 }
 

@@ -49,7 +49,7 @@ pub struct Options {
     /// The size of the in-memory cache of recent log entries, in bytes. It serves the state machine
     /// and followers that are up to date.
     pub log_memory_bytes: usize,
-    /// The capacity of the decoded row cache. A row counts once for each started KiB.
+    /// The capacity of the decoded row cache. Each row counts as its size in KiB, rounded up.
     pub rows_max: usize,
     /// The number of recent audit entries that stay in the state, and therefore in snapshots. Older
     /// entries are archived.

@@ -110,7 +110,8 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
         incident_id: halt.incident_id.clone(),
         engaged_by: halt.by.clone(),
         engaged_at_ns: nanoseconds(halt.at),
-        // Report the epoch of the first engagement. `halt.epoch` belongs to the most recent change.
+        // `halt.epoch` changes each time the halt is engaged again. The message reports the epoch
+        // at which it was first engaged, so look that up in the history.
         epoch: halt
             .history
             .iter()
@@ -237,8 +238,8 @@ pub fn adjust_budget(
     })
 }
 
-/// Parses a `Budgets.Set` request that sets or removes a meter. Returns `None` for other requests,
-/// which [`set_budget`] handles.
+/// Parses a `Budgets.Set` request that sets or removes a meter, which is a usage limit per calendar
+/// period. Returns `None` for other requests, which [`set_budget`] handles.
 pub fn set_meter(
     message: &proto::BudgetsSetRequest,
     by: Principal,
@@ -308,7 +309,8 @@ pub fn return_allocation(
     })
 }
 
-/// Parses the scope and justification of a budget request, and starts its fingerprint.
+/// Parses the scope and justification of a budget request. It also returns a request fingerprint
+/// that covers both, to which the caller adds the remaining fields.
 fn account_request(
     rpc: &str,
     scope: &str,
@@ -381,8 +383,8 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationErro
 
 // --- Guards ---
 
-/// Parses a `Guards.Put` request. It ignores `signature`, because a signed request is handled as a
-/// [`bundle`].
+/// Parses an unsigned `Guards.Put` request. The server converts a signed one with
+/// [`bundle::from_single_put`] instead, so this function ignores `signature`.
 pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, ValidationError> {
     let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
@@ -432,10 +434,10 @@ pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
 
 /// Parses a `Sessions.List` request.
 pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFilter, ValidationError> {
-    let of = match message.scope.as_str() {
+    let filter_scope = match message.scope.as_str() {
         "" => None,
         text => match scope("scope", text)? {
-            of @ (Scope::Organization(_) | Scope::Agent(..)) => Some(of),
+            filter_scope @ (Scope::Organization(_) | Scope::Agent(..)) => Some(filter_scope),
             Scope::Global | Scope::Session(_) | Scope::Guard(..) => {
                 return Err(ValidationError::new(
                     "scope",
@@ -451,7 +453,7 @@ pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFil
         .collect::<Result<_, _>>()?;
     let page = page(message.page_size, &message.page_token)?;
     Ok(SessionFilter {
-        scope: of,
+        scope: filter_scope,
         statuses,
         tripped: message.tripped,
         page,
@@ -527,7 +529,9 @@ pub fn clear_labels(
     })
 }
 
-/// Parses a `Sessions.ResetCircuit` request that clears the latch of an agent or a named guard.
+/// Parses a `Sessions.ResetCircuit` request whose target is an agent or a named guard, and not a
+/// single session. It clears the latch, which is a tripped circuit breaker that stays open until it
+/// is reset.
 pub fn reset_latch(
     message: &proto::SessionsResetCircuitRequest,
     by: Principal,
@@ -589,23 +593,23 @@ pub fn reinstate(
 
 fn set_revocation(
     id: &str,
-    mark: &str,
+    revocation_key: &str,
     reason: &str,
     revoke: bool,
     two_person: bool,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
-    visible_name("identity", mark, 1, REVOCATION_KEY_BYTES_MAX)?;
+    visible_name("identity", revocation_key, 1, REVOCATION_KEY_BYTES_MAX)?;
     let request = required_request(id, || {
         Fingerprint::new("identities")
-            .text(mark)
+            .text(revocation_key)
             .flag(revoke)
             .text(reason)
             .flag(two_person)
     })?;
     Ok(SetRevocation {
         by,
-        revocation_key: normalize_revocation_key(mark),
+        revocation_key: normalize_revocation_key(revocation_key),
         revoke,
         reason: reason.to_owned(),
         request,
@@ -617,19 +621,19 @@ fn set_revocation(
 
 /// Converts a serial number or key hash from the form that tools print, such as `serial/0A:1B`, to
 /// the form that is derived from certificates, such as `serial/a1b`.
-fn normalize_revocation_key(mark: &str) -> String {
+fn normalize_revocation_key(revocation_key: &str) -> String {
     let lowercase = |digits: &str| digits.replace(':', "").to_ascii_lowercase();
-    match (mark.strip_prefix("serial/"), mark.strip_prefix("spki/")) {
+    match (revocation_key.strip_prefix("serial/"), revocation_key.strip_prefix("spki/")) {
         (Some(digits), _) => format!("serial/{}", lowercase(digits).trim_start_matches('0')),
         (_, Some(digits)) => format!("spki/{}", lowercase(digits)),
-        (None, None) => mark.to_owned(),
+        (None, None) => revocation_key.to_owned(),
     }
 }
 
 /// Converts a revocation to a message.
-pub fn revoked(mark: &str, revoked: &Revoked) -> proto::RevokedIdentity {
+pub fn revoked(revocation_key: &str, revoked: &Revoked) -> proto::RevokedIdentity {
     proto::RevokedIdentity {
-        identity: mark.to_owned(),
+        identity: revocation_key.to_owned(),
         revoked_by: revoked.by.clone(),
         revoked_at_ns: nanoseconds(revoked.at),
         reason: revoked.reason.clone(),
@@ -691,17 +695,17 @@ pub fn revoke_credential(
     })
 }
 
-/// Parses a `Credentials.EndConsole` request. The caller must parse the user, `person`, from the
-/// request's `identity`.
+/// Parses a `Credentials.EndConsole` request, which signs a user out of the console. The caller
+/// must parse `user` from the request's `identity` field.
 pub fn end_console(
     message: &proto::CredentialsEndConsoleRequest,
     by: Principal,
-    person: Principal,
+    user: Principal,
 ) -> Result<EndConsole, ValidationError> {
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     Ok(EndConsole {
         by,
-        user: person,
+        user,
         only: None,
         reason: message.reason.clone(),
     })

@@ -35,8 +35,8 @@ use crate::version::{Version, negotiate};
 /// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
 /// digest.
 pub const PARAMS_BYTES_MAX: usize = 64 * 1024;
-/// The maximum length of a reported `error_message`, in bytes. The message is searched for signs of
-/// failure and then discarded.
+/// The maximum length of a reported `error_message`, in bytes. The message is searched for known
+/// error patterns and then discarded.
 pub const ERROR_MESSAGE_BYTES_MAX: usize = 4_096;
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 const LABEL_BYTES_MAX: usize = 256;
@@ -143,17 +143,20 @@ pub struct RuleInput<'m> {
     pub params: Option<Value<'m>>,
 }
 
-/// Parses a PreExec request and derives the facts about its parameters.
+/// Parses a PreExec request, in which an agent requests permission to call a tool, and inspects its
+/// parameters.
 ///
 /// # Errors
 /// Fails if a field is invalid. Parameters that cannot be canonicalized, or that do not match their
-/// digest, are not an error. Rule R1 denies such a call, so that the audit log records it.
+/// digest, are not an error. The state machine denies such a call instead (built-in rule R1), so
+/// that the audit log records it.
 pub fn pre_exec(
     message: &proto::PreExecRequest,
     by: Principal,
 ) -> Result<ParsedPreExec<'_>, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
-    // The cluster can assign a call number and a nonce only if a request ID identifies the call.
+    // An agent may omit the call number and the nonce, and let the cluster assign them. It must
+    // then send a request ID, so that a retry can be recognized.
     if message.request_id.is_empty() {
         above_zero("call_number", message.call_number)?;
         above_zero("nonce", message.nonce)?;
@@ -283,7 +286,8 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
     })
 }
 
-/// Parses a PostExec report. The error message is searched for signs of failure and then discarded.
+/// Parses a PostExec report, in which an agent reports the outcome and cost of a call. The error
+/// message is searched for known error patterns and then discarded.
 ///
 /// # Errors
 /// Fails if a field is invalid, or if a partial report has no request ID.
@@ -306,8 +310,10 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         "actual_cost_nanos",
         message.actual_cost_nanos,
     )?;
-    // SP/1.0 cannot express an unknown cost. If `cost_known` is absent and no cost is reported, the
-    // state machine prices the tokens by model, or charges the hold if there are none.
+    // `cost_known` is a Haltgate extension, because SP/1.0 cannot distinguish an unknown cost from
+    // zero. If it is absent and no cost is reported, the state machine computes the cost from the
+    // token counts and the model's prices. Without token counts, it charges the amount that was
+    // reserved.
     let (actual, model) = match message.cost_known {
         Some(false) => (None, None),
         Some(true) => (Some(reported.unwrap_or(NanoUsd::ZERO)), None),
@@ -390,8 +396,9 @@ fn report_fingerprint(
         0 => fingerprint,
         cached => fingerprint.text("tokens_cached").number(cached),
     };
-    // `actual` is `None` both for tokens that must be priced and for tokens whose cost is declared
-    // unknown. The two are charged differently, so their fingerprints must differ.
+    // `actual` is `None` in two cases: the cost must be computed from the token counts, or the
+    // agent declared the cost unknown. The two are charged differently, so their fingerprints must
+    // differ.
     let unpriced = message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0);
     let fingerprint = if unpriced {
         fingerprint.text("unpriced")
@@ -510,11 +517,11 @@ pub fn register_response(
 
 /// Builds the response to a PreExec request.
 ///
-/// The agent receives only the first reason, and a probabilistic denial is reported as an exhausted
-/// budget. The caller must fill in `authorization`, `request_id` and `approval_expires_at_ns`.
+/// The agent receives only the first reason, as filtered by `reason_for_agent`. The caller must
+/// fill in `authorization`, `request_id` and `approval_expires_at_ns`.
 pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
     let visible = reason_for_agent(&reply.reason);
-    // To imitate an exhausted budget, a probabilistic denial must also report a balance of zero.
+    // If the reason was replaced with `budget_exhausted`, report a balance of zero to match it.
     let remaining = if visible == reply.reason {
         reply.remaining
     } else {
@@ -566,8 +573,9 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
     }
 }
 
-/// Returns the reason to report to the agent. A probabilistic denial (rule X) is reported as
-/// `budget_exhausted`.
+/// Returns the reason to report to the agent. A guard can deny calls at random when the budget is
+/// low. Such a probabilistic denial is reported as `budget_exhausted`, so that the agent cannot
+/// distinguish the two.
 fn reason_for_agent(reason: &Reason) -> Reason {
     match reason {
         Reason::Probabilistic => Reason::BudgetExhausted,

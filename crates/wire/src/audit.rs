@@ -1,4 +1,4 @@
-//! Conversion of audit entries, seals, keys and checkpoints.
+//! Conversion of audit entries, seals (signatures over a range of entries), keys and checkpoints.
 //!
 //! Servers convert them to messages, and clients convert them back to verify them. The round trip
 //! is exact, because a client must reproduce the bytes that were hashed and signed.

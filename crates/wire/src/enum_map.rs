@@ -16,12 +16,12 @@ use crate::validate::{ValidationError, parse_enum};
 /// domain enum, the protobuf enum, and the pairs of corresponding variants.
 macro_rules! map_enums {
     ($($write:ident $read:ident $domain:ident $message:ident { $($domain_variant:ident = $message_variant:ident),* })*) => {$(
-        #[doc = concat!("Converts a [`", stringify!($ours), "`] to its protobuf value.")]
+        #[doc = concat!("Converts a [`", stringify!($domain), "`] to its protobuf value.")]
         pub const fn $write(value: $domain) -> proto::$message {
             match value { $($domain::$domain_variant => proto::$message::$message_variant,)* }
         }
 
-        #[doc = concat!("Parses a [`", stringify!($ours), "`]. Fails if the protobuf value is unknown.")]
+        #[doc = concat!("Parses a [`", stringify!($domain), "`]. Fails if the protobuf value is unknown.")]
         pub fn $read(field: &'static str, value: i32) -> Result<$domain, ValidationError> {
             Ok(match parse_enum(field, value)? { $(proto::$message::$message_variant => $domain::$domain_variant,)* })
         }

@@ -43,8 +43,8 @@ pub fn default_breakers() -> proto::Breakers {
 /// Both structs are listed exhaustively, so a field without an entry is a compile error.
 macro_rules! settings {
     ($($setting:ident = $field_name:ident $(, $extra_field:ident)*;)*) => {
-        /// Parses and validates a guard. Its version is either 0 or the version that it must
-        /// replace.
+        /// Parses and validates a guard. For optimistic concurrency control, `version` may name the
+        /// stored version that this guard replaces. Otherwise it is 0.
         ///
         /// # Errors
         /// Fails if a field is invalid. The error contains the path of that field.
@@ -117,8 +117,8 @@ settings! {
 /// The keys that apply only to an organization's guards, and not to the default guard.
 const TENANT_ONLY_KEYS: [&str; 3] = ["version", "parent_guard_id", "agents"];
 
-/// Returns the keys that the default guard can have in a node's configuration. Each key maps to
-/// whether its value is a string.
+/// Returns the keys that the default guard can have in a node's configuration. The map's value is
+/// `true` for keys that take a string.
 pub fn keys() -> BTreeMap<String, bool> {
     #[expect(
         clippy::expect_used,

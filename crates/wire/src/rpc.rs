@@ -155,8 +155,8 @@ macro_rules! declare {
     };
 }
 
-/// Implements [`Unary`] or [`ServerStreaming`] for a request message. `PreExecStream` is skipped,
-/// because its request message already belongs to `PreExec`.
+/// Implements [`Unary`] or [`ServerStreaming`] for a request message. It does nothing for the
+/// bidirectional `PreExecStream`, which shares its request type with the unary `PreExec`.
 macro_rules! message {
     (one $rpc:ident $request:path => $reply:path) => {
         impl Unary for $request {

@@ -142,8 +142,9 @@ impl KeyRing {
             // Registering a known key again is allowed, unless the key has been retired.
             Some(_) => {
                 self.signing(&key.key_id, key.registered_at)?;
-                // An externally supplied key takes on the registration from the chain, but keeps
-                // any known retirement.
+                // The key may have been trusted before its registration appeared in the log. Copy
+                // the node and sequence number from the registration, but keep any known
+                // retirement.
                 if let Some(external) = self
                     .keys
                     .get_mut(&key.key_id)

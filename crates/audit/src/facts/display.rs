@@ -39,7 +39,7 @@ describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
     Hits => |value| match value.unevaluable {
         0 => indexes(value.matching),
-        unjudged => format!("{} not evaluated {}", indexes(value.matching), indexes(unjudged)),
+        unevaluable => format!("{} not evaluated {}", indexes(value.matching), indexes(unevaluable)),
     };
     bool => |value| if *value { "yes" } else { "no" };
     NanoUsd => |value| format_args!("{value} USD");

@@ -135,11 +135,11 @@ impl TrustStore {
         }
     }
 
-    /// Returns the trust stores against which a command must verify.
+    /// Returns the trust stores against which a command's signature must be verified.
     ///
-    /// A command that replaces the CAs must also verify against the `next` ones, so that admins
-    /// cannot lock themselves out. If the `current` trust store does not require signatures, such a
-    /// command is verified against `next` only.
+    /// `next` is set only for a command that replaces the CAs. That command must be valid under the
+    /// new CAs, so that admins cannot lock themselves out. It must also be valid under the
+    /// `current` CAs, unless those do not require signatures.
     pub fn applicable<'a>(
         current: Option<&'a Self>,
         next: Option<&'a Self>,
@@ -248,7 +248,7 @@ fn parse_chain(certificates: &[ByteVec]) -> Vec<CertificateDer<'_>> {
     certificates.iter().map(|der| der.as_slice().into()).collect()
 }
 fn total_size(certificates: &[ByteVec]) -> usize {
-    // The minimum size bounds the number of certificates, because even an empty one uses memory.
+    // Count each certificate as at least 64 bytes, so that a size limit also limits their number.
     certificates.iter().map(|der| der.len().max(64)).sum()
 }
 

@@ -46,8 +46,8 @@ impl Frontier {
         joined.unwrap_or_else(|| Sha256::digest([]).into())
     }
 
-    /// Drops the smallest subtrees until at most `size` leaves remain. The result is the largest
-    /// such earlier tree that this frontier can reconstruct.
+    /// Rewinds the tree to an earlier state with at most `size` leaves. Only complete subtrees can
+    /// be removed, so the result may have fewer leaves than requested.
     #[must_use]
     pub fn back_to(mut self, size: u64) -> Self {
         while self.size > size {
@@ -59,8 +59,8 @@ impl Frontier {
 
     fn push_data(&mut self, data: &[u8]) {
         let mut node = leaf_hash(data);
-        // Each trailing one bit in the size is a subtree as large as `node`. They merge like
-        // carries in binary addition.
+        // Each trailing 1 bit in the size stands for a subtree with as many leaves as `node`. Merge
+        // them one by one, like carries in binary addition.
         for _ in 0..self.size.trailing_ones() {
             if let Some(left) = self.subtrees.pop() {
                 node = node_hash(&left, &node);

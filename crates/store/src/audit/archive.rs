@@ -1,4 +1,5 @@
-//! The archive: a separate database for old audit entries and their seals.
+//! The archive: a separate database for old audit entries and their seals. A seal contains the
+//! signatures for a range of entries.
 //!
 //! Moving sealed entries out of the state keeps the state and its snapshots from growing with the
 //! history of the cluster. Each node archives independently.
@@ -129,8 +130,8 @@ impl Archive {
         self.missing_count.load(Ordering::Relaxed)
     }
 
-    /// Archives the sealed entries of the active state that precede the first entry of `new_state`,
-    /// which is about to replace it.
+    /// Archives the sealed entries that would be lost when `new_state` replaces the active state.
+    /// These are the entries that precede the first one in `new_state`.
     ///
     /// # Errors
     /// Fails if the disk is full or fails.

@@ -57,12 +57,12 @@ struct Inner {
     closing: AtomicBool,
 }
 
-/// By default, the threshold is a fifth of the disk and at most 2 GiB. That is enough for several
-/// minutes of full load and for the compactions that run meanwhile.
+/// By default, the minimum free space is a fifth of the disk and at most 2 GiB. That is enough for
+/// several minutes of full load and for the compactions that run meanwhile.
 const MIN_FREE_DISK_DIVISOR: u64 = 5;
 const MIN_FREE_BYTES_MAX: u64 = 2 << 30;
-/// The reserve is a quarter of the threshold and at most 96 MiB, which is enough for the tables
-/// that RocksDB writes at startup.
+/// The reserve file is a quarter of the minimum free space and at most 96 MiB, which is enough for
+/// the tables that RocksDB writes at startup.
 const RESERVE_DIVISOR: u64 = 4;
 const RESERVE_BYTES_MAX: u64 = 96 << 20;
 /// The name of the reserve file.
@@ -155,7 +155,7 @@ impl DiskMonitor {
         }
     }
 
-    /// Checks that writing `bytes` more would leave at least half of the threshold free.
+    /// Checks that at least half of `min_free_bytes` would remain free after writing `bytes` more.
     ///
     /// # Errors
     /// Returns `StorageFull` if it would not.

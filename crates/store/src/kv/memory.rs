@@ -16,7 +16,8 @@ use crate::kv::{DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visi
 #[derive(Debug, Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<DiskImage>>);
 
-/// Which unsynced writes survive a crash. The survivors are always a prefix of whole batches.
+/// Which unsynced writes survive a crash. A batch survives completely or not at all, and only if
+/// all earlier batches survive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CrashSurvival {
     /// All unsynced writes are lost.
@@ -36,7 +37,8 @@ struct DiskImage {
     durable: Keyspaces,
     /// The batches that were written since the last sync.
     unsynced: Vec<Vec<Op>>,
-    /// The number of crashes. A session from an earlier generation can no longer read or write.
+    /// The number of crashes. A handle that was opened before the last crash can no longer read or
+    /// write.
     generation: u64,
     syncs: u64,
     /// The number of syncs that will succeed before one fails.
@@ -49,7 +51,7 @@ struct DiskImage {
 pub(crate) type Deferred = Box<dyn FnOnce() + Send>;
 
 impl MemoryDisk {
-    /// Simulates a crash, which discards unsynced writes and invalidates all open sessions.
+    /// Simulates a crash, which discards unsynced writes and invalidates all open handles.
     pub fn crash(&self, survival: CrashSurvival) {
         let mut image = self.0.lock();
         let surviving = match survival {
@@ -133,7 +135,7 @@ impl MemoryDisk {
         true
     }
 
-    /// Opens a session, which is valid until the next crash.
+    /// Opens the database on this disk. The handle is valid until the next crash.
     pub(crate) fn attach(&self) -> MemorySession {
         let generation = self.0.lock().generation;
         MemorySession {
@@ -143,7 +145,8 @@ impl MemoryDisk {
     }
 }
 
-/// One simulated process's handle to a [`MemoryDisk`]. A crash invalidates it.
+/// An open database on a [`MemoryDisk`]. After a simulated crash, all of its operations fail, so
+/// that the crashed node cannot change the disk.
 #[derive(Debug, Clone)]
 pub(crate) struct MemorySession {
     disk: MemoryDisk,

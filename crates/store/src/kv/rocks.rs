@@ -50,7 +50,8 @@ impl Kind {
         }
     }
 
-    /// Returns the divisors of the memory budget for the block cache and for each write buffer.
+    /// Returns the numbers by which the node's memory budget is divided to get the size of the
+    /// block cache and the size of each write buffer.
     ///
     /// A keyspace has two write buffers while one is being flushed. The log needs little, because
     /// its recent entries are cached separately.
@@ -72,10 +73,10 @@ pub(crate) enum Missing {
 
 /// Limits the write-ahead log (WAL), and thereby the time to replay it at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-/// A write buffer is at most this fraction of the disk, because RocksDB preallocates the size of a
-/// write buffer for each new WAL file.
+/// The size of a write buffer is limited to the disk size divided by this number, because RocksDB
+/// preallocates that much space for each new WAL file.
 const WRITE_BUFFER_DISK_DIVISOR: u64 = 128;
-/// The WAL is at most this fraction of the disk.
+/// The size of the WAL is also limited to the disk size divided by this number.
 const WAL_DISK_DIVISOR: u64 = 16;
 /// The column family that RocksDB always creates. It stays empty, but its write buffer must be
 /// small: after the disk has filled up, RocksDB resumes only when the largest write buffer would

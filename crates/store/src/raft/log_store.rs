@@ -136,7 +136,8 @@ impl LogStore {
             None => None,
         };
         let begin = first_index(&*db, purged.map(|id| id.index))?;
-        // On a cluster member, the log must cover the state, and a vote must precede any log entry.
+        // Detect lost writes on a cluster member. The log or the snapshot must contain every
+        // applied entry, and a log with entries must have a vote.
         if !data_dir.identity().cluster_id.is_empty() {
             let snapshot_applied = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
             let durable = [&last, &purged, &snapshot_applied]
@@ -145,8 +146,9 @@ impl LogStore {
                 .map(|id| id.index)
                 .max();
             let applied = current.progress().borrow().applied_index;
-            // The exception is an entry that a quorum committed, and this node applied, before its
-            // own log write finished. The state records where the durable log ended at that time.
+            // The state may legitimately be ahead: a node can apply an entry that other nodes
+            // committed before its own log write finishes. The state then records where the durable
+            // log ended, and the log must reach at least that far.
             let next = durable.map_or(0, |last| last.saturating_add(1));
             let went_ahead = current.went_ahead_of()?.is_some_and(|missing| missing <= next);
             if applied > durable.unwrap_or(0) && !went_ahead {
@@ -176,8 +178,8 @@ impl LogStore {
         })))
     }
 
-    /// Returns the last purged log ID as of the end of openraft's startup. If the state is ahead of
-    /// the log, openraft purges the log up to `applied`.
+    /// Predicts the last purged log ID after openraft has started. If the state is ahead of the
+    /// log, openraft purges the log up to `applied` at startup.
     pub(crate) fn begins_after(&self, applied: Option<LogId>) -> Option<LogId> {
         let cache = self.0.cache.lock();
         if cache.last() < applied {

@@ -1,11 +1,11 @@
 //! Applies committed log entries to the state.
 //!
-//! Entries are applied in groups. The `machine` crate computes the changes of a group in an
-//! overlay, and this module writes the rows, the audit entries and the applied log ID as one atomic
-//! batch.
+//! Consecutive entries are applied together as an apply group. The `machine` crate computes the
+//! group's changes in memory, and this module writes the rows, the audit entries and the applied
+//! log ID as one atomic batch.
 //!
 //! Normally, the batch is written first, then progress and events are published, and then the
-//! replies are sent. If a group contains only plain verdicts and settlements, its replies are sent
+//! replies are sent. If a group only decides calls and records their costs, its replies are sent
 //! before the write to reduce latency.
 
 use std::collections::VecDeque;
@@ -45,10 +45,10 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     /// The log ID of the last snapshot that was handed to openraft.
-    handed_over: Option<LogId>,
+    last_reported_snapshot: Option<LogId>,
     /// Substitutes for a snapshot if, at startup, none covered the purged part of the log.
     placeholder: Option<SnapshotData>,
-    /// Whether the stored state may contain the `AHEAD_OF` marker.
+    /// Whether the database may contain the marker that the state is ahead of the durable log.
     went_ahead: bool,
     executor: Executor,
     archive: Archive,
@@ -93,7 +93,7 @@ impl StateMachine {
             data_dir,
             applied,
             membership,
-            handed_over: placeholder.as_ref().map_or(built, |_| applied),
+            last_reported_snapshot: placeholder.as_ref().map_or(built, |_| applied),
             placeholder,
             executor,
             archive,
@@ -167,10 +167,13 @@ impl StateMachine {
                 ..response
             });
         };
-        // Plain verdicts can be sent before the write: the log already makes them durable, and
-        // their callers cannot expect this state to be fresher than a follower's. If the group also
-        // contains an admin command, a trip or an approval, that must be visible on this node
-        // first.
+        // Replies to agent calls can be sent before the write, because the log has already made
+        // them durable. An agent may read from a lagging follower anyway, so it cannot rely on
+        // seeing the write.
+        //
+        // The replies must wait if the group also contains an admin command, a tripped circuit
+        // breaker or a change to an approval. Those must be visible on this node before the caller
+        // continues.
         let mut replies = responses.iter().map(|(_, response)| response.replies.as_slice());
         if replies.all(are_call_replies) && !events.iter().any(Event::is_watched) {
             responses.drain(..).for_each(send);
@@ -252,7 +255,7 @@ impl StateMachine {
         self.rows = Arc::clone(&state);
         check_version(&self.rows)?;
         self.applied = info.applied;
-        self.handed_over = info.applied.max(self.handed_over);
+        self.last_reported_snapshot = info.applied.max(self.last_reported_snapshot);
         self.membership = info.membership;
         let progress = Progress::load(&*self.rows, info.applied).map_err(StoreError::corrupt)?;
         self.current.replace(state, info.applied, progress);
@@ -302,9 +305,9 @@ impl RaftStateMachine<Raft> for StateMachine {
             return Some(self.get_snapshot_builder().await);
         }
         let current = self.data_dir.snapshot()?;
-        let newer = current.info().applied > self.handed_over;
+        let newer = current.info().applied > self.last_reported_snapshot;
         newer.then(|| {
-            self.handed_over = current.info().applied;
+            self.last_reported_snapshot = current.info().applied;
             SnapshotBuilder::new(Ok(current))
         })
     }

@@ -32,8 +32,8 @@ pub(crate) struct CurrentState {
     fingerprints: Mutex<Fingerprints>,
 }
 
-/// The state fingerprint after each recent log index, which lets nodes compare their states at the
-/// same index.
+/// The state fingerprint (a hash of all changes so far) after each recent log index. Nodes compare
+/// fingerprints at the same index to detect divergence.
 #[derive(Debug, Default)]
 struct Fingerprints(VecDeque<(u64, [u8; 32])>);
 
@@ -98,8 +98,8 @@ impl CurrentState {
         self.unwritten.load(Ordering::Acquire)
     }
 
-    /// If the stored state was ahead of the durable log when it was written, returns the index of
-    /// the first log entry that was not durable.
+    /// Reads the marker that the state was written ahead of the durable log. Returns the index of
+    /// the first log entry that was not durable at that time, or `None` if the state was not ahead.
     pub fn went_ahead_of(&self) -> Result<Option<u64>, StoreError> {
         let index = self.state().db.get(Keyspace::StateMeta, keys::AHEAD_OF)?;
         let index = index.map(|bytes| keys::read_number(&bytes));

@@ -13,6 +13,8 @@ use crate::kv::{Keyspace, Read};
 /// The filter disables itself if there are more keys than this.
 const KEYS_MAX: usize = 16_384;
 
+/// The set of guard and halt keys that may exist.
+///
 /// INVARIANT: A `Loaded` set contains every guard and halt key in the database. It may also contain
 /// deleted keys.
 #[derive(Debug, Default)]

@@ -43,7 +43,7 @@ pub struct StateView<'v> {
     archive: &'v dyn Read,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The current log time, if the caller knows a later one than that of the last entry.
+    /// A lower bound for the log time (the cluster's monotonic clock) that this view reports.
     now: Timestamp,
 }
 
@@ -142,7 +142,7 @@ impl StateReader {
         self.current.events()
     }
 
-    /// Subscribes to [the events that streaming RPCs wait for](Event::is_followed). An empty list
+    /// Subscribes to [the events that streaming RPCs wait for](Event::is_watched). An empty list
     /// means that a snapshot was installed.
     pub fn followed(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
         self.current.followed()
@@ -296,19 +296,20 @@ impl Rows for StateView<'_> {
         Ok(row.map(|row| match row {
             Row::Cluster(cluster) => {
                 let now = cluster.now.max(self.now);
-                // A new leader's term is recorded only with its first command, so anticipate that
-                // here.
+                // The cluster row records a new leader's term only when that leader's first command
+                // is applied. If the applied log ID has a newer term, report that term as starting
+                // now.
                 let in_new_term = self.applied.filter(|applied| {
                     let term = applied.leader_id.term;
-                    cluster.leader_term.is_some_and(|led| led.term < term)
+                    cluster.leader_term.is_some_and(|leader_term| leader_term.term < term)
                 });
-                let led = in_new_term.map(|applied| LeaderTerm {
+                let leader_term = in_new_term.map(|applied| LeaderTerm {
                     term: applied.leader_id.term,
                     since: now,
                 });
                 Row::Cluster(Cluster {
                     now,
-                    leader_term: led.or(cluster.leader_term),
+                    leader_term: leader_term.or(cluster.leader_term),
                     ..cluster
                 })
             }

@@ -119,7 +119,7 @@ impl Rows for StateDb {
             return read_row(db, &keys::encode(key));
         }
         #[cfg(feature = "fault-injection")]
-        if matches!(key, Key::Tally(_)) && crate::injected_bug!(LatchDropped) {
+        if matches!(key, Key::ScopeState(_)) && crate::injected_bug!(LatchDropped) {
             return Ok(read_row(db, &keys::encode(key))?.map(crate::testing::injected_bugs::without_latch));
         }
         if KeyFilter::covers(key) && self.key_filter.lock().is_absent(db, key)? {

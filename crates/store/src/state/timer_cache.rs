@@ -1,9 +1,11 @@
 //! An in-memory copy of the timers that expire next.
 //!
 //! Timers are keyed by expiry time, so every scan starts at the beginning of their table. Most
-//! timers are deleted before they fire, for example when a call is settled. RocksDB keeps
-//! tombstones for deleted keys until compaction, and each scan would have to skip them again. With
-//! this cache, each tombstone is skipped only once, when the horizon moves past it.
+//! timers are deleted before they fire, for example when an agent reports a call's outcome. RocksDB
+//! keeps tombstones for deleted keys until compaction, and each scan would have to skip them again.
+//!
+//! This cache contains all timers up to a key called the horizon, which only moves forward. The
+//! database is read only to advance the horizon, so each tombstone is skipped once.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

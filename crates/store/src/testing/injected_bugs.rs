@@ -21,7 +21,7 @@ pub enum Bug {
     AuditOutsideBatch,
     /// Installing a snapshot drops the used nonces.
     InstallLosesNonces,
-    /// Installing a snapshot drops the circuit breaker latches.
+    /// Installing a snapshot drops the tripped circuit breakers (latches) of agents and guards.
     InstallLosesLatches,
     /// Installing a snapshot drops the halts.
     InstallLosesHalts,
@@ -35,7 +35,7 @@ pub enum Bug {
     VersionGateOff,
     /// The size limit for log entries is ignored.
     BatchBoundOff,
-    /// The state machine reads scope states without their latches.
+    /// The state machine ignores the tripped circuit breakers (latches) of agents and guards.
     LatchDropped,
     /// A read uses the time of the last log entry instead of the current log time.
     ReadAtOldTime,

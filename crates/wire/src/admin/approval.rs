@@ -1,4 +1,8 @@
-//! Conversion of approvals, for approvers and for the agents that wait for them.
+//! Conversion between approval requests and their protobuf messages.
+//!
+//! A call that receives a HITL verdict waits until an approver decides its approval request. The
+//! approver may also edit the call's parameters, which creates a replacement call known as the
+//! successor.
 
 use decision::{ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
@@ -34,8 +38,8 @@ pub fn approvals_page(
     })
 }
 
-/// The parameters that belong to an approval. They are stored outside the Raft log, so they are
-/// passed separately from the approval's row.
+/// The tool call parameters that belong to an approval request. They may be sensitive, so they are
+/// not stored in the replicated [`Approval`] and must be fetched separately.
 #[derive(Debug, Clone, Default)]
 pub struct ApprovalParams {
     /// The JSON parameters of the pending call, or empty if they are unavailable.
@@ -125,11 +129,11 @@ fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
     })
 }
 
-/// Converts an approval to the message that approvers see. `arguments` is empty when
-/// approvals are listed.
-pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: ApprovalParams) -> admin::Approval {
+/// Converts an approval request to the message that approvers see. `Approvals.List` responses omit
+/// the tool call parameters, so that handler passes an empty `params`.
+pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalParams) -> admin::Approval {
     let decided = approval.decided.as_ref();
-    let noticed = approval.findings.clone().unwrap_or_default();
+    let findings = approval.findings.clone().unwrap_or_default();
     let metering = approval.metering.clone();
     admin::Approval {
         approval_id: approval_id.as_str().to_owned(),
@@ -149,9 +153,9 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Approv
         policy_digest: approval.policy_digest.as_bytes().to_vec(),
         opened_at_ns: nanoseconds(approval.opened_at),
         expires_at_ns: nanoseconds(approval.expires_at),
-        params_json: arguments.call,
-        signals: noticed.signals.names(),
-        labels: labels::counts(&noticed.labels),
+        params_json: params.call,
+        signals: findings.signals.names(),
+        labels: labels::counts(&findings.labels),
         model: metering.model,
         estimated_tokens: metering.tokens,
         exceeded_meter: metering.exceeded_meter,
@@ -163,11 +167,12 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Approv
         successor: approval
             .successor
             .as_ref()
-            .map(|successor| successor_message(successor, arguments.successor)),
+            .map(|successor| successor_message(successor, params.successor)),
     }
 }
 
-/// Recomputes an approval's `info_digest` from the message that is displayed to the approver.
+/// Recomputes an approval request's `info_digest`, which is a hash of the information that is
+/// displayed to the approver.
 ///
 /// A client sends this digest with its decision instead of copying the one in the message. The
 /// decision then applies only to the information that the approver actually saw.
@@ -231,7 +236,7 @@ pub fn decide_response(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse 
 pub fn wait_response(
     approval_id: &ApprovalId,
     approval: &Approval,
-    arguments: ApprovalParams,
+    params: ApprovalParams,
     log_index: u64,
 ) -> proto::WaitApprovalResponse {
     proto::WaitApprovalResponse {
@@ -240,7 +245,7 @@ pub fn wait_response(
         successor: approval
             .successor
             .as_ref()
-            .map(|successor| successor_message(successor, arguments.successor)),
+            .map(|successor| successor_message(successor, params.successor)),
         expires_at_ns: nanoseconds(approval.expires_at),
         log_index,
         note: approval

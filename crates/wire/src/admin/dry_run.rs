@@ -100,29 +100,29 @@ pub struct CheckResult {
 /// Builds the response to a `Guards.Check` request.
 pub fn check_response(checked: &CheckResult) -> proto::GuardsCheckResponse {
     let CheckResult {
-        reply: answer,
+        reply,
         hold,
-        guard_path: leash,
-        evaluation: weighed,
+        guard_path,
+        evaluation,
         log_index,
     } = checked;
-    let reasons = std::iter::once(&answer.reason).chain(&answer.also);
+    let reasons = std::iter::once(&reply.reason).chain(&reply.also);
     proto::GuardsCheckResponse {
-        verdict: verdict(answer.verdict).into(),
-        reason: answer.reason.code().into_owned(),
+        verdict: verdict(reply.verdict).into(),
+        reason: reply.reason.code().into_owned(),
         all_reasons: reasons.map(|reason| reason.code().into_owned()).collect(),
-        blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
+        blocked_by_scope: reply.blocked_by.clone().unwrap_or_default(),
         hold_nanos: hold.nanos(),
-        signals: weighed.findings.signals.names(),
-        labels: crate::agent::labels::counts(&weighed.findings.labels),
-        points: weighed.points,
-        level: weighed.level,
-        guards: leash
+        signals: evaluation.findings.signals.names(),
+        labels: crate::agent::labels::counts(&evaluation.findings.labels),
+        points: evaluation.points,
+        level: evaluation.level,
+        guards: guard_path
             .guards()
             .iter()
             .map(|(scope, _)| scope.to_string())
             .collect(),
-        effective: Some(guard_config(leash.effective())),
+        effective: Some(guard_config(guard_path.effective())),
         log_index: *log_index,
     }
 }

@@ -20,11 +20,11 @@ pub fn mode_name(mode: HaltMode) -> &'static str {
     name
 }
 
-/// Returns two messages that describe an engagement: one for when every node has confirmed it, and
-/// one for when some have not.
+/// Returns two alternative messages for a halt that was just engaged. Display the first if every
+/// node has confirmed the halt, and the second otherwise.
 ///
 /// The messages describe the mode that is in effect, which may be stronger than the requested mode.
-/// `until` is the formatted expiry time of a drain, or empty.
+/// `until` is the formatted expiry time of a halt in drain mode, or empty.
 pub fn engaged_messages(in_effect: HaltMode, requested: HaltMode, until: &str) -> [String; 2] {
     let [name, state, effect] = describe_mode(in_effect);
     let until = match until {
@@ -44,8 +44,8 @@ pub fn engaged_messages(in_effect: HaltMode, requested: HaltMode, until: &str) -
     ]
 }
 
-/// Returns two messages that describe a release: one for when every node has confirmed it, and one
-/// for when some have not.
+/// Returns two alternative messages for a halt that was just released. Display the first if every
+/// node has confirmed the release, and the second otherwise.
 pub const fn released_messages(needs_second_approver: bool) -> [&'static str; 2] {
     if needs_second_approver {
         return ["still engaged: a second admin must also release it within one hour"; 2];
@@ -56,7 +56,8 @@ pub const fn released_messages(needs_second_approver: bool) -> [&'static str; 2]
     ]
 }
 
-/// Returns whether a node has confirmed that it has applied a halt epoch.
+/// Returns whether a node has confirmed that it has applied a halt epoch. The epoch is a counter
+/// that increases with every change to the kill switch.
 pub fn has_confirmed(node: &NodeHaltEpoch, epoch: u64) -> bool {
     node.reachable && node.applied_epoch >= epoch
 }

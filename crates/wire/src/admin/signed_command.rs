@@ -27,7 +27,8 @@ const SIGNATURE_BYTES_MAX: usize = 1_024;
 /// Returns the command that a user must sign for a request message. Returns `None` if the request
 /// needs no signature, or if it is invalid and the server will reject it anyway.
 pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
-    /// Returns the command for the first entry whose message type matches.
+    /// Takes a list of message types, each with an expression that builds its command. Returns from
+    /// the enclosing function with the command for the type of `message`.
     macro_rules! match_request {
         ($($message:ident: |$request:ident| $command:expr;)*) => {
             $(if let Some($request) = message.downcast_ref::<proto::$message>() {
@@ -37,45 +38,45 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
     }
     // The caller's identity is not part of the command text, so a placeholder is sufficient.
     let by = || Principal::cluster_wide(String::new());
-    let read = |command: Result<Command, ValidationError>| signed_command::from_command(&command.ok()?);
-    let act = |act, request_id, session_id, justification| {
+    let to_signable = |command: Result<Command, ValidationError>| signed_command::from_command(&command.ok()?);
+    let for_session = |action, request_id, session_id, justification| {
         let command = SessionCommand {
-            action: act,
+            action,
             request_id,
             session_id,
             justification,
         };
-        read(admin::session_command(command, by()).map(Command::Session))
+        to_signable(admin::session_command(command, by()).map(Command::Session))
     };
     match_request! {
-        HaltsReleaseRequest: |request| read(admin::release(request, by()).map(Command::Release));
-        BudgetsSetRequest: |request| read(match admin::set_meter(request, by()).transpose() {
+        HaltsReleaseRequest: |request| to_signable(admin::release(request, by()).map(Command::Release));
+        BudgetsSetRequest: |request| to_signable(match admin::set_meter(request, by()).transpose() {
             Some(meter) => meter.map(Command::SetMeter),
             None => admin::set_budget(request, by()).map(Command::SetBudget),
         });
-        BudgetsGrantRequest: |request| read(admin::grant_budget(request, by()).map(Command::GrantBudget));
-        BudgetsAdjustRequest: |request| read(admin::adjust_budget(request, by()).map(Command::AdjustSpend));
-        BudgetsAllocateRequest: |request| read(admin::allocate(request, by()).map(Command::AllocateBudget));
-        BudgetsReturnRequest: |request| read(admin::return_allocation(request, by()).map(Command::ReturnAllocation));
+        BudgetsGrantRequest: |request| to_signable(admin::grant_budget(request, by()).map(Command::GrantBudget));
+        BudgetsAdjustRequest: |request| to_signable(admin::adjust_budget(request, by()).map(Command::AdjustSpend));
+        BudgetsAllocateRequest: |request| to_signable(admin::allocate(request, by()).map(Command::AllocateBudget));
+        BudgetsReturnRequest: |request| to_signable(admin::return_allocation(request, by()).map(Command::ReturnAllocation));
         GuardsPutRequest: |request| for_request(&bundle::from_single_put(request.clone()));
-        GuardsPutBundleRequest: |request| read(bundle::put_bundle(request, by()).map(Command::PutBundle));
-        ApprovalsDecideRequest: |request| read(approval::decide(request, by()).map(Command::Decide));
+        GuardsPutBundleRequest: |request| to_signable(bundle::put_bundle(request, by()).map(Command::PutBundle));
+        ApprovalsDecideRequest: |request| to_signable(approval::decide(request, by()).map(Command::Decide));
         SessionsResetCircuitRequest: |request| match request.scope.is_empty() {
-            true => act(SessionAction::ResetCircuit, &request.request_id, &request.session_id, &request.justification),
-            false => read(admin::reset_latch(request, by()).map(Command::ResetLatch)),
+            true => for_session(SessionAction::ResetCircuit, &request.request_id, &request.session_id, &request.justification),
+            false => to_signable(admin::reset_latch(request, by()).map(Command::ResetLatch)),
         };
-        SessionsResumeRequest: |request| act(SessionAction::Resume, &request.request_id, &request.session_id, &request.justification);
-        SessionsClearLabelsRequest: |request| read(admin::clear_labels(request, by()).map(Command::ClearLabels));
-        IdentitiesReinstateRequest: |request| read(admin::reinstate(request, by()).map(Command::SetRevocation));
-        IdentitiesSetAuthoritiesRequest: |request| read(set_authorities(request, by()).map(Command::SetAuthorities));
+        SessionsResumeRequest: |request| for_session(SessionAction::Resume, &request.request_id, &request.session_id, &request.justification);
+        SessionsClearLabelsRequest: |request| to_signable(admin::clear_labels(request, by()).map(Command::ClearLabels));
+        IdentitiesReinstateRequest: |request| to_signable(admin::reinstate(request, by()).map(Command::SetRevocation));
+        IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, by()).map(Command::SetAuthorities));
         CredentialsIssueRequest: |request| {
             let valid_for = DurationNs::from_secs(request.ttl_seconds.into());
             Some(signed_command::issue_key(&request.request_id, &request.identity, &request.agents, valid_for))
         };
-        // The key that is derived from an empty secret is public knowledge, so it must never be
-        // signed.
+        // This command authorizes a browser key that is derived from `secret`. Anyone can derive
+        // the key for an empty secret, so never sign a command that authorizes it.
         CredentialsOpenConsoleRequest: |request| (!request.secret.is_empty()).then(|| signed_command::open_console(Some(browser_key(&request.secret).public())));
-        ClusterRetireKeyRequest: |request| read(admin::retire_key(request, by()).map(Command::RetireKey));
+        ClusterRetireKeyRequest: |request| to_signable(admin::retire_key(request, by()).map(Command::RetireKey));
         ClusterActivateVersionRequest: |request| Some(signed_command::activate_version(request.version));
         ClusterAddLearnerRequest: |request| {
             let member = request.member.as_ref()?;

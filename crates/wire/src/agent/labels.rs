@@ -1,4 +1,7 @@
-//! Conversion of session labels (taint marks) and of signals (the findings of inspectors).
+//! Conversion of labels and signals to and from protobuf messages.
+//!
+//! A label marks a session that has handled a certain kind of data, as in taint tracking. A signal
+//! is a risk that was detected in the arguments of a call.
 
 use std::collections::{BTreeSet, HashMap};
 

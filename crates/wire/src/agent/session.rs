@@ -48,8 +48,8 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         budget_remaining_usd: account
             .and_then(|account| account.available())
             .map_or(0.0, money::to_dollars),
-        // A session without an account, such as one that uses its organization's, reports its own
-        // cost.
+        // A session may have no account, for example if it spends from its organization's budget.
+        // In that case, report the total cost of the session's own calls.
         budget_spent_usd: money::to_dollars(account.map_or(session.cost, |account| account.spent)),
         total_calls: session.total_calls,
         repeat_counts: last

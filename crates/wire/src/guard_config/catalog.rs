@@ -1,5 +1,8 @@
-//! Conversion of a guard's tool catalog and tool types, and of the `given` conditions that refer to
-//! them.
+//! Conversion of a guard's tool catalog, which describes what each tool does and how to inspect its
+//! arguments.
+//!
+//! This module also converts tool types, and the `given` section of a policy rule, which tests the
+//! catalog and the session's labels.
 
 use decision::catalog::{
     BlastRadius, Catalog, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink, TOOL_ROWS_MAX, ToolFact,

@@ -1,7 +1,8 @@
 //! Conversion of individual guard settings.
 //!
-//! The pair of a setting's domain type and its message type selects the implementation of
-//! [`Setting`]. That implementation defines the unit, and the meaning of a zero or absent value.
+//! [`Setting`] is implemented once for each combination of a domain type and a protobuf type. For
+//! example, `Setting<u32> for Option<DurationNs>` converts a number of seconds. Each implementation
+//! defines the unit, and the meaning of a zero or absent value.
 
 use decision::RuleSet;
 use decision::breaker::limits::Rate;
@@ -264,8 +265,8 @@ impl Setting<Option<proto::ToolList>> for Option<Vec<ToolPattern>> {
     }
 }
 
-/// The built-in rules whose denials can require approval instead, with their names in
-/// `on_deny_rules`.
+/// The built-in rules that `on_deny_rules` can list, by their names in the specification. In the
+/// HITL mode `on_deny`, a listed rule requires approval instead of denying the call.
 const ON_DENY: [(&str, Rule); 11] = [
     ("R5", Rule::R5),
     ("R5b", Rule::R5b),

@@ -13,7 +13,8 @@ type Hash = [u8; 32];
 #[derive(Debug)]
 pub struct Prover {
     tree: Frontier,
-    /// For each hash in the proof, the range of leaves below it and the tree of those seen so far.
+    /// One item for each hash in the proof: the range of leaves that the hash covers, and a tree of
+    /// the leaves in that range that have been pushed so far.
     parts: Vec<(Range<u64>, Frontier)>,
 }
 
@@ -46,6 +47,8 @@ impl Prover {
         )
     }
 
+    /// Creates a prover for these leaf ranges that resumes from `tree`. Each range starts with the
+    /// subtrees of `tree` that lie inside it.
     fn after(tree: Frontier, ranges: Vec<Range<u64>>) -> Self {
         let part = |range: Range<u64>| {
             let size = tree.size.clamp(range.start, range.end) - range.start;
@@ -105,8 +108,8 @@ pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &
     start.and_then(|(hash, rest)| climb(&last_subtree(old), *hash, size, rest)) == Some((old_root, root))
 }
 
-/// Hashes from a subtree up to the root. Returns the root of the prefix that ends with the subtree,
-/// and the root of the whole tree.
+/// Combines a subtree's hash with the sibling hashes in `proof`, up to the root. Returns two roots:
+/// that of the smaller tree whose last leaf is the subtree's last leaf, and that of the whole tree.
 fn climb(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<(Hash, Hash)> {
     let siblings = siblings(subtree, size);
     let roots = siblings

@@ -104,11 +104,14 @@ impl ValidEnd {
         }
     }
 
-    /// Resizes the file so that it ends with the first byte of a header.
+    /// Cuts the file one byte after its valid records, so that it appears to end in a truncated
+    /// header.
     ///
-    /// RocksDB stops at a truncated header, and replays a later WAL only if that starts with the
-    /// next sequence number. If this file has no records, RocksDB ignores all later WALs. That is
-    /// safe, because it does not write to a later WAL while an empty one is still live.
+    /// RocksDB stops reading a WAL at a truncated header. It then replays the next WAL only if no
+    /// sequence numbers are missing in between, which is the behavior that we need.
+    ///
+    /// If this file has no records at all, RocksDB ignores all later WALs. That is safe, because it
+    /// does not write to a later WAL while an empty one is still in use.
     fn truncate(&self, path: &Path) -> io::Result<()> {
         File::options()
             .write(true)
