@@ -71,7 +71,7 @@ pub fn follows(head: &ChainHead, entry: &Entry) -> bool {
 }
 
 /// Returns whether `entries`, followed by `next`, form an unbroken chain.
-pub fn lead_to(entries: &[Entry], next: &Entry) -> bool {
+pub fn is_chain_leading_to(entries: &[Entry], next: &Entry) -> bool {
     let after = entries.iter().skip(1).chain([next]);
     entries
         .iter()
@@ -81,7 +81,7 @@ pub fn lead_to(entries: &[Entry], next: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{ChainHead, follows, lead_to, link};
+    use super::{ChainHead, follows, is_chain_leading_to, link};
     use crate::entry::{Entry, Kind};
     use decision::value::time::Timestamp;
 
@@ -102,11 +102,11 @@ mod tests {
             Entry::blank(Kind::Fixture, Timestamp::from_nanos(3)),
         );
         let before = [first.entry.clone(), second.entry.clone()];
-        assert!(lead_to(&before, &third.entry));
-        assert!(!lead_to(&before[..1], &third.entry));
+        assert!(is_chain_leading_to(&before, &third.entry));
+        assert!(!is_chain_leading_to(&before[..1], &third.entry));
         let mut changed = before;
         changed[0].reason = "another".to_owned();
-        assert!(!lead_to(&changed, &third.entry));
+        assert!(!is_chain_leading_to(&changed, &third.entry));
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub enum Detail {
         /// The requested mode.
         mode: HaltMode,
         /// A stricter mode that was already engaged and remains in effect.
-        stays: Option<HaltMode>,
+        stricter_mode: Option<HaltMode>,
         /// The halt epoch, which counts the changes to the kill switch, after this change.
         epoch: u64,
         /// The operator's incident ID, or empty.
@@ -120,13 +120,13 @@ impl fmt::Display for Detail {
             Self::Engaged {
                 scope,
                 mode,
-                stays,
+                stricter_mode,
                 epoch,
                 incident_id,
             } => {
                 write!(f, "{scope} {}", mode.as_str())?;
-                if let Some(stays) = stays {
-                    write!(f, " (stays {})", stays.as_str())?;
+                if let Some(stricter_mode) = stricter_mode {
+                    write!(f, " (stays {})", stricter_mode.as_str())?;
                 }
                 write!(f, " epoch {epoch}{}", IncidentId(incident_id))
             }
@@ -240,14 +240,14 @@ impl Detail {
             Kind::BudgetSet if text.contains('#') => Self::Text(words.rest()),
             Kind::HaltEngaged => {
                 let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_name(words.next()?)?);
-                let stays = match words.consume("(stays") {
+                let stricter_mode = match words.consume("(stays") {
                     Some(()) => Some(HaltMode::from_name(words.next()?.strip_suffix(')')?)?),
                     None => None,
                 };
                 Self::Engaged {
                     scope,
                     mode,
-                    stays,
+                    stricter_mode,
                     epoch: words.value("epoch")?,
                     incident_id: words.incident_id()?,
                 }
@@ -377,7 +377,7 @@ mod tests {
                 Detail::Engaged {
                     scope: scope(),
                     mode: HaltMode::Drain,
-                    stays: Some(HaltMode::Halt),
+                    stricter_mode: Some(HaltMode::Halt),
                     epoch: 7,
                     incident_id: "INC 4 epoch".to_owned(),
                 },
@@ -388,7 +388,7 @@ mod tests {
                 Detail::Engaged {
                     scope: "global".to_owned(),
                     mode: HaltMode::Pause,
-                    stays: None,
+                    stricter_mode: None,
                     epoch: 1,
                     incident_id: String::new(),
                 },

@@ -167,7 +167,7 @@ impl Entry {
 ///
 /// Limiting the number of entries would not be enough, because an entry that contains a guard is
 /// much larger than the others.
-pub fn up_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<Entry> {
+pub fn truncate_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<Entry> {
     entries.retain(|entry| {
         let fits = remaining > 0;
         let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
@@ -352,7 +352,7 @@ mod tests {
     fn up_to_bytes_keeps_the_entry_that_reaches_the_limit() {
         let mut entry = Entry::blank(Kind::GuardPut, Timestamp::ZERO);
         entry.facts = Some(vec![0; 10].into());
-        let kept = |bytes| super::up_to_bytes(vec![entry.clone(); 3], bytes).len();
+        let kept = |bytes| super::truncate_to_bytes(vec![entry.clone(); 3], bytes).len();
         assert_eq!([1, 10, 11, 99].map(kept), [1, 1, 2, 3]);
     }
 

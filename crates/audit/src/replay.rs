@@ -99,7 +99,7 @@ impl Replayer {
     }
 
     fn verdict(&mut self, entry: &Entry) -> Result<(), ReplayError> {
-        let (_, referenced) = decide_again(entry)?;
+        let (_, referenced) = recompute_verdict(entry)?;
         for digest in referenced
             .into_iter()
             .filter(|digest| !self.guards.contains(digest))
@@ -116,7 +116,7 @@ impl Replayer {
 ///
 /// # Errors
 /// Fails if the facts are unreadable or do not match the entry.
-pub fn decide_again(entry: &Entry) -> Result<(Decision, Vec<Digest>), ReplayError> {
+pub fn recompute_verdict(entry: &Entry) -> Result<(Decision, Vec<Digest>), ReplayError> {
     let inputs = DecisionInputs::from_entry(entry).ok_or(ReplayError::UnreadableFacts)?;
     let decision = inputs.decide();
     let replayed = entry.clone().decided(&decision);

@@ -4,7 +4,7 @@
 //! background.
 
 use crate::canonical::{self, length};
-use crate::chain::lead_to;
+use crate::chain::is_chain_leading_to;
 use crate::crypto::keyring::PublicKey;
 use crate::crypto::signer::Signer;
 use crate::entry::Entry;
@@ -47,7 +47,7 @@ decision::stored! {
 pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
     let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
     let (first, last) = match (entries.first(), entries.split_last()) {
-        (Some(first), Some((last, earlier))) if count <= SEAL_ENTRIES_MAX && lead_to(earlier, last) => {
+        (Some(first), Some((last, earlier))) if count <= SEAL_ENTRIES_MAX && is_chain_leading_to(earlier, last) => {
             (first, last)
         }
         _ => {
@@ -107,7 +107,7 @@ impl Seal {
         }
         let messages: Vec<Vec<u8>> = entries.iter().map(canonical::signed_bytes).collect();
         let signed = messages.iter().map(Vec::as_slice).zip(&self.signatures);
-        let is_valid = key.verifies_all(&signed.collect::<Vec<_>>());
+        let is_valid = key.verifies_batch(&signed.collect::<Vec<_>>());
         is_valid.then_some(()).ok_or(Error::EntrySignature)
     }
 
@@ -122,7 +122,7 @@ impl Seal {
     /// Returns whether the signature of the entry `sequence` is valid for `key` and `signed_bytes`.
     pub fn entry_signature_verifies(&self, key: &PublicKey, sequence: u64, signed_bytes: &[u8]) -> bool {
         self.signature(sequence)
-            .is_some_and(|signature| key.verifies_all(&[(signed_bytes, signature)]))
+            .is_some_and(|signature| key.verifies_batch(&[(signed_bytes, signature)]))
     }
 
     /// Returns the signature (SP/1.0 field 14) of an entry, or `None` if it is outside the range.

@@ -79,7 +79,7 @@ impl CommandKind {
     /// Returns whether the role in the identity `name` permits this command (specification, section
     /// 3). The receiving node checks this too, but it may be compromised.
     pub fn is_permitted_for(self, name: &str) -> bool {
-        let Some((organization, role)) = person(name) else {
+        let Some((organization, role)) = parse_user(name) else {
             return false;
         };
         let is_operator = matches!(role, "operator" | "admin");
@@ -108,7 +108,7 @@ impl CommandKind {
 
 /// Parses a user's identity into its organization and role. The organization is `None` for a
 /// cluster-wide role. Returns `None` for agents, nodes and malformed names.
-pub fn person(name: &str) -> Option<(Option<&str>, &str)> {
+pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
     let (organization, role) = match *name.split('/').collect::<Vec<_>>() {
         ["org", organization, role, _] => (Some(organization), role),
         ["cluster", role, _] => (None, role),

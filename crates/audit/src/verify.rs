@@ -193,7 +193,7 @@ impl Verifier {
 
     /// Adds a checkpoint that was stored outside the cluster. Call this before pushing the
     /// checkpoint's last entry, or verification will fail.
-    pub fn against(mut self, checkpoint: Checkpoint) -> Self {
+    pub fn with_checkpoint(mut self, checkpoint: Checkpoint) -> Self {
         self.checkpoints.push(PinnedCheckpoint {
             checkpoint,
             compared: false,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use audit::signed_command::{AdminCommand, Statement, person};
+use audit::signed_command::{AdminCommand, Statement, parse_user};
 use decision::Timestamp;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -196,7 +196,7 @@ impl Pool {
     async fn sign(&self, command: AdminCommand, timeout: Duration) -> Result<Option<Signed>, Status> {
         let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
         let (_, by) = self.credentials.name().map_err(unusable)?;
-        if person(&by).is_none() {
+        if parse_user(&by).is_none() {
             return Ok(None);
         }
         let cluster = self

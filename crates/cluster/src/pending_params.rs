@@ -172,7 +172,7 @@ impl ParamsReplicator {
 
     /// Deletes parameters as soon as they are no longer needed, until the node stops.
     pub(crate) async fn run_cleanup_loop(self: Arc<Self>) {
-        let mut subscription = self.replica.reader.followed();
+        let mut subscription = self.replica.reader.watched_events();
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         let mut orphans = BTreeSet::new();
         while self.replica.is_running() {

@@ -22,7 +22,7 @@ mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, person, revocation_keys};
+use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, parse_user, revocation_keys};
 use audit::{Entry, Kind};
 use authority::{Authority, Person, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
@@ -70,8 +70,8 @@ impl World {
         }
     }
 
-    fn by(&self, person: &Person, command: Command) -> Command {
-        person.sign(command, "chain", self.now)
+    fn by(&self, signer: &Person, command: Command) -> Command {
+        signer.sign(command, "chain", self.now)
     }
 
     fn send(&mut self, command: Command) -> Reply {
@@ -107,7 +107,7 @@ fn checked(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
 }
 
 fn named(name: &str) -> Principal {
-    let organization = person(name).and_then(|(own, _)| OrganizationId::parse(own?).ok());
+    let organization = parse_user(name).and_then(|(own, _)| OrganizationId::parse(own?).ok());
     Principal {
         organization,
         ..Principal::cluster_wide(name)

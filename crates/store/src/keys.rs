@@ -24,22 +24,22 @@ pub(crate) mod table {
     pub const HALT: u8 = 4;
     pub const ACCOUNT: u8 = 5;
     pub const SESSION: u8 = 6;
-    pub const SESSION_OF: u8 = 7;
+    pub const SESSION_INDEX: u8 = 7;
     pub const CALL: u8 = 8;
     pub const HOLD: u8 = 9;
     pub const NONCES: u8 = 10;
     pub const REQUEST: u8 = 11;
-    pub const DUE: u8 = 12;
+    pub const TIMER: u8 = 12;
     pub const KEYS: u8 = 13;
     pub const SEAL: u8 = 14;
     pub const APPROVAL: u8 = 15;
-    pub const APPROVAL_OF: u8 = 16;
-    pub const TALLY: u8 = 17;
+    pub const APPROVAL_INDEX: u8 = 16;
+    pub const SCOPE_STATE: u8 = 17;
     pub const REVOKED: u8 = 18;
     pub const RUN: u8 = 19;
     pub const CREDENTIAL: u8 = 20;
-    pub const CREDENTIAL_OF: u8 = 21;
-    pub const CONSOLE_OF: u8 = 22;
+    pub const CREDENTIAL_INDEX: u8 = 21;
+    pub const CONSOLE_INDEX: u8 = 22;
     pub const CHANNEL: u8 = 23;
     pub const AUTHORITIES: u8 = 24;
 }
@@ -55,23 +55,23 @@ pub(crate) const MEMBERSHIP: &[u8] = &[2];
 /// A node can apply a committed entry before its own copy of that log entry is durable. This key
 /// exists only if the last write to the state did so. Its value is the index of the first log entry
 /// that was not durable.
-pub(crate) const AHEAD_OF: &[u8] = &[3];
+pub(crate) const AHEAD_OF_LOG: &[u8] = &[3];
 /// In the archive, the list of ranges of missing audit entries.
 pub(crate) const MISSING: &[u8] = &[4];
 
 /// Returns the lower bound for the keys of timers that expire at `time`.
-pub(crate) fn due_at(time: Timestamp) -> Vec<u8> {
+pub(crate) fn timer_bound(time: Timestamp) -> Vec<u8> {
     let mut key = Writer(Vec::new());
-    key.byte(table::DUE).number(time.nanos());
+    key.byte(table::TIMER).number(time.nanos());
     key.0
 }
 
 /// Returns the expiry time in a timer's key, or in a scan bound for the timer table.
-pub(crate) fn due_time(key: &[u8]) -> Option<Timestamp> {
+pub(crate) fn timer_expiry(key: &[u8]) -> Option<Timestamp> {
     let mut reader = Reader(key);
     let table = reader.byte().ok()?;
     let time = reader.number().ok()?;
-    (table == table::DUE).then_some(Timestamp::from_nanos(time))
+    (table == table::TIMER).then_some(Timestamp::from_nanos(time))
 }
 
 /// Encodes a log index or an audit sequence number as a key.
@@ -107,7 +107,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::Account(id) => writer.byte(table::ACCOUNT).account(id),
         Key::Session(id) => writer.byte(table::SESSION).text(id.as_str()),
         Key::SessionIndex(organization, agent, id) => writer
-            .byte(table::SESSION_OF)
+            .byte(table::SESSION_INDEX)
             .text(organization.as_str())
             .text(agent.as_str())
             .text(id.as_str()),
@@ -115,15 +115,15 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::Hold(id, number) => writer.byte(table::HOLD).text(id.as_str()).number(*number),
         Key::Nonces(id, block) => writer.byte(table::NONCES).text(id.as_str()).number(*block),
         Key::Request(requester, id) => writer.byte(table::REQUEST).requester(requester).text(id.as_str()),
-        Key::Timer(time, timer) => writer.byte(table::DUE).number(time.nanos()).timer(timer),
+        Key::Timer(time, timer) => writer.byte(table::TIMER).number(time.nanos()).timer(timer),
         Key::Keys => writer.byte(table::KEYS),
         Key::Seal(last_sequence) => writer.byte(table::SEAL).number(*last_sequence),
         Key::Approval(id) => writer.byte(table::APPROVAL).text(id.as_str()),
         Key::ApprovalIndex(organization, id) => writer
-            .byte(table::APPROVAL_OF)
+            .byte(table::APPROVAL_INDEX)
             .text(organization.as_str())
             .text(id.as_str()),
-        Key::ScopeState(account) => writer.byte(table::TALLY).account(account),
+        Key::ScopeState(account) => writer.byte(table::SCOPE_STATE).account(account),
         Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
         Key::Run(organization, agent, name) => writer
             .byte(table::RUN)
@@ -132,10 +132,10 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(name.as_str()),
         Key::Credential(id) => writer.byte(table::CREDENTIAL).text(id.as_str()),
         Key::CredentialIndex(organization, id) => writer
-            .byte(table::CREDENTIAL_OF)
+            .byte(table::CREDENTIAL_INDEX)
             .text(organization.as_str())
             .text(id.as_str()),
-        Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_OF).text(name).text(id.as_str()),
+        Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_INDEX).text(name).text(id.as_str()),
         Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
         Key::Authorities => writer.byte(table::AUTHORITIES),
     };
@@ -152,17 +152,17 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::HALT => Key::Halt(reader.scope()?),
         table::ACCOUNT => Key::Account(reader.account()?),
         table::SESSION => Key::Session(reader.session()?),
-        table::SESSION_OF => Key::SessionIndex(reader.organization()?, reader.agent()?, reader.session()?),
+        table::SESSION_INDEX => Key::SessionIndex(reader.organization()?, reader.agent()?, reader.session()?),
         table::CALL => Key::Call(reader.session()?, reader.number()?),
         table::HOLD => Key::Hold(reader.session()?, reader.number()?),
         table::NONCES => Key::Nonces(reader.session()?, reader.number()?),
         table::REQUEST => Key::Request(reader.requester()?, reader.request()?),
-        table::DUE => Key::Timer(Timestamp::from_nanos(reader.number()?), reader.timer()?),
+        table::TIMER => Key::Timer(Timestamp::from_nanos(reader.number()?), reader.timer()?),
         table::KEYS => Key::Keys,
         table::SEAL => Key::Seal(reader.number()?),
         table::APPROVAL => Key::Approval(reader.approval()?),
-        table::APPROVAL_OF => Key::ApprovalIndex(reader.organization()?, reader.approval()?),
-        table::TALLY => Key::ScopeState(reader.account()?),
+        table::APPROVAL_INDEX => Key::ApprovalIndex(reader.organization()?, reader.approval()?),
+        table::SCOPE_STATE => Key::ScopeState(reader.account()?),
         table::REVOKED => Key::Revoked(reader.text()?),
         table::RUN => Key::Run(
             reader.organization()?,
@@ -170,8 +170,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
             SessionKey::parse(&reader.text()?)?,
         ),
         table::CREDENTIAL => Key::Credential(reader.credential()?),
-        table::CREDENTIAL_OF => Key::CredentialIndex(reader.organization()?, reader.credential()?),
-        table::CONSOLE_OF => Key::ConsoleIndex(reader.text()?, reader.credential()?),
+        table::CREDENTIAL_INDEX => Key::CredentialIndex(reader.organization()?, reader.credential()?),
+        table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),
         table::CHANNEL => Key::Channel(reader.text()?),
         table::AUTHORITIES => Key::Authorities,
         _ => return Err(KeyError::Malformed),

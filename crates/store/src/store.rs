@@ -179,7 +179,7 @@ impl Store {
             Arc::clone(&data_dir),
             executor,
             archive.clone(),
-            log.begins_after(applied),
+            log.purged_after_startup(applied),
             options.rows_max,
         )?;
         #[cfg(feature = "testing")]

@@ -70,7 +70,7 @@ fn interpret_entry(entry: &Entry) {
     _ = (
         Detail::from_entry(entry),
         audit::facts::lines(entry),
-        audit::replay::decide_again(entry),
+        audit::replay::recompute_verdict(entry),
     );
     _ = KeyRing::default().learn(entry);
 }
@@ -181,7 +181,7 @@ pub fn signed_command(bytes: &[u8]) -> Option<()> {
         .as_ref()
         .and_then(TrustStore::from_command)
     {
-        _ = set.check_form();
+        _ = set.check_well_formed();
     }
     let proof = Proof::parse(text)?;
     authorities.check(&proof).ok()?;

@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha512};
 const LABEL: &[u8] = b"haltgate signatures together v1\n";
 
 /// Returns whether every `(message, signature)` pair is valid for the key `public`.
-pub(crate) fn all_verify(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> bool {
+pub(crate) fn verify_batch(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> bool {
     let read = |(message, signature): &(&[u8], &[u8; 64])| Terms::read(public, message, signature);
     let (Some(key), Some(all)) = (
         CompressedEdwardsY(*public).decompress(),
@@ -94,7 +94,7 @@ mod tests {
     use ed25519_dalek::{Signer as _, SigningKey};
     use sha2::{Digest as _, Sha512};
 
-    use super::all_verify;
+    use super::verify_batch;
 
     /// Returns messages of different lengths with their signatures.
     fn signed(key: &SigningKey, count: usize) -> Vec<(Vec<u8>, [u8; 64])> {
@@ -109,7 +109,7 @@ mod tests {
             .iter()
             .map(|(message, signature)| (message.as_slice(), signature))
             .collect();
-        all_verify(&key.verifying_key().to_bytes(), &borrowed)
+        verify_batch(&key.verifying_key().to_bytes(), &borrowed)
     }
 
     #[test]

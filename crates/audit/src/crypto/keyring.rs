@@ -11,7 +11,7 @@ use base64ct::{Base64, Encoding as _};
 use minicbor::{Decode, Encode};
 
 use crate::canonical::length;
-use crate::crypto::batch_verify::all_verify;
+use crate::crypto::batch_verify::verify_batch;
 use crate::crypto::signer::{Signer, is_valid_key, key_id, verifies};
 use crate::entry::{Entry, Kind};
 use crate::error::Error;
@@ -177,8 +177,8 @@ impl PublicKey {
 
     /// Returns whether every `(message, signature)` pair is valid for this key. The result for a
     /// signature does not depend on the size of the batch.
-    pub(crate) fn verifies_all(&self, signed: &[(&[u8], &[u8; 64])]) -> bool {
-        all_verify(&self.public, signed)
+    pub(crate) fn verifies_batch(&self, signed: &[(&[u8], &[u8; 64])]) -> bool {
+        verify_batch(&self.public, signed)
     }
 }
 

@@ -70,7 +70,7 @@ fn signing_exemptions_must_name_a_user_or_role() {
             signing_exempt: vec![name.into()],
             ..trust_store()
         };
-        assert_eq!(row.check_form().is_ok(), is_valid, "{name}");
+        assert_eq!(row.check_well_formed().is_ok(), is_valid, "{name}");
     }
 }
 

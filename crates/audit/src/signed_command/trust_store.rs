@@ -69,7 +69,7 @@ pub enum SignatureError {
     Untrusted,
     /// The certificate does not name the user in the statement.
     #[error("the signer's certificate belongs to a different identity")]
-    OtherPerson,
+    IdentityMismatch,
     /// A signature does not match its statement.
     #[error("the signature is not valid for this command")]
     Signature,
@@ -98,7 +98,7 @@ impl TrustStore {
     ///
     /// # Errors
     /// Fails if the certificates, the exemptions or the trust domain are malformed or too large.
-    pub fn check_form(&self) -> Result<(), TrustStoreError> {
+    pub fn check_well_formed(&self) -> Result<(), TrustStoreError> {
         let is_authority =
             |der: &ByteVec| anchor_from_trusted_cert(&CertificateDer::from(der.as_slice())).is_ok();
         if !(1..=AUTHORITIES_BYTES_MAX).contains(&total_size(&self.certificates))
@@ -109,7 +109,7 @@ impl TrustStore {
         let is_short = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         let is_user = |name: &String| {
             let example = name.strip_suffix('*').map(|start| format!("{start}x"));
-            is_short(name) && super::person(example.as_ref().unwrap_or(name)).is_some()
+            is_short(name) && super::parse_user(example.as_ref().unwrap_or(name)).is_some()
         };
         if self.signing_exempt.len() > SIGNING_EXEMPT_MAX || !self.signing_exempt.iter().all(is_user) {
             return Err(TrustStoreError::Exemptions);
@@ -212,7 +212,7 @@ impl TrustStore {
         let name = format!("spiffe://{}/{}", self.trust_domain, statement.by);
         match leaf.valid_uri_names().eq([name.as_str()]) {
             true => Ok(()),
-            false => Err(SignatureError::OtherPerson),
+            false => Err(SignatureError::IdentityMismatch),
         }
     }
 

@@ -189,12 +189,12 @@ impl Checkpoint {
     }
 
     /// Returns the origin, which is the first line of every checkpoint of a chain.
-    pub fn origin_of(chain_id: &str) -> String {
+    pub fn origin_for_chain(chain_id: &str) -> String {
         format!("{ORIGIN}{chain_id}")
     }
 
     fn origin(&self) -> String {
-        Self::origin_of(&self.chain_id)
+        Self::origin_for_chain(&self.chain_id)
     }
 
     pub(crate) fn tree(&self) -> (u64, [u8; 32]) {

@@ -49,7 +49,7 @@ impl Frontier {
     /// Rewinds the tree to an earlier state with at most `size` leaves. Only complete subtrees can
     /// be removed, so the result may have fewer leaves than requested.
     #[must_use]
-    pub fn back_to(mut self, size: u64) -> Self {
+    pub fn rewind_to(mut self, size: u64) -> Self {
         while self.size > size {
             self.size &= self.size - 1;
             self.subtrees.pop();

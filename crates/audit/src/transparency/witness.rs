@@ -156,7 +156,7 @@ impl Witness {
             .strip_prefix("old ")
             .and_then(parse_proof)
             .ok_or(WitnessError::Malformed)?;
-        if note.lines().next() != Some(&Checkpoint::origin_of(&self.chain_id)) {
+        if note.lines().next() != Some(&Checkpoint::origin_for_chain(&self.chain_id)) {
             return Err(WitnessError::OtherChain);
         }
         let mut new = Checkpoint::parse(note).map_err(|_| WitnessError::Malformed)?;

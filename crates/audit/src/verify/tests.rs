@@ -106,7 +106,7 @@ fn verify_from(
 ) -> Result<Verified, ChainError> {
     let mut verifier = Verifier::new(start, ring);
     if let Some(checkpoint) = &chain.checkpoint {
-        verifier = verifier.against(checkpoint.clone());
+        verifier = verifier.with_checkpoint(checkpoint.clone());
     }
     let mut seals = chain.seals.iter().peekable();
     for entry in &chain.entries {

@@ -36,7 +36,7 @@ impl WriteClass {
     fn is_allowed_at(self, pressure: DiskPressure) -> bool {
         match pressure {
             DiskPressure::Everything => true,
-            DiskPressure::NoCalls => self != Self::Call,
+            DiskPressure::RefuseCalls => self != Self::Call,
             DiskPressure::AdminOnly => self == Self::Admin,
         }
     }
@@ -156,7 +156,7 @@ impl DiskAdmission {
 pub(crate) fn to_wire(pressure: DiskPressure) -> peer::DiskPressure {
     match pressure {
         DiskPressure::Everything => peer::DiskPressure::Unspecified,
-        DiskPressure::NoCalls => peer::DiskPressure::NoCalls,
+        DiskPressure::RefuseCalls => peer::DiskPressure::RefuseCalls,
         DiskPressure::AdminOnly => peer::DiskPressure::AdminOnly,
     }
 }
@@ -165,7 +165,7 @@ pub(crate) fn to_wire(pressure: DiskPressure) -> peer::DiskPressure {
 pub(crate) fn from_wire(pressure: peer::DiskPressure) -> DiskPressure {
     match pressure {
         peer::DiskPressure::Unspecified => DiskPressure::Everything,
-        peer::DiskPressure::NoCalls => DiskPressure::NoCalls,
+        peer::DiskPressure::RefuseCalls => DiskPressure::RefuseCalls,
         peer::DiskPressure::AdminOnly => DiskPressure::AdminOnly,
     }
 }
@@ -181,7 +181,7 @@ fn quorum_pressure(levels: &[Option<DiskPressure>]) -> Option<DiskPressure> {
 
 #[cfg(test)]
 mod tests {
-    use store::DiskPressure::{self, AdminOnly, Everything, NoCalls};
+    use store::DiskPressure::{self, AdminOnly, Everything, RefuseCalls};
 
     use super::quorum_pressure;
 
@@ -194,11 +194,11 @@ mod tests {
                 &[Some(AdminOnly), Some(Everything), Some(Everything)],
                 Some(Everything),
             ),
-            (&[Some(AdminOnly), Some(Everything), Some(NoCalls)], Some(NoCalls)),
+            (&[Some(AdminOnly), Some(Everything), Some(RefuseCalls)], Some(RefuseCalls)),
             (&[Some(AdminOnly), Some(Everything), None], Some(AdminOnly)),
             (&[Some(Everything), Some(Everything), None], Some(Everything)),
             (&[Some(Everything), None, None], None),
-            (&[Some(NoCalls), Some(Everything)], Some(NoCalls)),
+            (&[Some(RefuseCalls), Some(Everything)], Some(RefuseCalls)),
             (&[], None),
         ];
         for (levels, expected) in rows {

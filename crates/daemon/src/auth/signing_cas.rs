@@ -20,7 +20,7 @@ pub fn initial(config: &Config) -> Result<TrustStore, ConfigError> {
         required: config.cluster.require_signed_commands,
         signing_exempt: config.cluster.signing_exempt.clone(),
     };
-    let checked = authorities.check_form().map(|()| authorities);
+    let checked = authorities.check_well_formed().map(|()| authorities);
     checked.map_err(|error| ConfigError::invalid("tls.ca or cluster.signing_exempt", error.to_string()))
 }
 

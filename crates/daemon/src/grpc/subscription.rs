@@ -70,7 +70,7 @@ impl Subscription {
     /// Subscribes to all events from now on.
     pub fn new(state: &Arc<ServerState>, ctx: &RequestContext) -> Self {
         Self {
-            events: state.node.reader().followed(),
+            events: state.node.reader().watched_events(),
             draining: state.health.draining.clone(),
             liveness: StreamLiveness::new(state, &ctx.caller),
             last_wakeup: Instant::now(),

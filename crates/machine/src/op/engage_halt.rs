@@ -59,7 +59,7 @@ fn execute(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String) ->
         detail: Detail::Engaged {
             scope: engage.scope.to_string(),
             mode: engage.mode,
-            stays: Some(halt.mode).filter(|mode| *mode != engage.mode),
+            stricter_mode: Some(halt.mode).filter(|mode| *mode != engage.mode),
             epoch: halt.epoch,
             incident_id: engage.incident_id.clone(),
         }

@@ -20,7 +20,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     let authorities = init.authorities.as_ref();
     if let Some(first) = authorities {
         first
-            .check_form()
+            .check_well_formed()
             .map_err(|error| InvalidError::TrustStore(error.to_string()))?;
         ctx.save(Record::new((), first.clone()));
     }

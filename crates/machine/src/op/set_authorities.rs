@@ -12,7 +12,7 @@ use crate::row::{Record, Requester};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyResult {
     let new = &set.authorities;
-    new.check_form()
+    new.check_well_formed()
         .map_err(|error| InvalidError::TrustStore(error.to_string()))?;
     if ctx.proof.is_none() {
         let error = AccessError::Signature(CommandKind::SetAuthorities, ProofError::Unsigned);

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use audit::signed_command::{
-    AdminCommand, CommandKind, Proof, SignatureError, Statement, TrustStore, person,
+    AdminCommand, CommandKind, Proof, SignatureError, Statement, TrustStore, parse_user,
 };
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, Limit, hex};
@@ -235,6 +235,6 @@ fn matches_entry(entry: &Entry, from_entry: &AdminCommand, signed: &Statement) -
 }
 
 fn is_permitted(entry: &Entry, from_entry: &AdminCommand) -> bool {
-    let own = person(&entry.operator_id).and_then(|(organization, _)| organization);
+    let own = parse_user(&entry.operator_id).and_then(|(organization, _)| organization);
     from_entry.verb.is_permitted_for(&entry.operator_id) && own.is_none_or(|own| own == entry.organization_id)
 }

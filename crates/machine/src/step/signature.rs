@@ -3,7 +3,7 @@
 //! Without a signature, the state machine has to trust the node that authenticated the user. With
 //! `require_signed_commands`, a compromised node cannot issue commands in a user's name.
 
-use audit::signed_command::{AdminCommand, CommandKind, Proof, Signature, Statement, TrustStore, person};
+use audit::signed_command::{AdminCommand, CommandKind, Proof, Signature, Statement, TrustStore, parse_user};
 use decision::{DurationNs, OrganizationId};
 
 use crate::command::{Command, Principal};
@@ -32,7 +32,7 @@ pub(crate) fn admit(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResul
         return Ok(());
     };
     let own = by.organization.as_ref().map(OrganizationId::as_str);
-    if !verb.is_permitted_for(&by.name) || person(&by.name).is_none_or(|(named, _)| named != own) {
+    if !verb.is_permitted_for(&by.name) || parse_user(&by.name).is_none_or(|(named, _)| named != own) {
         return Err(ctx.permission_denied(by, AccessError::Role(verb)));
     }
     let proof = match &by.signature {

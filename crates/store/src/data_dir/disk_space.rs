@@ -25,7 +25,7 @@ pub enum DiskPressure {
     #[default]
     Everything,
     /// Agent calls are refused. Admin commands and the cluster's maintenance writes are permitted.
-    NoCalls,
+    RefuseCalls,
     /// Only admin commands are permitted.
     AdminOnly,
 }
@@ -215,7 +215,7 @@ impl DiskPressure {
         if is_below(min_free / 2, self == Self::AdminOnly) {
             Self::AdminOnly
         } else if is_below(min_free, self != Self::Everything) {
-            Self::NoCalls
+            Self::RefuseCalls
         } else {
             Self::Everything
         }
@@ -268,20 +268,20 @@ mod tests {
 
     #[test]
     fn pressure_follows_thresholds_with_hysteresis() {
-        use DiskPressure::{AdminOnly, Everything, NoCalls};
+        use DiskPressure::{AdminOnly, Everything, RefuseCalls};
         // The columns are the previous pressure, the free space and the new pressure. The threshold
         // is 100.
         let rows = [
             (Everything, 100, Everything),
-            (Everything, 99, NoCalls),
+            (Everything, 99, RefuseCalls),
             (Everything, 49, AdminOnly),
-            (NoCalls, 100, NoCalls),
-            (NoCalls, 124, NoCalls),
-            (NoCalls, 125, Everything),
-            (NoCalls, 50, NoCalls),
-            (NoCalls, 49, AdminOnly),
+            (RefuseCalls, 100, RefuseCalls),
+            (RefuseCalls, 124, RefuseCalls),
+            (RefuseCalls, 125, Everything),
+            (RefuseCalls, 50, RefuseCalls),
+            (RefuseCalls, 49, AdminOnly),
             (AdminOnly, 61, AdminOnly),
-            (AdminOnly, 62, NoCalls),
+            (AdminOnly, 62, RefuseCalls),
             (AdminOnly, 125, Everything),
         ];
         for (before, free, after) in rows {

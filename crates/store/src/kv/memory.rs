@@ -122,12 +122,12 @@ impl MemoryDisk {
 
     /// Ends a stall and performs the blocked writes in order.
     pub fn resume(&self) {
-        while self.let_one_through() {}
+        while self.run_next_write() {}
         self.0.lock().stalled = false;
     }
 
     /// Performs the oldest blocked write. Returns `false` if there is none.
-    pub fn let_one_through(&self) -> bool {
+    pub fn run_next_write(&self) -> bool {
         let Some(next) = self.0.lock().waiting.pop_front() else {
             return false;
         };
@@ -136,9 +136,9 @@ impl MemoryDisk {
     }
 
     /// Opens the database on this disk. The handle is valid until the next crash.
-    pub(crate) fn attach(&self) -> MemorySession {
+    pub(crate) fn attach(&self) -> MemoryStore {
         let generation = self.0.lock().generation;
-        MemorySession {
+        MemoryStore {
             disk: self.clone(),
             generation,
         }
@@ -148,12 +148,12 @@ impl MemoryDisk {
 /// An open database on a [`MemoryDisk`]. After a simulated crash, all of its operations fail, so
 /// that the crashed node cannot change the disk.
 #[derive(Debug, Clone)]
-pub(crate) struct MemorySession {
+pub(crate) struct MemoryStore {
     disk: MemoryDisk,
     generation: u64,
 }
 
-impl MemorySession {
+impl MemoryStore {
     /// Runs `job` immediately, or queues it if the disk is stalled.
     pub fn run_in_order(&self, job: Deferred) {
         let mut image = self.disk.0.lock();
@@ -184,7 +184,7 @@ impl MemorySession {
     }
 }
 
-impl Read for MemorySession {
+impl Read for MemoryStore {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.keyspaces()?.get(keyspace, key)
     }
@@ -204,7 +204,7 @@ impl Read for MemorySession {
     }
 }
 
-impl KvStore for MemorySession {
+impl KvStore for MemoryStore {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
         let mut image = self.disk.0.lock();
         self.check_usable(&image)?;

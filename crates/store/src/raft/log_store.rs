@@ -45,13 +45,13 @@ const READ_BYTES_MAX: usize = 1 << 20;
 
 /// Tracks the growth of the log since the last snapshot, and reclaims the space of purged entries.
 #[derive(Debug, Clone)]
-pub(crate) struct Growth {
+pub(crate) struct LogGrowth {
     db: Arc<dyn KvStore>,
     bytes: Arc<AtomicU64>,
     opened: SystemTime,
 }
 
-impl Growth {
+impl LogGrowth {
     /// Counts the whole existing log as growth, so that the next snapshot is built early rather
     /// than late.
     fn new(db: Arc<dyn KvStore>) -> Self {
@@ -102,7 +102,7 @@ struct Log {
     committed: Mutex<Option<LogId>>,
     /// The committed index that was last written to disk.
     committed_saved: AtomicU64,
-    growth: Growth,
+    growth: LogGrowth,
     current: Arc<CurrentState>,
     executor: Executor,
     _data_dir: Arc<dyn DataDir>,
@@ -150,8 +150,8 @@ impl LogStore {
             // committed before its own log write finishes. The state then records where the durable
             // log ended, and the log must reach at least that far.
             let next = durable.map_or(0, |last| last.saturating_add(1));
-            let went_ahead = current.went_ahead_of()?.is_some_and(|missing| missing <= next);
-            if applied > durable.unwrap_or(0) && !went_ahead {
+            let is_ahead_of_log = current.ahead_of_log_marker()?.is_some_and(|missing| missing <= next);
+            if applied > durable.unwrap_or(0) && !is_ahead_of_log {
                 return Err(StoreError::Corrupt(format!(
                     "the state has applied entry {applied}, but the log ends at {durable:?}: synced entries are missing"
                 )));
@@ -170,7 +170,7 @@ impl LogStore {
             vote: Mutex::new(vote),
             committed: Mutex::new(committed),
             committed_saved: AtomicU64::new(committed.map_or(0, |id| id.index)),
-            growth: Growth::new(Arc::clone(&db)),
+            growth: LogGrowth::new(Arc::clone(&db)),
             db,
             current,
             executor,
@@ -180,7 +180,7 @@ impl LogStore {
 
     /// Predicts the last purged log ID after openraft has started. If the state is ahead of the
     /// log, openraft purges the log up to `applied` at startup.
-    pub(crate) fn begins_after(&self, applied: Option<LogId>) -> Option<LogId> {
+    pub(crate) fn purged_after_startup(&self, applied: Option<LogId>) -> Option<LogId> {
         let cache = self.0.cache.lock();
         if cache.last() < applied {
             applied
@@ -189,7 +189,7 @@ impl LogStore {
         }
     }
 
-    pub(crate) fn growth(&self) -> Growth {
+    pub(crate) fn growth(&self) -> LogGrowth {
         self.0.growth.clone()
     }
 }

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 
 #[cfg(feature = "testing")]
-use crate::kv::memory::MemorySession;
+use crate::kv::memory::MemoryStore;
 use crate::kv::{DiskError, Durability, KvStore, Op, size};
 
 /// A callback that runs when a write has reached the requested durability or has failed.
@@ -29,7 +29,7 @@ enum Mode {
     },
     /// The submitting thread performs the writes, unless the simulated disk is stalled.
     #[cfg(feature = "testing")]
-    Inline(MemorySession),
+    Inline(MemoryStore),
 }
 
 struct Request {
@@ -60,7 +60,7 @@ impl Writer {
     }
 
     #[cfg(feature = "testing")]
-    pub fn inline(db: MemorySession) -> Self {
+    pub fn inline(db: MemoryStore) -> Self {
         Self {
             mode: Mode::Inline(db),
         }

@@ -49,7 +49,7 @@ pub struct StateMachine {
     /// Substitutes for a snapshot if, at startup, none covered the purged part of the log.
     placeholder: Option<SnapshotData>,
     /// Whether the database may contain the marker that the state is ahead of the durable log.
-    went_ahead: bool,
+    is_ahead_of_log: bool,
     executor: Executor,
     archive: Archive,
     #[cfg(feature = "testing")]
@@ -75,7 +75,7 @@ impl StateMachine {
         data_dir: Arc<dyn DataDir>,
         executor: Executor,
         archive: Archive,
-        log_begins_after: Option<LogId>,
+        last_purged: Option<LogId>,
         rows_max: usize,
     ) -> Result<Self, StoreError> {
         let rows = current.state();
@@ -83,7 +83,7 @@ impl StateMachine {
         let built = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
         // openraft stops if no snapshot covers the purged log. Building one here could fail on a
         // full disk, so a placeholder is used until the next build.
-        let placeholder = (built < log_begins_after)
+        let placeholder = (built < last_purged)
             .then(|| SnapshotData::placeholder(data_dir.identity().cluster_id, applied, membership.clone()));
         check_version(&rows)?;
         Ok(Self {
@@ -100,7 +100,7 @@ impl StateMachine {
             #[cfg(feature = "testing")]
             stop_install_at: None,
             // The marker may exist, so the next write must update or delete it.
-            went_ahead: true,
+            is_ahead_of_log: true,
         })
     }
 
@@ -115,7 +115,7 @@ impl StateMachine {
         let elapsed = self.executor.stopwatch();
         let mut overlay = Overlay::over(&*self.rows);
         let mut chain = GroupEntries::new(self.current.state());
-        let mut members = members_of(&self.membership);
+        let mut members = member_ids(&self.membership);
         let mut applied = self.applied;
         let mut membership = None;
         let mut audit_ops = Vec::new();
@@ -151,7 +151,7 @@ impl StateMachine {
                 }
                 EntryPayload::Membership(changed) => {
                     let changed = StoredMembership::new(Some(log_id), changed);
-                    members = members_of(&changed);
+                    members = member_ids(&changed);
                     membership = Some(changed);
                 }
             }
@@ -219,11 +219,11 @@ impl StateMachine {
     fn position_ops(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
         let put = |key: &[u8], value| Op::Put(Keyspace::StateMeta, key.to_vec(), value);
         let unwritten = self.current.unwritten();
-        let went_ahead = std::mem::replace(&mut self.went_ahead, applied.index >= unwritten);
-        let ahead = if self.went_ahead {
-            Some(put(keys::AHEAD_OF, keys::number(unwritten).to_vec()))
+        let was_ahead = std::mem::replace(&mut self.is_ahead_of_log, applied.index >= unwritten);
+        let ahead = if self.is_ahead_of_log {
+            Some(put(keys::AHEAD_OF_LOG, keys::number(unwritten).to_vec()))
         } else {
-            went_ahead.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF.to_vec()))
+            was_ahead.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF_LOG.to_vec()))
         };
         [put(keys::APPLIED, codec::encode_log_id(applied))]
             .into_iter()
@@ -383,7 +383,7 @@ fn check_version(rows: &StateDb) -> Result<(), StoreError> {
 }
 
 /// Returns the Raft IDs of the voters and learners, in ascending order.
-fn members_of(membership: &StoredMembership) -> Vec<u64> {
+fn member_ids(membership: &StoredMembership) -> Vec<u64> {
     membership
         .nodes()
         .map(|(id, _)| *id)

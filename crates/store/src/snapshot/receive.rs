@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::{SnapshotError, StoreError};
 use crate::executor::Executor;
-use crate::raft::log_store::Growth;
+use crate::raft::log_store::LogGrowth;
 use crate::snapshot::{self, Chunk, SnapshotData, SnapshotInfo};
 use crate::state::current::CurrentState;
 use crate::testing::fail_point;
@@ -23,7 +23,7 @@ use crate::testing::fail_point;
 pub struct Snapshots {
     // Fields are dropped in order, so the databases are closed before the directory is unlocked.
     current: Arc<CurrentState>,
-    log: Growth,
+    log: LogGrowth,
     data_dir: Arc<dyn DataDir>,
     receiving: Arc<Semaphore>,
     /// An interrupted transfer that can be resumed.
@@ -36,7 +36,7 @@ impl Snapshots {
     pub(crate) fn new(
         data_dir: Arc<dyn DataDir>,
         current: Arc<CurrentState>,
-        log: Growth,
+        log: LogGrowth,
         executor: Executor,
     ) -> Self {
         Self {

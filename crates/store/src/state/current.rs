@@ -28,7 +28,7 @@ pub(crate) struct CurrentState {
     progress: watch::Sender<Progress>,
     events: broadcast::Sender<Arc<Vec<Event>>>,
     /// The subset of `events` that streaming RPCs wait for.
-    followed: broadcast::Sender<Arc<Vec<Event>>>,
+    watched_events: broadcast::Sender<Arc<Vec<Event>>>,
     fingerprints: Mutex<Fingerprints>,
 }
 
@@ -88,7 +88,7 @@ impl CurrentState {
             )]))),
             progress: watch::Sender::new(progress),
             events: broadcast::Sender::new(EVENT_BACKLOG_MAX),
-            followed: broadcast::Sender::new(EVENT_BACKLOG_MAX),
+            watched_events: broadcast::Sender::new(EVENT_BACKLOG_MAX),
         }
     }
 
@@ -100,8 +100,8 @@ impl CurrentState {
 
     /// Reads the marker that the state was written ahead of the durable log. Returns the index of
     /// the first log entry that was not durable at that time, or `None` if the state was not ahead.
-    pub fn went_ahead_of(&self) -> Result<Option<u64>, StoreError> {
-        let index = self.state().db.get(Keyspace::StateMeta, keys::AHEAD_OF)?;
+    pub fn ahead_of_log_marker(&self) -> Result<Option<u64>, StoreError> {
+        let index = self.state().db.get(Keyspace::StateMeta, keys::AHEAD_OF_LOG)?;
         let index = index.map(|bytes| keys::read_number(&bytes));
         index.transpose().map_err(|error| {
             StoreError::Corrupt(format!(
@@ -131,7 +131,7 @@ impl CurrentState {
         };
         self.fingerprints.lock().0 = VecDeque::from([(progress.applied_index, progress.fingerprint)]);
         self.progress.send_replace(progress);
-        let _ = self.followed.send(Arc::default());
+        let _ = self.watched_events.send(Arc::default());
     }
 
     /// Makes all applied entries durable.
@@ -167,10 +167,10 @@ impl CurrentState {
         }
         self.progress.send_replace(progress);
         // Sending fails only if there are no subscribers.
-        let followed = events.iter().filter(|event| event.is_watched());
-        let followed: Vec<Event> = followed.cloned().collect();
-        if !followed.is_empty() {
-            let _ = self.followed.send(Arc::new(followed));
+        let watched_events = events.iter().filter(|event| event.is_watched());
+        let watched_events: Vec<Event> = watched_events.cloned().collect();
+        if !watched_events.is_empty() {
+            let _ = self.watched_events.send(Arc::new(watched_events));
         }
         if !events.is_empty() {
             let _ = self.events.send(Arc::new(events));
@@ -195,8 +195,8 @@ impl CurrentState {
         self.events.subscribe()
     }
 
-    pub fn followed(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.followed.subscribe()
+    pub fn watched_events(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
+        self.watched_events.subscribe()
     }
 }
 

@@ -144,8 +144,8 @@ impl StateReader {
 
     /// Subscribes to [the events that streaming RPCs wait for](Event::is_watched). An empty list
     /// means that a snapshot was installed.
-    pub fn followed(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.current.followed()
+    pub fn watched_events(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
+        self.current.watched_events()
     }
 
     /// Reads one audit entry. See [`StateView::entry`].

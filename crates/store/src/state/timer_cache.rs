@@ -35,7 +35,7 @@ impl Default for TimerCache {
     fn default() -> Self {
         Self {
             rows: BTreeMap::new(),
-            horizon: vec![keys::table::DUE],
+            horizon: vec![keys::table::TIMER],
         }
     }
 }
@@ -76,8 +76,8 @@ impl TimerCache {
 
     /// Returns whether any timer has expired at `now`.
     pub fn is_due(&mut self, db: &dyn Read, now: Timestamp) -> Result<bool, Fault> {
-        let after = keys::due_at(now.plus(DurationNs::from_nanos(1)));
-        Ok(!self.scan(db, &[keys::table::DUE], &after, 1)?.is_empty())
+        let after = keys::timer_bound(now.plus(DurationNs::from_nanos(1)));
+        Ok(!self.scan(db, &[keys::table::TIMER], &after, 1)?.is_empty())
     }
 
     fn range(&self, from: &[u8], until: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &Row)> {
@@ -87,7 +87,7 @@ impl TimerCache {
 
     /// Moves the horizon beyond `until`, or as far as `ROWS_READ_MAX` rows permit.
     fn move_horizon(&mut self, db: &dyn Read, until: &[u8]) -> Result<(), Fault> {
-        let ahead = keys::due_time(until).map(|time| keys::due_at(time.plus(LOOKAHEAD)));
+        let ahead = keys::timer_expiry(until).map(|time| keys::timer_bound(time.plus(LOOKAHEAD)));
         let horizon = ahead.unwrap_or_default().max(until.to_vec());
         let rows = scan_rows(db, &self.horizon, &horizon, ROWS_READ_MAX)?;
         let is_complete = rows.len() < ROWS_READ_MAX;

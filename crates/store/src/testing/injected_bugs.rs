@@ -56,7 +56,7 @@ impl Bug {
 pub(crate) fn drop_table(db: &dyn KvStore) -> Result<(), DiskError> {
     for (bug, table) in [
         (Bug::InstallLosesNonces, table::NONCES),
-        (Bug::InstallLosesLatches, table::TALLY),
+        (Bug::InstallLosesLatches, table::SCOPE_STATE),
         (Bug::InstallLosesHalts, table::HALT),
     ] {
         if bug.is_enabled() {

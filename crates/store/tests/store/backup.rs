@@ -89,7 +89,7 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
     let chain = store.reader.entries(1, usize::MAX).unwrap();
     let (last, before) = chain.split_last().unwrap();
     assert!(
-        audit::chain::lead_to(before, last),
+        audit::chain::is_chain_leading_to(before, last),
         "the restored audit log must not contain entries of the old one"
     );
     assert_eq!(

@@ -190,7 +190,7 @@ async fn apply_publishes_progress_and_events() {
     for backend in Backend::both() {
         let mut store = backend.open();
         let (mut progress, mut events) = (store.reader.progress(), store.reader.events());
-        let mut followed = store.reader.followed();
+        let mut watched_events = store.reader.watched_events();
         apply(&mut store, entries(0..11)).await;
         assert!(progress.has_changed().unwrap());
         let now = *progress.borrow_and_update();
@@ -207,7 +207,7 @@ async fn apply_publishes_progress_and_events() {
             seen.iter()
                 .any(|event| matches!(event, machine::Event::Engaged { epoch: 1, .. }))
         );
-        let stream_events = followed.try_recv().unwrap();
+        let stream_events = watched_events.try_recv().unwrap();
         assert!(stream_events.len() < seen.len());
         assert!(stream_events.iter().all(machine::Event::is_watched));
 

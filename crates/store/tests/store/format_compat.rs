@@ -49,7 +49,7 @@ async fn data_directories_of_earlier_binaries_open_and_replay() {
         assert_eq!(broken, [""; 0]);
         let chain = store.reader.entries(1, usize::MAX).unwrap();
         let (last, before) = chain.split_last().unwrap();
-        assert!(audit::chain::lead_to(before, last));
+        assert!(audit::chain::is_chain_leading_to(before, last));
         let vote = store.log.get_log_reader().await.read_vote().await.unwrap();
         assert_eq!(vote.unwrap().leader_id.node_id, store.identity.identity().raft_id);
         let mut pending = 0;

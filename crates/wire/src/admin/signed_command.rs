@@ -129,7 +129,7 @@ pub fn set_authorities(
         signing_exempt: input.signing_exempt,
     };
     authorities
-        .check_form()
+        .check_well_formed()
         .map_err(|error| ValidationError::new("authorities", error.to_string()))?;
     admin::justification(&message.justification)?;
     let request = required_request(&message.request_id, || {

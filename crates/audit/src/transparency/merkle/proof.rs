@@ -89,7 +89,7 @@ impl Prover {
 /// Verifies that the tree with this size and root contains `leaf` at `index`.
 pub fn includes((size, root): (u64, Hash), index: u64, leaf: &[u8], proof: &[Hash]) -> bool {
     index < size
-        && climb(&(index..index + 1), leaf_hash(leaf), size, proof).is_some_and(|(_, whole)| whole == root)
+        && hash_to_root(&(index..index + 1), leaf_hash(leaf), size, proof).is_some_and(|(_, whole)| whole == root)
 }
 
 /// Verifies that the tree with this size and root has the old tree as a prefix.
@@ -105,12 +105,12 @@ pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &
     } else {
         proof.split_first()
     };
-    start.and_then(|(hash, rest)| climb(&last_subtree(old), *hash, size, rest)) == Some((old_root, root))
+    start.and_then(|(hash, rest)| hash_to_root(&last_subtree(old), *hash, size, rest)) == Some((old_root, root))
 }
 
 /// Combines a subtree's hash with the sibling hashes in `proof`, up to the root. Returns two roots:
 /// that of the smaller tree whose last leaf is the subtree's last leaf, and that of the whole tree.
-fn climb(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<(Hash, Hash)> {
+fn hash_to_root(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<(Hash, Hash)> {
     let siblings = siblings(subtree, size);
     let roots = siblings
         .iter()
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn back_to_drops_complete_subtrees() {
         for (size, kept) in [(23, 22), (22, 22), (21, 20), (19, 16), (16, 16), (15, 0)] {
-            assert_eq!(tree(22).back_to(size), tree(kept));
+            assert_eq!(tree(22).rewind_to(size), tree(kept));
         }
     }
 }

@@ -66,7 +66,7 @@ fn verify((entries, seals): &(Vec<Entry>, Vec<Seal>), anchors: Anchors) -> Resul
         verifier = verifier.pinned(genesis);
     }
     if let Some(checkpoint) = anchors.checkpoint {
-        verifier = verifier.against(checkpoint);
+        verifier = verifier.with_checkpoint(checkpoint);
     }
     for entry in entries {
         verifier.push_entry(entry)?;

@@ -5,7 +5,7 @@ use std::io::BufReader;
 use std::path::Path;
 
 use audit::facts::{CallMetadata, DecisionInputs};
-use audit::replay::decide_again;
+use audit::replay::recompute_verdict;
 use audit::signed_command::{Proof, revocation_keys};
 use audit::{Entry, Kind};
 use decision::labels::Findings;
@@ -49,7 +49,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         .guard_body()
         .map(|body| Guard::from_body(body).ok_or_else(unreadable));
     let guard = guard.transpose()?.as_ref().map(guard_config);
-    let replayed = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| decide_again(&entry));
+    let replayed = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| recompute_verdict(&entry));
     let decision = replayed.iter().flatten().next().map(|(decision, _)| decision);
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
     let metadata = DecisionInputs::from_entry(&entry).unwrap_or_default().metadata;

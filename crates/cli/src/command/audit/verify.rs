@@ -169,7 +169,7 @@ impl TrustedInputs {
             verifier = verifier.expect_chain(chain);
         }
         if let Some(checkpoint) = &self.checkpoint {
-            verifier = verifier.against(checkpoint.clone());
+            verifier = verifier.with_checkpoint(checkpoint.clone());
         }
         Ok(verifier)
     }

@@ -63,7 +63,7 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError>
 fn latest_checkpoint_path(chain_id: &str) -> String {
     format!(
         "/{}/checkpoint",
-        Digest::sha256(Checkpoint::origin_of(chain_id).as_bytes())
+        Digest::sha256(Checkpoint::origin_for_chain(chain_id).as_bytes())
     )
 }
 

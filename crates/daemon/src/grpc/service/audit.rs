@@ -157,7 +157,7 @@ async fn earlier_tree(
             ),
         )
     };
-    let mut tree = now.back_to(size);
+    let mut tree = now.rewind_to(size);
     if size > current || size - tree.size() > REHASHED_MAX {
         return Err(absent());
     }
@@ -299,7 +299,7 @@ impl AuditStream {
         let reader = self.state.node.reader().clone();
         let read = tokio::task::spawn_blocking(move || {
             Ok::<_, store::StoreError>((
-                audit::entry::up_to_bytes(reader.entries(next, max)?, CHUNK_FACTS_BYTES),
+                audit::entry::truncate_to_bytes(reader.entries(next, max)?, CHUNK_FACTS_BYTES),
                 reader.seals_from(sealed.saturating_add(1), CHUNK_SEALS)?,
             ))
         });

@@ -108,7 +108,7 @@ async fn cache_evicts_only_written_entries() {
     let mut reader = store.log.get_log_reader().await;
     let read = reader.try_get_log_entries(2..9).await.unwrap();
     assert_eq!(read, [entry(2, 0), entry(3, 1), entry(4, 1)]);
-    assert!(node.log().let_one_through());
+    assert!(node.log().run_next_write());
     assert_eq!(reader.try_get_log_entries(2..9).await.unwrap(), read);
     node.log().resume();
     assert_eq!(reader.try_get_log_entries(2..9).await.unwrap(), read);
