@@ -1,8 +1,10 @@
 //! Finds the halts that apply to a session.
 //!
-//! A halt applies if it is engaged at the global scope, at the session's organization or agent, at
-//! a named guard on its guard path, or at the session itself. A halt of a named guard also follows
-//! the agent into other guard trees, so that the agent cannot escape it by opening a new session.
+//! A halt is an engaged kill switch. It applies to a session if it is engaged globally, or for the
+//! session's organization, its agent, one of its named guards, or the session itself.
+//!
+//! Halting a named guard also halts the agents that run under it, including their sessions under
+//! unrelated guards. An agent therefore cannot escape the halt by opening a new session.
 
 use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId};
 
@@ -86,8 +88,9 @@ impl ActiveHalts {
     }
 }
 
-/// Returns the halts that follow the agent from other guard trees. These are the trees in which it
-/// has open sessions, or had sessions when the halt was engaged.
+/// Returns the halts of named guards that are not on this session's path, but still apply to its
+/// agent. Such a halt applies if the agent has had an open session under the guard at any time
+/// since the halt was engaged.
 fn halts_from_other_trees(
     rows: &(impl Rows + ?Sized),
     session: &Session,

@@ -1,7 +1,8 @@
-//! Runs only the circuit breakers (rules R6 and Q6) over a recorded session.
+//! Runs only the circuit breakers over a recorded session. They detect repeated identical calls
+//! (rule R6 in the specification) and other signs of a loop (rule Q6).
 //!
 //! `haltgate breakers simulate` uses this to try breaker settings on past traffic. The simulation
-//! shares its facts, rules and counters with the real PreExec handler.
+//! uses the same code as the handler for real calls, `op::pre_exec`.
 
 use std::collections::BTreeMap;
 

@@ -43,8 +43,8 @@ decision::stored! {
         /// For each command, the node that authenticated its caller. The leader takes the name from
         /// the certificate of the peer that sent the command. Trailing `None`s may be omitted.
         4 authenticated_by_node: Vec<Option<String>>,
-        /// The time according to the voters' clocks. It is set only while log time is ahead of
-        /// them, because users timestamp their signatures with real clocks.
+        /// The real time according to the clocks of the Raft voters. It is set only if log time has
+        /// run ahead of those clocks, and is used to check the timestamps of users' signatures.
         5 clock: Option<Timestamp>,
     }
 
@@ -238,8 +238,8 @@ decision::stored! {
         11 numbers: Vec<Number>,
         /// The results of evaluating policy rules against the parameters, if any guard has rules.
         12 rules: Option<RuleFacts>,
-        /// Whether to use any approval in this session for the same tool and parameters. This is
-        /// for callers that cannot remember an approval ID.
+        /// Whether to use an approval that this session already has for the same tool and
+        /// parameters. This is for callers that cannot remember an approval ID.
         15 follow_approval: bool,
         /// The model that the caller says this call uses.
         16 model: Option<String>,
@@ -249,7 +249,8 @@ decision::stored! {
 }
 
 impl PreExec {
-    /// Returns the tool name in lowercase, under which windows and loops are counted.
+    /// Returns the tool name in lowercase. Per-tool call limits and loop detection use this form,
+    /// so that changing the case does not evade them.
     pub fn lowercase_tool(&self) -> ToolName {
         ToolName::parse(&self.tool.as_str().to_ascii_lowercase()).unwrap_or_else(|_| self.tool.clone())
     }
@@ -715,8 +716,8 @@ decision::stored! {
         5 caller_keys: Vec<String>,
         /// Whether reinstating requires two users.
         6 two_person: bool,
-        /// For the revocation of a node, the halt epoch at which the proposer verified that a
-        /// quorum would remain.
+        /// Set only when a node is revoked. The proposer first checks that the remaining nodes form
+        /// a quorum, and this is the halt epoch at the time of that check.
         7 quorum_checked_at: Option<u64>,
     }
 

@@ -135,16 +135,16 @@ pub(crate) struct ApplyContext<'t> {
 impl<'t> ApplyContext<'t> {
     pub fn open(rows: &'t mut dyn RowsMut, input: ApplyInput<'t>) -> Result<Self, Fault> {
         let found = rows.cluster()?;
-        let begun = found.is_some();
+        let initialized_before = found.is_some();
         let cluster = found.unwrap_or_default();
         let chain = match rows.chain()? {
             Some(chain) => chain,
-            None if begun => return Err(Fault::Missing(Key::Chain)),
+            None if initialized_before => return Err(Fault::Missing(Key::Chain)),
             None => Chain::empty(&cluster.chain_id),
         };
         Ok(Self {
             rows,
-            initialized: begun,
+            initialized: initialized_before,
             cluster,
             chain,
             input,
@@ -324,11 +324,11 @@ impl<'t> ApplyContext<'t> {
         organization: Option<&OrganizationId>,
         error: impl FnOnce() -> AccessError,
     ) -> ApplyResult<()> {
-        let in_range = match organization {
+        let is_allowed = match organization {
             None => by.organization.is_none(),
             Some(organization) => by.may_access(organization),
         };
-        if in_range {
+        if is_allowed {
             return Ok(());
         }
         Err(self.permission_denied(by, error()))
@@ -371,15 +371,16 @@ impl<'t> ApplyContext<'t> {
     /// Executes a request at most once. A retry gets the stored reply, or a conflict if its payload
     /// differs.
     ///
-    /// Replies are stored for a day for an identity, and for as long as their call for a session.
+    /// The reply to a call or report is stored until that call is deleted. All other replies are
+    /// stored for one day.
     pub fn idempotent<'r>(
         &mut self,
         by: Requester,
         request: impl Into<Option<&'r Request>>,
-        act: impl FnOnce(&mut Self) -> ApplyResult,
+        execute: impl FnOnce(&mut Self) -> ApplyResult,
     ) -> ApplyResult {
         let Some(request) = request.into() else {
-            return act(self);
+            return execute(self);
         };
         let id = (by, request.id.clone());
         if let Some(recorded) = self.find::<IdempotencyRecord>(&id)? {
@@ -389,7 +390,7 @@ impl<'t> ApplyContext<'t> {
             return Ok(earlier.into_replayed());
         }
         let before = self.chain.head.sequence;
-        let reply = act(self)?;
+        let reply = execute(self)?;
         // A command without an audit entry changed nothing, so a retry can simply run it again.
         if self.chain.head.sequence == before {
             return Ok(reply);
@@ -398,6 +399,7 @@ impl<'t> ApplyContext<'t> {
         Ok(reply)
     }
 
+    /// Stores the reply to a request, so that a retry can receive it.
     pub fn remember(&mut self, id: (Requester, RequestId), request: &Request, reply: StoredReply) {
         if let (by @ Requester::Identity(_), id) = &id {
             let until = self.now().plus(REQUEST_RETENTION);

@@ -263,9 +263,9 @@ impl Check<'_> {
     }
 
     fn call(&mut self, id: &SessionId, number: u64, call: &Call) {
-        let answered = call.reply.call_number;
-        self.require(answered == number, || {
-            format!("call {id}/{number} stores the reply of call {answered}")
+        let reply_number = call.reply.call_number;
+        self.require(reply_number == number, || {
+            format!("call {id}/{number} stores the reply of call {reply_number}")
         });
         let Some(session) = self.find_session(id) else {
             return self.require(false, || format!("call {id}/{number} has no session"));
@@ -315,8 +315,8 @@ impl Check<'_> {
         let waits = self
             .find_session(&approval.session)
             .is_some_and(|session| session.waiting.iter().any(|waiting| waiting.approval_id == *id));
-        let over = approval.status.is_final();
-        self.require(waits != over, || {
+        let is_finished = approval.status.is_final();
+        self.require(waits != is_finished, || {
             format!(
                 "approval {id} is {:?}, but pending in its session is {waits}",
                 approval.status
@@ -324,7 +324,7 @@ impl Check<'_> {
         });
         let due = Key::Timer(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
         let scheduled = self.rows.contains_key(&due);
-        self.require(scheduled != over, || {
+        self.require(scheduled != is_finished, || {
             format!("approval {id}: wrong expiry timer state (scheduled: {scheduled})")
         });
         let index = Key::ApprovalIndex(approval.organization.clone(), id.clone());

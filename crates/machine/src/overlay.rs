@@ -56,16 +56,17 @@ pub struct Overlay<'a, R> {
     changed: BTreeMap<Key, OverlayEntry>,
     /// The changes of the current batch, which take precedence.
     current: BTreeMap<Key, OverlayEntry>,
-    /// The start key of the last scan, and the key up to which all base rows were shadowed by
-    /// changes. The next scan with the same start skips that range. Timers are always deleted at
-    /// the start of the scanned range, so this avoids quadratic work.
+    /// An optimization for repeated scans from the same start key. The pair is that start key and
+    /// the last of the leading base rows that this overlay has replaced or deleted. The next scan
+    /// skips those rows. Without this, firing many timers would take quadratic time, because each
+    /// scan would reread all timers that have already been deleted.
     shadowed: RefCell<Option<(Key, Key)>>,
 }
 
 impl<R: Rows> Rows for Overlay<'_, R> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         match self.current.get(key).or_else(|| self.changed.get(key)) {
-            Some(changes_in) => Ok(changes_in.row.clone()),
+            Some(entry) => Ok(entry.row.clone()),
             None => self.base.read(key),
         }
     }
@@ -87,8 +88,8 @@ impl<R: Rows> Rows for Overlay<'_, R> {
             .or(shadowed);
         self.shadowed.replace(shadowed);
         let mut rows: BTreeMap<Key, Row> = found.into_iter().collect();
-        for (key, changes_in) in self.changes_in(from, until) {
-            match &changes_in.row {
+        for (key, entry) in self.changes_in(from, until) {
+            match &entry.row {
                 Some(row) => rows.insert(key.clone(), row.clone()),
                 None => rows.remove(key),
             };
@@ -113,19 +114,19 @@ impl<'a, R: Rows> Overlay<'a, R> {
         self.finish_batch(|_, _| ());
         self.changed
             .into_iter()
-            .map(|(key, changes_in)| match changes_in.row {
-                Some(row) => Change::Put(key, row, changes_in.bytes),
+            .map(|(key, entry)| match entry.row {
+                Some(row) => Change::Put(key, row, entry.bytes),
                 None => Change::Delete(key),
             })
             .collect()
     }
 
     fn set(&mut self, key: Key, row: Option<Row>) {
-        let changes_in = OverlayEntry {
+        let entry = OverlayEntry {
             row,
             bytes: Vec::new(),
         };
-        self.current.insert(key, changes_in);
+        self.current.insert(key, entry);
     }
 
     /// Iterates over the changes in a key range. If a key occurs twice, its newest change comes
@@ -138,9 +139,9 @@ impl<'a, R: Rows> Overlay<'a, R> {
     /// Finishes the current batch: encodes its changes, passes each one to `visit`, and merges them
     /// into those of the earlier batches.
     fn finish_batch(&mut self, mut visit: impl FnMut(&Key, &OverlayEntry)) {
-        for (key, changes_in) in &mut self.current {
-            changes_in.bytes = changes_in.row.as_ref().map(bytes).unwrap_or_default();
-            visit(key, changes_in);
+        for (key, entry) in &mut self.current {
+            entry.bytes = entry.row.as_ref().map(bytes).unwrap_or_default();
+            visit(key, entry);
         }
         let current = std::mem::take(&mut self.current);
         if self.changed.is_empty() {
@@ -164,13 +165,13 @@ impl<R: Rows> RowsMut for Overlay<'_, R> {
         /// The CBOR header of a two-element array.
         const PAIR: u8 = 0x82;
         const NULL: &[u8] = &[0xf6];
-        self.finish_batch(|key, changes_in| {
+        self.finish_batch(|key, entry| {
             // The chain row is excluded, because it stores the digest of these changes.
             if *key != Key::Chain {
                 to.push(PAIR);
                 append(key, to);
-                to.extend_from_slice(if changes_in.row.is_some() {
-                    &changes_in.bytes
+                to.extend_from_slice(if entry.row.is_some() {
+                    &entry.bytes
                 } else {
                     NULL
                 });

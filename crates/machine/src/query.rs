@@ -369,9 +369,11 @@ pub fn halted<R: Rows>(
     Ok(halt.map(|halt| (kind, halt)))
 }
 
-/// Reads an approval for a caller that is waiting on it. An approval that a pause requested is
-/// reported as canceled as soon as the pause is released, even before that is written, so that the
-/// caller retries its call.
+/// Reads an approval for a caller that is waiting for its decision.
+///
+/// If the kill switch's pause mode caused the approval request and the pause has been released, the
+/// approval is reported as canceled, although its stored status is still open. This makes the
+/// caller retry its call.
 pub fn awaited<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, Fault> {
     let Some(mut approval) = rows.approval(id)? else {
         return Ok(None);
@@ -427,7 +429,7 @@ pub fn guard<R: Rows>(
     scope: &GuardScope,
     effective: bool,
 ) -> Result<Option<(GuardScope, SharedGuard)>, Fault> {
-    let outwards = match scope {
+    let candidates = match scope {
         GuardScope::Ceiling | GuardScope::Default | GuardScope::Named(..) => vec![scope.clone()],
         GuardScope::Organization(_) => vec![scope.clone(), GuardScope::Default],
         GuardScope::Agent(organization, _) => vec![
@@ -436,7 +438,7 @@ pub fn guard<R: Rows>(
             GuardScope::Default,
         ],
     };
-    for scope in outwards.into_iter().take(if effective { 3 } else { 1 }) {
+    for scope in candidates.into_iter().take(if effective { 3 } else { 1 }) {
         if let Some(guard) = rows.guard(&scope)? {
             return Ok(Some((scope, guard)));
         }
@@ -480,10 +482,10 @@ pub fn approvals<R: Rows>(
 pub fn sessions<R: Rows>(
     rows: &R,
     by: &Principal,
-    wanted: &SessionFilter,
+    filter: &SessionFilter,
     log_index: u64,
 ) -> Result<Listed<SessionView, SessionCursor>, Fault> {
-    let agents = match (&wanted.scope, &by.organization) {
+    let agents = match (&filter.scope, &by.organization) {
         (Some(Scope::Agent(organization, agent)), _) => {
             [(); 2].map(|()| (organization.clone(), agent.clone()))
         }
@@ -499,11 +501,11 @@ pub fn sessions<R: Rows>(
     let [(first_org, first_agent), (last_org, last_agent)] = agents;
     let mut first = Key::SessionIndex(first_org, first_agent, SessionId::below_all());
     let last = Key::SessionIndex(last_org, last_agent, SessionId::above_all());
-    if let Some(after) = &wanted.page.after {
+    if let Some(after) = &filter.page.after {
         // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
         first = first.max(after.key());
     }
-    let mut list = List::new(wanted.page.limit);
+    let mut list = List::new(filter.page.limit);
     scan(rows, first, &last, |key, _| {
         let Some(cursor) = SessionCursor::from_key(key) else {
             return Ok(ControlFlow::Continue(()));
@@ -511,10 +513,10 @@ pub fn sessions<R: Rows>(
         let id = cursor.session.clone();
         let mut item = None;
         if by.may_access(&cursor.organization)
-            && wanted.page.after.as_ref() != Some(&cursor)
+            && filter.page.after.as_ref() != Some(&cursor)
             && let Some(session) = rows.session(&id)?
-            && (wanted.statuses.is_empty() || wanted.statuses.contains(&session.status))
-            && (!wanted.tripped || session.trip.is_some())
+            && (filter.statuses.is_empty() || filter.statuses.contains(&session.status))
+            && (!filter.tripped || session.trip.is_some())
         {
             item = Some(build_view(rows, id, session, log_index)?);
         }
@@ -523,8 +525,8 @@ pub fn sessions<R: Rows>(
     Ok(list.listed())
 }
 
-/// Lists the agents and guards that are latched by a session that has been removed. The session
-/// list cannot show why these are blocked.
+/// Lists the agents and guards that are still blocked because a session tripped its circuit
+/// breaker, although that session has been deleted. The session list can no longer show the cause.
 pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Fault> {
     let mut parts = parts(by);
     parts.retain(|part| !matches!(part, Part::Sessions(..)));

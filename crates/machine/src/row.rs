@@ -171,7 +171,8 @@ pub trait Table: Sized {
     /// Unwraps a [`Row`], or returns `None` if it belongs to another table.
     fn from_row(row: Row) -> Option<Self>;
 
-    /// Applies the changes that result from the passing of log time alone.
+    /// Returns the row as of the current log time. For example, an idle session becomes stale
+    /// without being written.
     #[must_use]
     fn at(self, _cluster: &Cluster) -> Self {
         self

@@ -107,7 +107,8 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
                 .with_each("label", command.labels.iter().map(|label| label.as_str()))
         }
         Command::IssueCredential(command) => {
-            // An agent's own key implicitly covers that agent, so the agent is not listed.
+            // An API key for a single agent can always act as that agent, so the signed text does
+            // not list it.
             let is_itself = command
                 .holder
                 .organization

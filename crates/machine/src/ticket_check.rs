@@ -1,4 +1,5 @@
-//! Ticket validation, which is shared by redemption and read-only verification (section 21 of the
+//! Checks whether a ticket can be redeemed. A ticket is a single-use authorization to run an
+//! allowed call. Both redemption and read-only verification use this check (section 21 of the
 //! specification).
 
 use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
@@ -45,7 +46,7 @@ fn failed_check(
     now: Timestamp,
     path: &GuardPath,
     session: &Session,
-    halted_at: u64,
+    halt_epoch: u64,
     call: Option<&Call>,
     id: &str,
 ) -> Option<&'static str> {
@@ -62,7 +63,7 @@ fn failed_check(
     } else if call.phase != Phase::Allowed {
         Some("ticket_settled")
     } else if ticket.policy_digest != path.digest()
-        || ticket.halt_epoch < halted_at
+        || ticket.halt_epoch < halt_epoch
         || ticket.sequence <= session.tickets_void_to
     {
         Some("ticket_void")

@@ -9,9 +9,9 @@ use crate::guard::path::branch;
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
 use crate::scope::GuardScope;
 
-/// Returns the guards that share a guard path with this one, as far as that is known without a
-/// session. These are the ceiling, the guard's parents and, for a named guard, the organization's
-/// guard (or the default). A parent that does not exist yet is skipped.
+/// Returns the guards that apply wherever this guard applies: the ceiling and the guard's
+/// ancestors. For a named guard, the result also has the organization's guard, or the default guard
+/// if the organization has none. A parent that does not exist yet is skipped.
 pub(crate) fn on_path(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
@@ -41,8 +41,8 @@ pub(crate) fn on_path(
     Ok(above)
 }
 
-/// Returns the guards whose policy keys must sign a change to this one: the guards on its path, the
-/// guards that it replaces or overrides, and the guards on their paths.
+/// Returns the guards whose policy keys must sign a change to this guard. These are its ancestors,
+/// the guards that it replaces or overrides, and their ancestors.
 pub(crate) fn governing(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
@@ -83,13 +83,13 @@ pub fn lint_warnings(
 ) -> Result<Vec<String>, Fault> {
     let above = on_path(rows, scope, guard)?;
     let all = || above.iter().map(|(_, above)| &**above).chain([guard]);
-    let given: BTreeSet<&Keyword> = all().flat_map(Guard::added_labels).collect();
+    let added_labels: BTreeSet<&Keyword> = all().flat_map(Guard::added_labels).collect();
     let rows = || all().flat_map(Guard::catalog);
     let types: BTreeSet<&Keyword> = rows().filter_map(|row| row.tool_type.as_ref()).collect();
     let mut warnings = Vec::new();
     for rule in &guard.rules {
         let id = &rule.id;
-        let labels = rule.required_labels().filter(|label| !given.contains(label));
+        let labels = rule.required_labels().filter(|label| !added_labels.contains(label));
         warnings.extend(labels.map(|label| {
             format!("rule {id}: no tool or rule in this guard or its ancestors adds the label {label}")
         }));
@@ -103,11 +103,11 @@ pub fn lint_warnings(
                 format!("rule {id}: no tool in this guard or its ancestors has the type {name}")
             }));
     }
-    let every: Signals = Signal::ALL.iter().copied().collect();
-    let wanted: Signals = guard
+    let all_signals: Signals = Signal::ALL.iter().copied().collect();
+    let tested_signals: Signals = guard
         .rules
         .iter()
-        .map(|rule| rule.matching_signals(every))
+        .map(|rule| rule.matching_signals(all_signals))
         .collect();
     // URLs are left out, because every string is searched for them.
     for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
@@ -115,7 +115,7 @@ pub fn lint_warnings(
             .flat_map(|row| &row.inspect)
             .any(|inspect| inspect.kind == kind);
         if !is_inspected
-            && wanted
+            && tested_signals
                 .iter()
                 .any(|signal| signal.as_str().starts_with(kind.as_str()))
         {

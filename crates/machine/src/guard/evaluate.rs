@@ -1,13 +1,15 @@
-//! Evaluates the policy rules of a guard path in two phases.
+//! Evaluates the policy rules of a session's guards in two phases.
 //!
-//! Parameters never enter the log, so the node that receives a call runs [`evaluate_arguments`] and
-//! puts the results into the command. The state machine then builds a [`RuleEvaluation`], which
-//! adds the conditions that depend on replicated state, such as the session's labels.
+//! The parameters of a call never enter the Raft log. The node that receives the call therefore
+//! runs [`evaluate_arguments`] and puts the results into the command. The state machine then builds
+//! a [`RuleEvaluation`], which adds the conditions that depend on replicated state, such as the
+//! session's labels.
 //!
-//! INVARIANT: a descendant guard never loosens an ancestor. A descendant's tool catalog could make
-//! a tool look safe by listing it, giving it a type or adding an inspection. Each guard is
-//! therefore evaluated with the catalogs down to its own, and again with each descendant's catalog
-//! added. A restriction applies if it matches in any of these evaluations.
+//! INVARIANT: a child guard never loosens the rules of its ancestors. Each guard can have a tool
+//! catalog, which describes tools, and a child could use its catalog to make a tool look safe. To
+//! prevent that, a guard's rules are first evaluated with only its own catalog and those of its
+//! ancestors. They are evaluated again as each descendant's catalog is added. A rule applies if it
+//! matches in any of these evaluations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,9 +68,11 @@ pub fn evaluate_arguments(
     Some(facts)
 }
 
-/// Inspects the parameters and evaluates the guards from the ceiling down, so that a descendant
-/// cannot use up an ancestor's fuel. Guards in observe mode have their own fuel for the same
-/// reason.
+/// Inspects the parameters and evaluates each guard's rules.
+///
+/// The work per call is limited by a step budget, called fuel. Guards are evaluated from the
+/// outermost inward, so that a descendant cannot use up the fuel that its ancestors need. Guards in
+/// observe mode have a separate budget, so that they cannot use up that of the enforcing guards.
 fn inspect<'p>(
     path: &'p GuardPath,
     input: &CallInput<'_>,
@@ -81,7 +85,7 @@ fn inspect<'p>(
         .as_ref()
         .is_some_and(|inspection| inspection.is_partial);
     let (mut enforcing, mut observing) = (Fuel::default(), Fuel::default());
-    let (mut results, mut wanted, mut needs_inspection) = (BTreeMap::new(), Signals::NONE, false);
+    let (mut results, mut tested_signals, mut needs_inspection) = (BTreeMap::new(), Signals::NONE, false);
     for (index, guard) in path.top_down() {
         tool.merge(guard.tools.as_ref(), input.tool);
         let is_plain = guard.rules.iter().all(Rule::is_plain);
@@ -89,10 +93,10 @@ fn inspect<'p>(
         needs_inspection |= !is_plain || results.len() == path.guards().len();
         let before = context;
         if needs_inspection && rows_seen.replace(tool.rows) != Some(tool.rows) {
-            let further = tool.inspect.drain(..);
+            let new_inspections = tool.inspect.drain(..);
             context.signals = inspection
                 .as_mut()
-                .map_or(Signals::NONE, |inspection| inspection.run(further));
+                .map_or(Signals::NONE, |inspection| inspection.run(new_inspections));
             if !tool.is_listed {
                 context.signals |= Signal::ToolUnlisted;
             }
@@ -104,19 +108,19 @@ fn inspect<'p>(
                     Mode::Enforce => &mut enforcing,
                     Mode::Observe => &mut observing,
                 };
-                let now = Hits::evaluate_call(&guard.rules, input, &context, fuel);
-                wanted |= now
+                let new_hits = Hits::evaluate_call(&guard.rules, input, &context, fuel);
+                tested_signals |= new_hits
                     .matching_rules(&guard.rules)
                     .map(|rule| rule.matching_signals(context.signals))
                     .collect::<Signals>();
-                hits.matching |= now.matching;
-                hits.unevaluable |= now.unevaluable;
+                hits.matching |= new_hits.matching;
+                hits.unevaluable |= new_hits.unevaluable;
             }
         }
     }
     Inspected {
         version: INSPECTORS_VERSION,
-        signals: context.signals | wanted,
+        signals: context.signals | tested_signals,
         hits: results.into_values().map(|(.., hits)| hits).collect(),
     }
 }
@@ -167,9 +171,9 @@ pub struct RuleEvaluation {
     pub(crate) rule_labels: BTreeSet<Keyword>,
     /// The labels that are added only if the call is allowed.
     pub(crate) labels_if_allowed: BTreeSet<Keyword>,
-    /// For rule P2, the modes of the guards that do not allow the tool's type.
+    /// The modes (enforce or observe) of the guards that do not allow the tool's type.
     pub(crate) type_refused: BTreeSet<Mode>,
-    /// For rule P2, the modes of the guards that do not allow the tool's operation.
+    /// The modes (enforce or observe) of the guards that do not allow the tool's operation.
     pub(crate) operation_refused: BTreeSet<Mode>,
 }
 

@@ -1,8 +1,12 @@
 //! The guard path of a session, and the effective guard that results from it.
 //!
-//! Several guards can apply to a session: the one assigned to its agent, the named guards above
-//! that one, the named guards that the session registered under, and the ceiling. The effective
-//! guard has the strictest value of each limit (section 9 of the specification).
+//! A guard is a set of limits and policy rules, and a session's guard path is the list of all
+//! guards that apply to it. The path has the guard that is assigned to the agent, the named guard
+//! that the session registered under, and the ancestors of both. It also has the ceiling, which is
+//! the cluster operator's guard for all tenants.
+//!
+//! The effective guard combines them by taking the strictest value of each limit (section 9 of the
+//! specification).
 
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
@@ -53,7 +57,7 @@ impl GuardPath {
         named: Option<&GuardId>,
     ) -> Result<Self, Fault> {
         let own = assigned(rows, organization, agent)?;
-        // The assigned guard alone determines the budget and its scope, in any tree.
+        // The budget and its scope always come from the agent's assigned guard.
         let (budget, scope) = (own.1.budget, own.1.budget_scope);
         let mut guards = branch(rows, organization, own.1.parent.as_ref())?;
         guards.push(own);
@@ -67,15 +71,15 @@ impl GuardPath {
             if let ([(_, only)], None, false) = (guards.as_slice(), &ceiling, enforcing) {
                 return only.clone();
             }
-            let mut counted = guards
+            let mut included = guards
                 .iter()
                 .map(|(_, guard)| &**guard)
                 .filter(|guard| !enforcing || guard.mode == Mode::Enforce);
-            let mut sum = counted.next().cloned().unwrap_or_else(Guard::unlimited);
-            counted.for_each(|guard| sum.tighten(guard));
-            ceiling.iter().for_each(|ceiling| sum.apply_ceiling(ceiling));
-            (sum.budget, sum.budget_scope) = (budget, scope);
-            sum.into()
+            let mut combined = included.next().cloned().unwrap_or_else(Guard::unlimited);
+            included.for_each(|guard| combined.tighten(guard));
+            ceiling.iter().for_each(|ceiling| combined.apply_ceiling(ceiling));
+            (combined.budget, combined.budget_scope) = (budget, scope);
+            combined.into()
         };
         let observing = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
         let (effective, enforced) = (merged(false), observing.then(|| merged(true)));
@@ -104,7 +108,8 @@ impl GuardPath {
         self.enforced().unwrap_or(&self.effective)
     }
 
-    /// Returns whether the budget that rule R5 checks is enforced rather than observed.
+    /// Returns whether the session's own budget is enforced. It is not if the agent's assigned
+    /// guard is in observe mode.
     pub fn enforces_own_account(&self) -> bool {
         self.guards
             .iter()
@@ -142,14 +147,14 @@ impl GuardPath {
 
     /// Returns the expected cost of a call: the caller's estimate, or else the highest listed price
     /// of the tool, or else the default cost.
-    pub(crate) fn price(&self, tool: &ToolName, named: Option<NanoUsd>) -> NanoUsd {
+    pub(crate) fn price(&self, tool: &ToolName, estimate: Option<NanoUsd>) -> NanoUsd {
         let listed = || {
             self.guards
                 .iter()
                 .filter_map(|(_, guard)| guard.prices.tool_cost(tool))
                 .max()
         };
-        named.or_else(listed).unwrap_or(self.effective.default_cost)
+        estimate.or_else(listed).unwrap_or(self.effective.default_cost)
     }
 
     /// Iterates over the named guards on the path, outermost first.
@@ -159,8 +164,8 @@ impl GuardPath {
             .filter_map(|(scope, guard)| Some((scope.named()?, &**guard)))
     }
 
-    /// Returns the account that pays for `id` on this path: an allocation from it, if a guard on
-    /// the path has one, or else the account itself.
+    /// Returns the account that is charged in place of the account `id`. If a guard on the path has
+    /// an allocation (a sub-budget) from `id`, that is the allocation. Otherwise it is `id` itself.
     pub(crate) fn payer(
         &self,
         rows: &(impl Rows + ?Sized),

@@ -24,8 +24,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, activate: &ActivateVersion) -> A
         let (members, confirmed) = (ctx.members().to_vec(), activate.members.clone());
         return Err(PreconditionError::MembersChanged { members, confirmed }.into());
     }
-    // If this binary lacks the version, it must stop. A refusal would make it diverge from the
-    // replicas that support the version.
+    // If this binary does not support the version, the node must stop. Refusing the command instead
+    // would make its state diverge from the replicas that do support it.
     version::check(version)?;
     ctx.cluster.version = version;
     let sequence = ctx.record(Entry {

@@ -1,5 +1,5 @@
-//! Allocates part of an account's budget to a named guard below it (section 11.2 of the
-//! specification).
+//! Creates an allocation, which moves part of an account's budget into a sub-budget for a named
+//! guard below that account (section 11.2 of the specification).
 
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
@@ -55,13 +55,13 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) -> Ap
     })
 }
 
-/// Returns the ID of the guard's account, after checking that the source is on the path of every
-/// call that charges it.
+/// Returns the ID of the account that receives the allocation. The source must be the guard's
+/// organization or one of the guard's ancestors.
 fn target_account(ctx: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult<AccountId> {
-    let not_above = || InvalidError::SourceNotAncestor(allocate.account.clone(), allocate.guard.clone());
+    let not_an_ancestor = || InvalidError::SourceNotAncestor(allocate.account.clone(), allocate.guard.clone());
     let (AccountId::Organization(organization) | AccountId::Guard(organization, _)) = &allocate.account
     else {
-        return Err(not_above().into());
+        return Err(not_an_ancestor().into());
     };
     let scope = GuardScope::Named(organization.clone(), allocate.guard.clone());
     let guard = ctx.rows.guard(&scope)?;
@@ -69,7 +69,7 @@ fn target_account(ctx: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyRes
     let above = branch(&*ctx.rows, organization, guard.parent.as_ref())?;
     match &allocate.account {
         AccountId::Guard(_, source) if above.iter().all(|(scope, _)| scope.named() != Some(source)) => {
-            Err(not_above().into())
+            Err(not_an_ancestor().into())
         }
         _ => Ok(AccountId::Guard(organization.clone(), allocate.guard.clone())),
     }

@@ -99,8 +99,8 @@ fn check_decidable(
     Ok(())
 }
 
-/// Fills in the successor's nonce and call number if they are 0, and checks that the nonce is
-/// unused.
+/// Completes the successor, which is the call with the approver's edited parameters. Assigns its
+/// nonce and call number if they are 0, and checks that the nonce is unused.
 fn complete_successor(
     ctx: &mut ApplyContext<'_>,
     approval: &Approval,

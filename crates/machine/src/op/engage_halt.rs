@@ -83,8 +83,8 @@ fn execute(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String) ->
     Ok(Reply::Halt(reply))
 }
 
-/// Creates the row for a scope that is not halted, retaining the history of earlier halts. This
-/// engagement's reason remains the halt's reason; later ones only enter the history.
+/// Creates the halt for a scope that is not currently halted. The history of the scope's earlier
+/// halts is carried over.
 fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
     let earlier = released.map(|halt| halt.row);
     let halt = Halt {
@@ -105,7 +105,7 @@ fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Hal
     Record::new(engage.scope.clone(), halt)
 }
 
-/// Merges an engagement into an existing halt. The stricter mode and the later expiry win.
+/// Updates a halt that is engaged a second time. The stricter mode and the later expiry win.
 fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
     cancel_timer(ctx, &halt);
     let until = engage.ttl.map(|ttl| ctx.now().plus(ttl));

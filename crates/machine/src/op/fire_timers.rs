@@ -16,10 +16,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
     let first = Key::Timer(Timestamp::ZERO, Timer::first());
     let until = Key::Timer(ctx.now().just_after(), Timer::first());
     let timers = ctx.scan(&first, &until, WORK_PER_COMMAND_MAX)?;
-    let mut left = WORK_PER_COMMAND_MAX;
+    let mut row_budget = WORK_PER_COMMAND_MAX;
     let mut more = timers.len() == WORK_PER_COMMAND_MAX;
     for (key, _) in timers {
-        if left == 0 {
+        if row_budget == 0 {
             more = true;
             break;
         }
@@ -28,19 +28,19 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
         };
         let timer = timer.clone();
         ctx.delete_key(key);
-        let done = execute(ctx, timer, left)?;
-        left = left.saturating_sub(done.max(1));
+        let processed = execute(ctx, timer, row_budget)?;
+        row_budget = row_budget.saturating_sub(processed.max(1));
     }
     Ok(Reply::TimersFired(more))
 }
 
-/// Fires one timer, processing at most about `left` rows, and returns the number of rows that it
-/// processed.
-fn execute(ctx: &mut ApplyContext<'_>, timer: Timer, left: usize) -> Result<usize, Fault> {
+/// Fires one timer and returns the number of rows that it processed. `row_budget` is the
+/// approximate number of rows that it may process.
+fn execute(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<usize, Fault> {
     match timer {
-        Timer::SessionIdle(id) => return check_idle(ctx, id, left),
-        Timer::SessionEnd(id) => return settle_ended(ctx, &id, left),
-        Timer::SessionRemoval(id) => return remove(ctx, id, left),
+        Timer::SessionIdle(id) => return check_idle(ctx, id, row_budget),
+        Timer::SessionEnd(id) => return settle_ended(ctx, &id, row_budget),
+        Timer::SessionRemoval(id) => return remove(ctx, id, row_budget),
         Timer::RestoredGuards => return guard_audit::record_restored(ctx),
         Timer::PeriodEnd(id) => return meters::end_periods(ctx, &id),
         Timer::HoldExpiry(id, number) => {

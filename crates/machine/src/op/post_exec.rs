@@ -1,8 +1,9 @@
-//! Handles PostExec, which settles a call's hold at its actual cost (section 11 of the
-//! specification).
+//! Handles PostExec, in which an agent reports the cost and outcome of a call.
 //!
-//! A call can have several partial reports and one final report. If the hold has already expired, a
-//! late final report replaces the amount that was charged at expiry.
+//! Allowing the call reserved its estimated cost, which is called a hold. The report settles the
+//! hold by replacing it with the actual cost (section 11 of the specification). A call can have
+//! several partial reports and one final report. If the hold has already expired, a late final
+//! report replaces the amount that was charged at expiry.
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
@@ -31,11 +32,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
     }
     let by = Requester::Session(report.session.clone());
     ctx.idempotent(by, report.request.as_ref(), |ctx| {
-        let Some(named) = &report.call else {
+        let Some(request_id) = &report.call else {
             return settle_call(ctx, report, session);
         };
-        let call = call_of(ctx, &report.session, named)?;
-        let call = call.ok_or_else(|| PreconditionError::UnknownCallRequest(named.clone()))?;
+        let call = call_of(ctx, &report.session, request_id)?;
+        let call = call.ok_or_else(|| PreconditionError::UnknownCallRequest(request_id.clone()))?;
         let numbered = PostExec {
             call_number: call.id.1,
             ..report.clone()
@@ -153,7 +154,7 @@ fn charge_accounts_and_meters<'r>(
 fn is_repeated_report(report: &PostExec, phase: Phase) -> bool {
     let Phase::Settled {
         reported,
-        tokens: text,
+        tokens: reported_tokens,
         named,
         ..
     } = phase
@@ -162,7 +163,7 @@ fn is_repeated_report(report: &PostExec, phase: Phase) -> bool {
     };
     !report.partial
         && reported == report.actual
-        && text == tokens(report)
+        && reported_tokens == tokens(report)
         && named == usage_fingerprint(report)
 }
 
@@ -205,12 +206,12 @@ fn update_session(ctx: &ApplyContext<'_>, report: &PostExec, session: &mut Sessi
 
 /// Checks that each reported label is defined by a guard. Agents cannot invent labels.
 fn check_labels(report: &PostExec, path: &GuardPath) -> Result<(), InvalidError> {
-    let named = || path.guards().iter().flat_map(|(_, guard)| guard.used_labels());
+    let defined = || path.guards().iter().flat_map(|(_, guard)| guard.used_labels());
     match report
         .labels
         .iter()
         .flatten()
-        .find(|label| !named().any(|named| named == *label))
+        .find(|label| !defined().any(|defined| defined == *label))
     {
         Some(label) => Err(InvalidError::UnknownLabel(label.clone())),
         None => Ok(()),
@@ -237,10 +238,10 @@ fn settled(ctx: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>,
     })
 }
 
-/// Returns the amount that this report adds to the call's charges, and its source.
+/// Returns the amount that this report adds to the call's charges, and how it was determined.
 ///
 /// A final report adds to the partial ones and replaces what was charged at expiry. If the final
-/// cost is unknown, the rest of the hold is charged, never zero.
+/// cost is unknown, the rest of the hold is charged.
 fn charge(
     report: &PostExec,
     path: &GuardPath,
@@ -252,8 +253,8 @@ fn charge(
     if report.partial {
         return known.unwrap_or((NanoUsd::ZERO, CostSource::Held));
     }
-    let in_parts = hold.charged.saturating_sub(charged_at_expiry);
-    let rest_of_hold = hold.amount.saturating_sub(in_parts).max(NanoUsd::ZERO);
+    let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
+    let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
     let (due, basis) = known
         .filter(|(actual, _)| !hold.at_least || *actual >= rest_of_hold)
         .unwrap_or((rest_of_hold, CostSource::Held));

@@ -1,8 +1,10 @@
-//! Handles PreExec, which produces the verdict for one call.
+//! Handles PreExec, in which an agent requests permission to make one tool call.
 //!
-//! The handler looks up the facts, passes them to `decision::decide`, and then applies the verdict.
-//! The hold, the counters, any approval request and the audit entry are all written in one atomic
-//! change. Retries are answered from the stored call (section 10 of the specification).
+//! The handler loads the relevant state and passes it to `decision::decide`, which returns ALLOW,
+//! DENY or HITL (human approval required). It then writes the reserved budget, the counters, any
+//! approval request and the audit entry in one atomic change. A retry is answered from the stored
+//! call. Section 10 of the specification covers retries. Names such as `Rule::R5` are the
+//! specification's names for the built-in rules.
 
 use audit::facts::Bytes;
 use decision::policy::Denied;
@@ -90,8 +92,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     decided.execute(ctx, session, accounts, approval, nonces)
 }
 
-/// Determines whether the call is new or a retry. If it would be blocked by approval requests from
-/// a pause that has since been released, those requests are withdrawn first.
+/// Determines whether the call is new or a retry.
+///
+/// While the kill switch is in pause mode, every call creates an approval request. If the pause has
+/// since been released and such requests would block this call, they are withdrawn first.
 fn look_up(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -275,9 +279,9 @@ impl PendingDecision<'_> {
         nonces.add(self.call.nonce);
         ctx.save(nonces);
         count(session, self.call, guard, ctx.now());
-        let released_by = approval.approval.filter(|_| self.decision.approved);
-        let id = released_by.as_ref().map(|approval| approval.id.clone());
-        if let Some(approval) = released_by {
+        let used_approval = approval.approval.filter(|_| self.decision.approved);
+        let id = used_approval.as_ref().map(|approval| approval.id.clone());
+        if let Some(approval) = used_approval {
             approval::consume(ctx, session, self.call, approval)?;
         }
         Ok(Outcome {
@@ -301,8 +305,8 @@ impl PendingDecision<'_> {
         if self.decision.rule == Rule::Q6 {
             warn(session, self.call, self.path.effective(), &self.decision.reason);
         }
-        let is_only_held = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
-        let trips = !is_only_held && self.trips(session, is_transient);
+        let is_budget_only_reserved = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
+        let trips = !is_budget_only_reserved && self.trips(session, is_transient);
         if trips {
             trip(ctx, session, self.decision.reason.clone(), number)?;
         }
@@ -338,9 +342,9 @@ impl PendingDecision<'_> {
     ) -> Outcome {
         // A call that is already pending keeps its approval. A call that was approved also keeps
         // it, and waits until the pause that blocks it is lifted.
-        let given = approval.granted();
-        let stays_pending = approval.pending.is_some() || approval.replaces.is_some() || given.is_some();
-        let id = match approval.waits_for(session, self.call).or(given) {
+        let granted_id = approval.granted();
+        let stays_pending = approval.pending.is_some() || approval.replaces.is_some() || granted_id.is_some();
+        let id = match approval.waits_for(session, self.call).or(granted_id) {
             Some(id) => Some(id.clone()),
             None => approval::open(
                 ctx,

@@ -91,12 +91,12 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
     Ok(())
 }
 
-/// Checks the policy key signatures. Each governing guard that has policy keys needs a signature
-/// from one of them. That includes the guard being replaced, because its keys could otherwise be
-/// removed.
+/// Checks that the change is signed if a guard requires it. A guard can list policy keys, and one
+/// of those keys must then sign every change to it or its descendants. The keys of the guard that
+/// is being replaced also apply, because an unsigned change could otherwise remove them.
 ///
-/// To recover from lost keys, a cluster admin is exempt from a guard's own keys and, for a named
-/// guard, from the keys of the guards that have it as an ancestor.
+/// A cluster admin can recover from lost keys. The admin does not need the keys of the guard being
+/// replaced or, if that is a named guard, the keys of its descendants.
 fn is_signed(
     rows: &impl Rows,
     put: &PutGuard,
@@ -135,7 +135,7 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
         return Err(InvalidError::CeilingSettings.into());
     }
-    if funds_the_organization(put, earlier.as_deref()) {
+    if raises_organization_budget(put, earlier.as_deref()) {
         return Err(Refusal::PermissionDenied(AccessError::GuardRaisesBudget(put.scope.clone())).into());
     }
     check_parent(rows, put)?;
@@ -170,18 +170,19 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fau
 
 fn check_label_count(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let above = ancestors::on_path(rows, &put.scope, &put.guard)?;
-    let mut named: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.used_labels()).collect();
-    let max = named.len().max(LABELS_MAX);
-    named.extend(put.guard.used_labels());
-    if named.len() > max {
+    let mut labels: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.used_labels()).collect();
+    let max = labels.len().max(LABELS_MAX);
+    labels.extend(put.guard.used_labels());
+    if labels.len() > max {
         return Err(InvalidError::TooManyLabels(put.scope.clone(), LABELS_MAX).into());
     }
     Ok(())
 }
 
-/// Returns whether a tenant is raising the budget with which a registration would create its own
-/// organization's account.
-fn funds_the_organization(put: &PutGuard, earlier: Option<&Guard>) -> bool {
+/// Returns whether a tenant is raising a guard's organization-wide budget. Registering a session
+/// can create the organization's account with that budget, so the tenant could otherwise fund
+/// itself.
+fn raises_organization_budget(put: &PutGuard, earlier: Option<&Guard>) -> bool {
     let organization_budget = |guard: &Guard| match guard.budget_scope {
         BudgetScope::Organization => guard.budget,
         BudgetScope::Session | BudgetScope::Agent => None,
@@ -237,8 +238,8 @@ fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard
     };
     let new_branch = branch(rows, organization, put.guard.parent.as_ref())?;
     for (scope, _) in branch(rows, organization, parent.as_ref())? {
-        let left = new_branch.iter().all(|(retained, _)| *retained != scope);
-        if left && let Some(id) = scope.named() {
+        let is_leaving = new_branch.iter().all(|(retained, _)| *retained != scope);
+        if is_leaving && let Some(id) = scope.named() {
             check_not_halted(rows, organization, id)?;
         }
     }

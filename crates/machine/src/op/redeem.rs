@@ -1,5 +1,6 @@
-//! Redeems a ticket (section 21 of the specification). Redemption goes through the log, so at most
-//! one attempt succeeds in the whole cluster.
+//! Redeems a ticket, which is a single-use authorization to run an allowed call (section 21 of the
+//! specification). Redemption goes through the Raft log, so at most one attempt succeeds in the
+//! whole cluster.
 
 use audit::{Entry, Kind};
 

@@ -188,8 +188,8 @@ fn software(register: &Register) -> Option<Bytes> {
 /// Generates a session ID. A collision is refused, so that no seed can give a caller another
 /// session's rows.
 fn new_session_id(ctx: &mut ApplyContext<'_>) -> ApplyResult<SessionId> {
-    let minted = SessionId::parse(&ctx.generate_id("ses_")).ok();
-    match minted {
+    let generated = SessionId::parse(&ctx.generate_id("ses_")).ok();
+    match generated {
         Some(id) if ctx.rows.session(&id)?.is_none() => Ok(id),
         Some(_) | None => Err(InvalidError::SessionIdCollision.into()),
     }
@@ -237,30 +237,30 @@ fn check_capacity(
     }
     let guard = path.effective();
     let organization = AccountId::Organization(session.organization.clone());
-    let is_full = |ctx: &ApplyContext<'_>, scope: &AccountId, max: u32, ends: u32| {
+    let is_full = |ctx: &ApplyContext<'_>, scope: &AccountId, max: u32, evictions: u32| {
         let open = ctx.rows.scope_state(scope)?.unwrap_or_default().open;
         Ok::<_, Fault>(
-            (open.saturating_sub(ends) >= max)
+            (open.saturating_sub(evictions) >= max)
                 .then(|| PreconditionError::TooManySessions(scope.clone(), open)),
         )
     };
-    let mut ends = None;
+    let mut to_evict = None;
     let max = guard.max_agent_sessions.unwrap_or(DEFAULT_MAX_AGENT_SESSIONS);
     if let Some(refusal) = is_full(ctx, &agent_scope(session), max, 0)? {
         // If the limit was lowered, evicting one session may not be enough.
         if is_full(ctx, &agent_scope(session), max, 1)?.is_none() {
-            ends = find_stale_session(ctx, session)?;
+            to_evict = find_stale_session(ctx, session)?;
         }
-        if ends.is_none() {
+        if to_evict.is_none() {
             return Err(refusal.into());
         }
     }
     let max = guard
         .max_organization_sessions
         .unwrap_or(DEFAULT_MAX_ORGANIZATION_SESSIONS);
-    match is_full(ctx, &organization, max, u32::from(ends.is_some()))? {
+    match is_full(ctx, &organization, max, u32::from(to_evict.is_some()))? {
         Some(refusal) => Err(refusal.into()),
-        None => Ok(ends),
+        None => Ok(to_evict),
     }
 }
 
@@ -314,7 +314,8 @@ fn agent_scope(session: &Session) -> AccountId {
     AccountId::Agent(session.organization.clone(), session.agent.clone())
 }
 
-/// Trips a new session if its agent is latched.
+/// Trips the circuit breaker of a new session if its agent is latched, which means that an earlier
+/// session of the agent tripped and has not been reset.
 fn start_tripped(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> ApplyResult<()> {
     if ctx
         .rows

@@ -1,4 +1,8 @@
-//! Resets the latch of an agent or a named guard. The session that tripped it may no longer exist.
+//! Resets the latch of an agent or a named guard.
+//!
+//! When a session's circuit breaker trips, it can also block other sessions of the same agent or
+//! guard. That block is called a latch. It lasts until an operator resets it, even if the session
+//! that tripped has been deleted.
 
 use audit::{Entry, Kind};
 

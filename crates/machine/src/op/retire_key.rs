@@ -15,7 +15,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, retire: &RetireKey) -> ApplyResu
     })?;
     ctx.idempotent(Requester::identity(&retire.by), &retire.request, |ctx| {
         let mut keys = ctx.rows.keys()?.unwrap_or_default();
-        // As with a rotated key, it may still sign entries up to this one.
+        // The key remains valid for audit entries up to the one that records its retirement.
         keys.retire(&retire.key_id, ctx.next_sequence())
             .map_err(|error| PreconditionError::RetireKey(error.to_string()))?;
         let sequence = ctx.record(Entry {

@@ -1,5 +1,6 @@
-//! Returns an allocation. The source account is charged its spend, takes over its open holds, and
-//! gets the remainder back (section 11.2 of the specification).
+//! Returns an allocation, which is a sub-budget of a named guard, to the account that it came from.
+//! That account is charged what the allocation spent, takes over its open holds, and gets the
+//! remainder back (section 11.2 of the specification).
 
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};

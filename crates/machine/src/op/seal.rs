@@ -1,5 +1,6 @@
-//! Stores the signatures over the next unsealed range of the audit chain. They are verified against
-//! this replica's own entries, so a seal over any other entries is refused.
+//! Stores a seal, which is a set of signatures over the next unsigned range of the audit log. The
+//! signatures are verified against this replica's own entries, so a seal over any other entries is
+//! refused.
 
 use audit::Seal;
 

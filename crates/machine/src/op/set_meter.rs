@@ -1,4 +1,5 @@
-//! Sets or removes a meter of an account (section 11.1 of the specification).
+//! Sets or removes a meter, which limits an account's cost, tokens or calls per calendar period
+//! (section 11.1 of the specification).
 
 use audit::{Entry, Kind};
 
@@ -26,13 +27,13 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
         }
         let detail = match (&set.change, earlier) {
             (MeterChange::Put(meter), _) => {
-                // The meters of tenants and cluster operators are limited separately, so that a
-                // tenant cannot keep the cluster operator's meters out by filling the list.
-                let alike = account
+                // Tenants and cluster operators each have their own limit on the number of meters.
+                // Otherwise a tenant could fill the list and leave no room for an operator's meter.
+                let same_owner = account
                     .meters()
                     .iter()
                     .filter(|state| state.by_cluster_operator == by_cluster_operator && !is_named(state));
-                check_meter(meter, earlier, alike.count())?;
+                check_meter(meter, earlier, same_owner.count())?;
                 format!("{}#{name} {meter}", set.account)
             }
             (MeterChange::Remove(_), Some(state)) => {

@@ -1,5 +1,7 @@
-//! Revokes or reinstates an identity or certificate. Like a halt, this increments the halt epoch,
-//! which is how nodes notice the change.
+//! Revokes or reinstates an identity or certificate.
+//!
+//! The change increments the halt epoch, the counter that nodes already watch for kill switch
+//! changes. That is how they notice it.
 
 use audit::{Entry, Kind};
 use decision::OrganizationId;
@@ -42,8 +44,8 @@ fn execute(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let by_cluster_operator = existing
         .as_ref()
         .is_some_and(|revoked| revoked.by.starts_with("cluster/"));
-    // INVARIANT: revoking again never removes the two-person rule, because a revocation needs no
-    // signature.
+    // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
+    // needs no signature, so it must not be able to weaken a protection.
     let was_two_person = existing.as_ref().is_some_and(|revoked| revoked.two_person);
     let adds_two_person = command.two_person && !was_two_person && !(is_tenant && by_cluster_operator);
     let kind = match (command.revoke, existing.is_some()) {
@@ -136,14 +138,14 @@ fn needs_second_approver(ctx: &ApplyContext<'_>, command: &SetRevocation, revoke
 }
 
 /// Updates the number of revocations in the cluster row.
-fn update_count(ctx: &mut ApplyContext<'_>, more: u32, fewer: u32) {
-    let now = ctx
+fn update_count(ctx: &mut ApplyContext<'_>, added: u32, removed: u32) {
+    let total = ctx
         .cluster
         .revoked
         .unwrap_or(0)
-        .saturating_add(more)
-        .saturating_sub(fewer);
-    ctx.cluster.revoked = Some(now).filter(|update_count| *update_count > 0);
+        .saturating_add(added)
+        .saturating_sub(removed);
+    ctx.cluster.revoked = Some(total).filter(|total| *total > 0);
 }
 
 /// Checks the size of the revocation list, which every node stores in memory. An organization

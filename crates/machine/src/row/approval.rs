@@ -1,4 +1,7 @@
 //! Approval requests and their decisions (section 15 of the specification).
+//!
+//! A call that needs human approval is pending until an approver decides. The approver can also
+//! edit the call's parameters, and the edited call is called the successor.
 
 use decision::labels::Findings;
 use decision::{
@@ -35,7 +38,7 @@ decision::stored! {
         11 opened_at: Timestamp,
         /// The log time at which the approval expires, unless it has finished.
         12 expires_at: Timestamp,
-        /// The digest of the details that the approver reviews ([`Approval::shown`]).
+        /// The digest of the details that the approver reviews ([`Approval::review_bytes`]).
         14 info_digest: Digest,
         /// The current status.
         15 status: ApprovalStatus,

@@ -5,8 +5,8 @@ use decision::{ApprovalId, Digest, NanoUsd, RequestId, ToolName};
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
 
-/// The size of the call number window. Calls that are further below a session's highest call number
-/// are deleted, and their numbers are refused.
+/// How many call numbers a session remembers. A call whose number is more than this far below the
+/// session's highest one is deleted, and its number is refused.
 pub const CALL_WINDOW: u64 = 4_096;
 /// The furthest that a call number may be above the session's highest one.
 pub const CALL_JUMP_MAX: u64 = 1_000_000;

@@ -20,14 +20,14 @@ decision::stored! {
         3 allow_unbudgeted_organizations: bool,
         /// The active state machine version.
         5 version: u32,
-        /// The current leader's term and its start. Session idle times are measured from no earlier
-        /// than this.
+        /// The current leader's term and the time at which it began. A session's idle time is
+        /// counted from this time at the earliest, so that an outage does not expire sessions.
         6 leader_term: Option<LeaderTerm>,
         /// The number of revocations. It is `None` if there are none, which saves a lookup for
         /// every command.
         7 revoked: Option<u32>,
-        /// The halt epoch of the last node revocation. A quorum check that was made before it must
-        /// be repeated.
+        /// The halt epoch of the last node revocation. Revoking a node requires a check that a
+        /// quorum remains, and a check from before this epoch is out of date.
         8 node_revoked_at: Option<u64>,
         /// Shortly after a restore, the first guard whose body has not yet been written to the new
         /// audit chain.
@@ -64,8 +64,7 @@ decision::stored! {
         /// The sequence number up to which entries are signed.
         2 sealed_to: u64,
         /// A running digest of all row changes, in batch and key order. Nodes that applied the same
-        /// log have the same digest. Hashing changes detects the same divergence as hashing all
-        /// rows, and does not need to read old values.
+        /// log have the same digest, so comparing it detects divergence without reading all rows.
         3 state: Digest,
     }
 }

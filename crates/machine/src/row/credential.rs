@@ -4,15 +4,16 @@ use decision::{Digest, DurationNs, Timestamp};
 
 use crate::principal::Principal;
 
-/// The maximum number of API keys per organization. All of them are scanned when another is issued.
+/// The maximum number of API keys per organization. Issuing a key scans the existing ones, so their
+/// number must be bounded.
 pub const CREDENTIALS_MAX: usize = 4_096;
 /// The shortest lifetime of an API key.
 pub const API_KEY_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
 /// The longest lifetime of an API key. Every key expires.
 pub const API_KEY_TTL_MAX: DurationNs = DurationNs::from_secs(400 * 24 * 3600);
 
-/// The maximum number of console sessions and links per user. All of them are scanned when another
-/// is opened.
+/// The maximum number of console sessions and links per user. Creating a link scans the existing
+/// ones, so their number must be bounded.
 pub const CONSOLE_SESSIONS_MAX: usize = 32;
 /// The lifetime of a console link, which only has to be copied from a terminal into a browser.
 pub const CONSOLE_LINK_TTL: DurationNs = DurationNs::from_secs(60);

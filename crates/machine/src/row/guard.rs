@@ -104,8 +104,9 @@ macro_rules! guard {
 guard! {
     /// The number of times that this guard has been written. The state machine sets it.
     0 version: u64 = 0, own;
-    /// The limit with which the account for `budget_scope` is created at registration. A named
-    /// guard's own account is created with it when the guard is written.
+    /// The initial limit of the account that `budget_scope` selects. Registering a session creates
+    /// that account if it does not exist. For a named guard, this is instead the initial limit of
+    /// the guard's shared account, which is created when the guard is written.
     1 budget: Option<NanoUsd> = None, own, positive;
     /// The account that `budget` applies to.
     2 budget_scope: BudgetScope = BudgetScope::Session, own;
@@ -119,7 +120,8 @@ guard! {
     6 window: Option<Window> = None, stricter_window;
     /// The maximum number of calls in a session.
     7 max_total_calls: Option<u32> = None, min_limit;
-    /// The jitter ratio of probabilistic denial.
+    /// Enables probabilistic denial, which randomly denies some calls. The value is SP/1.0's jitter
+    /// ratio.
     8 probabilistic: Option<PerBillion> = None, larger;
     /// When calls require approval.
     9 hitl: HitlRule = HitlRule::Never, stricter_hitl;
@@ -161,21 +163,21 @@ guard! {
     26 prices: Prices = Prices::default(), own, valid_prices;
     /// Limits for individual tools. They can only be stricter than the guard's own.
     27 tool_limits: Vec<ToolLimit> = Vec::new(), concat, bounded_list;
-    /// The built-in rules, in addition to R5b, whose denials [`HitlRule::OnDeny`] turns into
-    /// approval requests.
+    /// The built-in rules whose denials [`HitlRule::OnDeny`] turns into approval requests. A budget
+    /// overrun (rule R5b) is always included.
     28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection;
     /// Whether a trip also blocks the agent's new sessions.
     29 latch_scope: LatchScope = LatchScope::Session, larger;
-    /// The maximum open sessions per agent. The default is [`AGENT_SESSIONS`].
+    /// The maximum open sessions per agent. The default is [`DEFAULT_MAX_AGENT_SESSIONS`].
     30 max_agent_sessions: Option<u32> = None, min_limit;
     /// The maximum open sessions per organization. The default is
-    /// [`ORGANIZATION_SESSIONS`].
+    /// [`DEFAULT_MAX_ORGANIZATION_SESSIONS`].
     31 max_organization_sessions: Option<u32> = None, min_limit;
     /// The lifetime of a ticket. If it is `None`, no tickets are issued.
     32 ticket_ttl: Option<DurationNs> = None, min_limit;
-    /// The fraction of a limit from which an ALLOW carries a warning.
+    /// An ALLOW carries a warning once this fraction of a limit has been used.
     33 warn_at: Option<PerBillion> = None, min_limit;
-    /// The most that a call is charged beyond its hold. The default is [`OVERDRAFT`].
+    /// The most that a call is charged beyond its hold. The default is [`DEFAULT_MAX_OVERDRAFT`].
     34 max_overdraft: Option<NanoUsd> = None, min_limit, not_negative_or_unset;
     /// The policy rules.
     35 rules: Vec<Rule> = Vec::new(), own, valid_rules;
@@ -183,8 +185,8 @@ guard! {
     36 max_call: Option<NanoUsd> = None, min_limit, positive;
     /// A named guard that must be on the guard path of every session.
     37 required_guard: Option<GuardId> = None, own;
-    /// Whether an approval can be used by a call with another call number and nonce than the
-    /// approver reviewed. `None` means yes.
+    /// Whether a repeated call can use an approval even though its call number and nonce differ
+    /// from those that the approver reviewed. `None` means yes.
     38 follow_approvals: Option<bool> = None, min_limit;
     /// Whether a session may be shared by many runs. `None` means yes.
     39 shared_session: Option<bool> = None, min_limit;
@@ -342,7 +344,7 @@ impl Guard {
     /// denials do not trip the circuit breaker, and a pending call blocks only itself.
     pub(crate) fn for_shared_session(&self) -> Self {
         let off = Self::unlimited();
-        let once = |limit: &ToolLimit| ToolLimit {
+        let without_repeat_limit = |limit: &ToolLimit| ToolLimit {
             max_repeat_calls: None,
             ..limit.clone()
         };
@@ -351,7 +353,7 @@ impl Guard {
             error_amplification: off.error_amplification,
             breakers: off.breakers,
             trip_policy: off.trip_policy,
-            tool_limits: self.tool_limits.iter().map(once).collect(),
+            tool_limits: self.tool_limits.iter().map(without_repeat_limit).collect(),
             pause_scope: PauseScope::Call,
             ..self.clone()
         }

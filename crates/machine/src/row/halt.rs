@@ -1,4 +1,8 @@
 //! The state of the kill switch at one scope (section 13 of the specification).
+//!
+//! An engaged kill switch is called a halt. Its mode determines whether it denies calls, requires
+//! approval for them (pause), or only refuses new sessions (drain). Every change increments a
+//! cluster-wide counter, the halt epoch.
 
 use decision::{DurationNs, HaltMode, Timestamp};
 
@@ -34,8 +38,8 @@ decision::stored! {
         10 release_requested: Option<PendingRelease>,
         /// Whether the halt has been engaged in drain mode, even if `mode` is now stricter.
         11 drains: bool,
-        /// The cluster operator who engaged the halt, even if a tenant did so first. If this is
-        /// set, only a cluster-wide role can release it.
+        /// The identity of the first cluster operator who engaged this halt, if any did. A tenant
+        /// cannot release such a halt, even if the tenant engaged it first.
         12 cluster_operator: Option<String>,
     }
 }

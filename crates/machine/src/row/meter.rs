@@ -8,8 +8,8 @@ use std::fmt;
 use crate::refusal::MeterError;
 use decision::{MeterName, NanoUsd, Pattern, Period, Timestamp, ToolName};
 
-/// The maximum number of meters that tenants, and separately cluster operators, can set on an
-/// account.
+/// The maximum number of meters that tenants can set on one account. Cluster operators can set the
+/// same number in addition.
 pub const METERS_MAX: usize = 8;
 /// The maximum length of each of a meter's lists: tools, models and alerts.
 pub const METER_LIST_MAX: usize = 16;

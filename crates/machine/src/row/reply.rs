@@ -45,8 +45,8 @@ decision::stored! {
         11 Reevaluate(CommitPosition),
         /// A ticket was redeemed or rejected.
         12 Redeemed(Redeemed),
-        /// The batch was stamped with another version than this one, which is active, so the
-        /// command was not executed. The proposer must propose it again.
+        /// The command was not executed, because its batch was proposed for a state machine version
+        /// that is not active. The value is the active version. The proposer must propose it again.
         13 OtherVersion(u32),
         /// The first request under the two-person rule was recorded. Nothing else changed.
         14 NeedsSecondApprover(CommitPosition),

@@ -1,4 +1,7 @@
 //! The state that an organization, agent or named guard shares across its sessions.
+//!
+//! When a session's circuit breaker trips, it can also block other sessions of its agent or guard
+//! until an operator resets it. Such a scope is called latched.
 
 use std::collections::BTreeMap;
 
@@ -93,8 +96,9 @@ impl ScopeState {
     /// Records that one tripped session was reset. Resetting the last one also clears the latch.
     pub fn reset_one(&mut self) {
         self.decrement_tripped();
-        // It is unknown whether this session was one of the lifted ones. Assume that it was, so
-        // that another session's trip is never lifted by mistake.
+        // It is unknown whether this session is counted in `lifted`. Assume that it is, because the
+        // opposite mistake would unblock the scope while another session's trip should still block
+        // it.
         self.lifted = self
             .lifted
             .map(|lifted| lifted.saturating_sub(1))

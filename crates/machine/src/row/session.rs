@@ -24,14 +24,15 @@ pub const SESSION_TTL: DurationNs = DurationNs::from_secs(24 * 3600);
 pub const KEYED_SESSION_TTL: DurationNs = DurationNs::from_secs(3600);
 /// How long an ended session is retained, for late reports and queries.
 pub const SESSION_RETENTION: DurationNs = DurationNs::from_secs(3600);
-/// How long a session is retained if an operator ended it and it has a session key. During this
-/// time, the agent cannot evade the operator by registering with the key again.
+/// How long an ended session is retained if it still has its session key, as it does after an
+/// operator terminates it. During this time, registering with the key returns the ended session, so
+/// the agent cannot simply start over.
 pub const KEYED_SESSION_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
 /// The number of rejected approvals that a session remembers, so that repeating a rejected call
 /// does not create a new approval request.
 pub const REJECTED_MAX: usize = 16;
-/// The maximum number of tools with an open call window. A call to one more tool is treated as
-/// exceeding its window, so inventing tool names does not evade the limit.
+/// The maximum number of tools for which a session counts calls in a time window at once. A call to
+/// any further tool is denied, so inventing tool names does not evade the limit.
 pub const WINDOW_TOOLS_MAX: usize = 256;
 
 decision::stored! {
@@ -89,7 +90,8 @@ decision::stored! {
         22 cost: NanoUsd,
         /// The call numbers of the calls in `recent`.
         23 recent_numbers: Vec<u64>,
-        /// The audit sequence number up to which the session's tickets are void.
+        /// Tickets whose verdict has an audit sequence number up to this one can no longer be
+        /// redeemed.
         24 tickets_void_to: u64,
         /// The cluster operator who paused the session. If this is set, a tenant cannot resume it.
         25 paused_by_cluster_operator: Option<String>,
@@ -166,9 +168,9 @@ impl Session {
             return self;
         };
         let last_seen = self.last_activity.max(term.since);
-        let silent = cluster.now >= last_seen.plus(SESSION_STALE_AFTER) && self.waiting.is_empty();
+        let is_idle = cluster.now >= last_seen.plus(SESSION_STALE_AFTER) && self.waiting.is_empty();
         match self.status {
-            SessionStatus::Active if silent => Self {
+            SessionStatus::Active if is_idle => Self {
                 status: SessionStatus::Stale,
                 ..self
             },

@@ -1,8 +1,13 @@
 //! Budget checks, holds and settlement (section 11 of the specification).
 //!
-//! A call is charged to every account on its path: those of its session, its named guards, its
-//! agent and its organization. A hold or settlement changes all of them or none. The available
-//! amount is never stored; it is always computed as limit − spent − held.
+//! Allowing a call reserves its estimated cost, which is called a hold. Settlement later replaces
+//! the hold with the actual cost. Both change all of the call's accounts or none: those of its
+//! session, its named guards, its agent and its organization. The available amount is never stored;
+//! it is always computed as limit − spent − held.
+//!
+//! An account can also have meters, which are limits per calendar period, and allocations, which
+//! are sub-budgets for named guards. A call under such a guard is charged to the allocation instead
+//! of the source account.
 
 use audit::{Detail, Entry, Kind};
 use decision::facts::{Mode, Shortfall};
@@ -67,8 +72,8 @@ impl Accounts {
         for (id, mode) in accounts_above(session, path, &own_id) {
             accounts.add_account(ctx, call, id, mode)?;
         }
-        // A trip blocks the sessions under the descendants of its guard, but not the other sessions
-        // under the same guard.
+        // A tripped session blocks the sessions under its guard's descendants. It does not block
+        // the other sessions directly under that guard, so the session's own guard is skipped here.
         let own_guard = session.guard.as_ref();
         for (guard, by) in path.named().rev().filter(|(guard, _)| Some(*guard) != own_guard) {
             let owner = AccountId::Guard(session.organization.clone(), guard.clone());
@@ -101,21 +106,22 @@ impl Accounts {
             return Ok(());
         };
         let is_own = id == self.own_id;
-        // Rules R5 and R5b check a session account, and an approver can override them. A shared
-        // account is always checked here, even if it is the session's own.
-        let left_to_r5 = is_own && matches!(id, AccountId::Session(_));
+        // If the session has a budget of its own, `decide` checks it (rules R5 and R5b), and an
+        // approver can override the result. An account that is shared with other sessions is always
+        // checked here.
+        let checked_by_decide = is_own && matches!(id, AccountId::Session(_));
         let payer = self.paying_allocation(&account);
         let is_suspended = account.limit == Limit::Suspended;
-        let is_short = match payer {
+        let is_insufficient = match payer {
             // A second allocation from the same source must cover the call too, so that registering
             // under a guard never loosens a limit.
             Some(_) if account.allocation.is_some() => !covers(&account, self.hold),
             // The source no longer covers its allocations if its limit was lowered or a report
             // overdrew it.
             Some(_) => is_suspended || account.overdraft() > NanoUsd::ZERO,
-            None => !fits(&account, self.hold) || !(left_to_r5 || covers(&account, self.hold)),
+            None => !fits(&account, self.hold) || !(checked_by_decide || covers(&account, self.hold)),
         };
-        if is_short {
+        if is_insufficient {
             // An allocation is enforced even in observe mode, because no account behind it would
             // stop the call.
             let always_enforced = is_suspended || account.allocation.is_some();
@@ -126,13 +132,13 @@ impl Accounts {
             );
         }
         if account.meters.is_some() && !is_suspended {
-            for shortfalls in self.metered.plan(&account, call, self.hold, ctx.now()) {
-                let mode = if shortfalls.fits { mode } else { Mode::Enforce };
-                if !(left_to_r5 && shortfalls.fits) {
-                    self.refuse(&id, meter_display_name(&shortfalls), mode);
+            for unmet in self.metered.plan(&account, call, self.hold, ctx.now()) {
+                let mode = if unmet.fits { mode } else { Mode::Enforce };
+                if !(checked_by_decide && unmet.fits) {
+                    self.refuse(&id, meter_display_name(&unmet), mode);
                 }
-                self.own_meter = self.own_meter.max(is_own.then_some(shortfalls.shortfall));
-                self.shortfalls.push((shortfalls, mode));
+                self.own_meter = self.own_meter.max(is_own.then_some(unmet.shortfall));
+                self.shortfalls.push((unmet, mode));
             }
         }
         if is_own {
@@ -151,8 +157,8 @@ impl Accounts {
             .allocation
             .as_ref()
             .map_or(&account.id, |allocation| &allocation.source);
-        let pays = |drawn: &Record<Account>| {
-            drawn
+        let pays = |candidate: &Record<Account>| {
+            candidate
                 .allocation
                 .as_ref()
                 .is_some_and(|allocation| allocation.source == *source)
@@ -168,22 +174,22 @@ impl Accounts {
         }
     }
 
-    /// Returns the meter that caused a denial. It is `None` if the account's total limit would deny
-    /// the call in any period.
+    /// Returns the meter that caused a denial. Returns `None` if the account's overall limit is
+    /// also too low for the call, because waiting for the meter's next period would not help.
     pub fn denying_meter(&self, reason: &Reason) -> Option<&MeterShortfall> {
-        let shortfalls = self.enforced_shortfalls().find(|shortfalls| match reason {
-            Reason::BudgetExhausted | Reason::BudgetOverrun => shortfalls.account == self.own_id,
-            Reason::ParentGuardDenied(name) => *name == meter_display_name(shortfalls),
-            Reason::OrganizationQuotaExceeded => matches!(shortfalls.account, AccountId::Organization(_)),
+        let unmet = self.enforced_shortfalls().find(|unmet| match reason {
+            Reason::BudgetExhausted | Reason::BudgetOverrun => unmet.account == self.own_id,
+            Reason::ParentGuardDenied(name) => *name == meter_display_name(unmet),
+            Reason::OrganizationQuotaExceeded => matches!(unmet.account, AccountId::Organization(_)),
             _ => false,
         })?;
         let account = self
             .accounts
             .iter()
-            .find(|account| account.id == shortfalls.account);
+            .find(|account| account.id == unmet.account);
         account
             .is_none_or(|account| covers(&without_holds(account), self.hold))
-            .then_some(shortfalls)
+            .then_some(unmet)
     }
 
     /// Returns the tokens that the call holds if it is allowed.
@@ -194,8 +200,8 @@ impl Accounts {
     /// Returns the time from which all meters will cover the call, or `None` if one never will.
     pub fn meters_cover_at(&self) -> Option<Timestamp> {
         self.enforced_shortfalls()
-            .try_fold(Timestamp::ZERO, |latest, shortfalls| {
-                Some(latest.max(shortfalls.until?))
+            .try_fold(Timestamp::ZERO, |latest, unmet| {
+                Some(latest.max(unmet.until?))
             })
     }
 
@@ -232,8 +238,9 @@ impl Accounts {
         left.is_some_and(|left| left <= NanoUsd::ZERO)
     }
 
-    /// Returns whether some account does not cover the call, and each such account would if all
-    /// open holds were released.
+    /// Returns whether the call lacks budget only because other calls have open holds. That is the
+    /// case if at least one account is insufficient, and releasing the holds would fix every such
+    /// account.
     pub fn shared_wait_for_holds(&self) -> bool {
         let shortfalls = |account: &&Record<Account>| !covers(account, self.hold);
         let mut shortfalls = self.accounts.iter().filter(shortfalls).peekable();
@@ -341,8 +348,8 @@ fn display_name(id: &AccountId) -> String {
     }
 }
 
-fn meter_display_name(shortfalls: &MeterShortfall) -> String {
-    format!("{}#{}", display_name(&shortfalls.account), shortfalls.name)
+fn meter_display_name(shortfall: &MeterShortfall) -> String {
+    format!("{}#{}", display_name(&shortfall.account), shortfall.name)
 }
 
 /// Returns the session's own account, which the guard's budget scope selects.
@@ -419,7 +426,7 @@ pub(crate) fn settle(
         Settle::Part(charge) => (charge, charge.min(hold.open)),
         Settle::Close(charge) => (charge, hold.open),
     };
-    let mut moved = Vec::with_capacity(hold.accounts.len());
+    let mut updated = Vec::with_capacity(hold.accounts.len());
     for id in &hold.accounts {
         let mut account = ctx.require::<Account>(id)?;
         if let Some(source) = hold.returned_to(id, &account) {
@@ -457,16 +464,16 @@ pub(crate) fn settle(
                 return Ok(false);
             }
             source.add_allocated(more);
-            moved.push(source);
+            updated.push(source);
         }
-        moved.push(account);
+        updated.push(account);
     }
     let Some(charged) = hold.charged.checked_add(charge) else {
         return Ok(false);
     };
     hold.charged = charged;
     hold.open = hold.open.saturating_sub(freed);
-    moved.into_iter().for_each(|account| ctx.save(account));
+    updated.into_iter().for_each(|account| ctx.save(account));
     Ok(true)
 }
 
@@ -514,7 +521,7 @@ pub(crate) struct AccountCommand<'o> {
     pub kind: Kind,
 }
 
-/// Builds an [`Order`] from a command that has these fields.
+/// Builds an [`AccountCommand`] from a command that has these fields.
 macro_rules! account_command {
     ($command:ident, $kind:expr) => {
         AccountCommand {

@@ -149,7 +149,8 @@ pub(crate) fn consume(
     Ok(())
 }
 
-/// Returns the undecided approvals that a pause requested, if no pause or halt applies any longer.
+/// Returns the undecided approval requests that were caused by the kill switch's pause mode. The
+/// result is empty while a pause or halt still applies to the session.
 pub(crate) fn obsolete(
     ctx: &ApplyContext<'_>,
     session: &Record<Session>,

@@ -156,7 +156,7 @@ pub(crate) fn warnings(
     let calls = session.total_calls.saturating_sub(session.total_calls_base);
     let used = |account: &Account| nanos(account.spent.saturating_add(account.held));
     let span = session.first_call_at.map(|first| now.since(first).nanos());
-    let of = |used: u64, max: Option<u64>| Some((u128::from(used), u128::from(max?)));
+    let usage = |used: u64, max: Option<u64>| Some((u128::from(used), u128::from(max?)));
     let rows = [
         (
             Warning::Budget,
@@ -164,20 +164,20 @@ pub(crate) fn warnings(
         ),
         (
             Warning::TotalCalls,
-            of(calls, guard.max_total_calls.map(u64::from)),
+            usage(calls, guard.max_total_calls.map(u64::from)),
         ),
         (
             Warning::Repeats,
-            of(u64::from(repeats), guard.max_repeat_calls.map(u64::from)),
+            usage(u64::from(repeats), guard.max_repeat_calls.map(u64::from)),
         ),
-        (Warning::Tokens, of(session.tokens, guard.max_tokens)),
+        (Warning::Tokens, usage(session.tokens, guard.max_tokens)),
         (
             Warning::Cost,
             guard.max_cost.map(|max| (nanos(session.cost), nanos(max))),
         ),
         (
             Warning::Timeout,
-            span.and_then(|span| of(span, guard.timeout.map(|limit| limit.nanos()))),
+            span.and_then(|span| usage(span, guard.timeout.map(|limit| limit.nanos()))),
         ),
     ];
     rows.into_iter()
@@ -240,7 +240,8 @@ fn exceeded_limit(guard: &Guard, session: &Session) -> Option<Reason> {
         .then_some(Reason::ErrorRateExceeded)
 }
 
-/// Records a warning after rule Q6 denied a call. The heuristics warn before they trip.
+/// Records that loop detection (rule Q6) denied a call. The first few such denials are only
+/// warnings, and do not trip the circuit breaker.
 pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
     let current_call = current_call(session, call, &guard.breakers);
     if let Some(loops) = &mut session.loop_state {
@@ -253,7 +254,8 @@ pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason:
     }
 }
 
-/// Returns whether rule Q6 has used up its warnings, so that its denials now trip.
+/// Returns whether loop detection has used up its warnings, so that its next denial trips the
+/// circuit breaker.
 pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
     let warned = session
         .loop_state
@@ -298,9 +300,9 @@ pub(crate) fn update_scopes(
     session: &Session,
     change: impl Fn(&AccountId, &mut ScopeState),
 ) -> Result<(), Fault> {
-    for of in session.scopes() {
-        let mut state = ctx.find_or_default::<ScopeState>(&of)?;
-        change(&of, &mut state);
+    for scope in session.scopes() {
+        let mut state = ctx.find_or_default::<ScopeState>(&scope)?;
+        change(&scope, &mut state);
         ctx.save_unless_empty(state);
     }
     Ok(())

@@ -8,10 +8,11 @@ use crate::context::ApplyContext;
 use crate::principal::Principal;
 use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Record, Timer};
 
-/// Returns whether the credential that a caller presented is valid for a command.
+/// Returns whether the credential that a caller presented is valid for a command. A console link is
+/// valid only for opening a console session.
 ///
-/// INVARIANT: no command runs with a credential that has expired or was revoked earlier in the log,
-/// whatever the receiving node had applied. A link can open one console session and do nothing else.
+/// INVARIANT: no command runs with a credential that expired or was revoked earlier in the log,
+/// even if the node that received the command had not applied that change yet.
 pub(crate) fn is_valid(
     ctx: &ApplyContext<'_>,
     id: &CredentialId,

@@ -55,9 +55,8 @@ pub(crate) fn arrival(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arr
     if call.request.is_some() || earlier.nonce != call.nonce {
         return Err(taken.into());
     }
-    // INVARIANT: a call that has a request ID and an unused nonce can be reached only through that
-    // ID. Otherwise a call without an ID could reuse its number and overwrite the reply that a
-    // retry must get.
+    // INVARIANT: a call without a request ID never replaces a stored call that has one. Otherwise
+    // it could overwrite the reply that a retry of the stored call must receive.
     let same = earlier.request.is_none() && is_identical;
     match earlier.phase {
         // Without a request ID, only a call that required approval is recognized as a retry.
@@ -89,7 +88,8 @@ pub(crate) fn numbered<'c>(
     if call.call_number > 0 && call.nonce > 0 {
         return Ok(Cow::Borrowed(call));
     }
-    // Only a request ID could recover assigned values, so the API layer rejects 0 without one.
+    // Without a request ID, a retry could not be given the same values again. The API layer
+    // therefore rejects such a call before it gets here.
     let Some(request) = &call.request else {
         return Ok(Cow::Borrowed(call));
     };

@@ -1,4 +1,5 @@
-//! Collects the facts from which `decision::decide` computes the verdict for a call.
+//! Collects the facts, which are the inputs from which `decision::decide` computes the verdict for
+//! a call. Names such as R4 are the specification's names for the built-in rules.
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::limits::{timed_out, total_calls_reached};
@@ -38,15 +39,18 @@ pub(crate) struct CallApproval {
     /// Whether the session is paused only for other calls that have all been decided, so that this
     /// call can proceed.
     pub can_proceed: bool,
-    /// The number of the pending call that this call replaces, if it follows an approval under
-    /// another number.
+    /// If the call reuses an approval that was requested under another call number, this is that
+    /// number.
     pub replaces: Option<u64>,
 }
 
 impl CallApproval {
-    /// Finds the approval for a call. In order of preference, this is the approval of the stored
-    /// pending call, the one that the call presents, the one that the session is paused for, or
-    /// that of an earlier call with the same number.
+    /// Finds the approval that applies to a call. The candidates are, in order of preference:
+    ///
+    /// 1. the approval that this call is already waiting for;
+    /// 2. the approval whose ID the call presents;
+    /// 3. the approval for which the session is paused;
+    /// 4. the approval of an earlier call with the same number.
     pub fn find(
         ctx: &ApplyContext<'_>,
         session: &Session,
@@ -68,11 +72,11 @@ impl CallApproval {
         // A withdrawn approval has no effect, even if the call presents it.
         let withdrawn = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
         let withdrawn = withdrawn.and_then(|earlier| earlier.approval.as_ref());
-        let named = call.approval.as_ref();
-        let named = named.filter(|id| withdrawn != Some(*id));
+        let presented = call.approval.as_ref();
+        let presented = presented.filter(|id| withdrawn != Some(*id));
         let id = match &held {
             Some(held) => held.approval.clone(),
-            None => named
+            None => presented
                 .cloned()
                 .or_else(|| awaited.map(|waiting| waiting.approval_id.clone()))
                 .or_else(|| match withdrawn {
@@ -92,8 +96,8 @@ impl CallApproval {
         };
         let own = |found: &Record<Approval>| found.session == call.session;
         let approval = ctx.find::<Approval>(&id)?.filter(own);
-        let names_none = held.is_none() && named.is_none() && awaited.is_some();
-        if names_none
+        let is_implicit = held.is_none() && presented.is_none() && awaited.is_some();
+        if is_implicit
             && approval
                 .as_ref()
                 .is_some_and(|approval| !is_approved_call(approval, call))
@@ -272,8 +276,8 @@ impl CallFacts<'_> {
     fn facts(&self, guard: &Guard, mode: Mode, budget_off: bool) -> Facts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
         let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
-        let counts = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
-        let asks = self
+        let applies = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
+        let approval_rule = self
             .matched(enforcing)
             .find_map(|found| found.approval_rule.as_ref());
         let denied = select_denial(self.matched(enforcing));
@@ -300,8 +304,8 @@ impl CallFacts<'_> {
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             tool_not_allowed: !self.path.allows(&call.tool, enforcing),
-            type_not_allowed: self.evaluation.type_refused.first().is_some_and(counts),
-            operation_not_allowed: self.evaluation.operation_refused.first().is_some_and(counts),
+            type_not_allowed: self.evaluation.type_refused.first().is_some_and(applies),
+            operation_not_allowed: self.evaluation.operation_refused.first().is_some_and(applies),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             params_missing: self.params_missing(guard, enforcing),
             call_limit_exceeded: guard.max_call.is_some_and(|max| accounts.hold > max),
@@ -321,7 +325,7 @@ impl CallFacts<'_> {
             hitl: guard.hitl_for(&call.tool),
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque,
-            policy_hitl: asks.map(|rule| rule.as_str()),
+            policy_hitl: approval_rule.map(|rule| rule.as_str()),
             draw: guard.probabilistic.map(|jitter| ProbabilisticDraw {
                 drawn: self.drawn,
                 jitter,
@@ -464,26 +468,27 @@ pub(crate) fn has_max_pending(session: &Session) -> bool {
 
 /// Returns the session's status as it applies to one call.
 pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Status {
-    let held = session
+    let is_pending = session
         .waiting
         .iter()
         .any(|waiting| waiting.call_number == call_number);
     match session.status {
-        // If only calls pause, other calls continue until too many are pending.
-        SessionStatus::Active if held => Status::Paused {
-            is_pending_call: held,
+        // With `pause_scope` set to the call, a pending call blocks only itself. Other calls
+        // continue until too many are pending.
+        SessionStatus::Active if is_pending => Status::Paused {
+            is_pending_call: is_pending,
             decided,
         },
         SessionStatus::Active if !decided && has_max_pending(session) && !session.shared_session => {
             Status::Paused {
-                is_pending_call: held,
+                is_pending_call: is_pending,
                 decided,
             }
         }
         SessionStatus::Active => Status::Active,
         // An approval cannot override an operator's pause.
         SessionStatus::Paused => Status::Paused {
-            is_pending_call: held,
+            is_pending_call: is_pending,
             decided: decided && !session.paused_by_operator,
         },
         SessionStatus::Terminated => Status::Terminated,

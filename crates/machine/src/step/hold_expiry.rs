@@ -30,7 +30,7 @@ pub(crate) fn expire_hold(
     let mut hold = ctx.require::<Hold>(&id)?;
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
     let before = own_available(ctx, &path, &session)?;
-    let in_parts = hold.charged;
+    let partial_charges = hold.charged;
     let charge = accounts::unsettled_charge(&hold);
     if !settle(ctx, &mut hold, Settle::Close(charge), charge)? {
         // The charge would overflow an account. Release the hold instead; the audit entry shows
@@ -60,7 +60,7 @@ pub(crate) fn expire_hold(
     ctx.record(entry);
     ctx.emit(Event::HoldExpired);
     cancel_timer(ctx, &hold);
-    let charged = hold.charged.saturating_sub(in_parts);
+    let charged = hold.charged.saturating_sub(partial_charges);
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
     trip_if_over_limit(ctx, &mut session, path.tripping(), number)?;

@@ -1,6 +1,9 @@
-//! Adds labels to sessions, and retains them on the agent if a guard sets `label_hold`.
+//! Adds labels to sessions. A label is a taint mark that policy rules can test, for example to
+//! record that a session has read untrusted content. If a guard sets `label_hold`, the labels also
+//! apply to the agent's other sessions for that duration.
 //!
-//! INVARIANT: nothing in this module removes a label from a session (property I13).
+//! INVARIANT: nothing in this module removes a label from a session (property I13 in the
+//! specification).
 
 use decision::{AgentId, DurationNs, Keyword, Labels, OrganizationId};
 

@@ -1,5 +1,6 @@
-//! Checks and charges the meters on a call's path, and records their alerts and the ends of their
-//! periods (section 11.1 of the specification).
+//! Checks and charges meters, which limit an account's cost, tokens or calls per calendar period.
+//! This module also records their alerts and the ends of their periods (section 11.1 of the
+//! specification).
 
 use audit::{Entry, Kind};
 use decision::facts::Shortfall;
@@ -237,8 +238,8 @@ pub(crate) fn end_periods(ctx: &mut ApplyContext<'_>, id: &AccountId) -> Result<
 fn entry(ctx: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Result<Entry, Fault> {
     let mut entry = match id {
         AccountId::Session(session) => ctx.session_entry(kind, &ctx.require::<Session>(session)?),
-        AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => Entry {
-            organization_id: of.to_string(),
+        AccountId::Organization(owner) | AccountId::Agent(owner, _) | AccountId::Guard(owner, _) => Entry {
+            organization_id: owner.to_string(),
             ..ctx.entry(kind)
         },
     };

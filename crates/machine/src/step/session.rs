@@ -122,9 +122,9 @@ pub(crate) fn terminate(
         reason: reason.to_owned(),
         ..ctx.session_entry(Kind::SessionEnded, &session)
     });
-    let (id, kept) = (session.id.clone(), session.retention());
+    let (id, retention) = (session.id.clone(), session.retention());
     ctx.save(session);
-    ctx.schedule(ctx.now().plus(kept), Timer::SessionRemoval(id.clone()));
+    ctx.schedule(ctx.now().plus(retention), Timer::SessionRemoval(id.clone()));
     let settled = settle_ended(ctx, &id, limit)?;
     ctx.emit(Event::SessionClosed { session: id });
     Ok(Ended { sequence, settled })
@@ -232,8 +232,8 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
     Ok(limit.saturating_sub(left))
 }
 
-/// Returns whether this ended session ties its agent to a halted guard. Its rows must then stay
-/// until the halt is released.
+/// Returns whether this ended session is the reason why a guard's halt applies to its agent.
+/// Deleting the session would free the agent, so its rows must stay until the halt is released.
 fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
     let membership = GuardMembership {
         left_at: session.ended_at,
@@ -249,8 +249,8 @@ fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool,
     Ok(false)
 }
 
-/// Updates the scopes of a tripped session that is being deleted. The latch of its guard remains,
-/// and so does that of its agent if `latch_scope` is the agent.
+/// Updates the scopes of a tripped session that is being deleted. Its trip continues to block its
+/// guard, and also its agent if `latch_scope` is the agent, until an operator resets them.
 fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
     let latches_agent = GuardPath::for_session(&*ctx.rows, session)?
         .effective()
