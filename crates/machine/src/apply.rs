@@ -53,7 +53,7 @@ pub fn apply<'c, R: Rows>(
         }
         ctx.begin(batch, ordinal);
         let admitted = check_not_revoked(&mut ctx, command);
-        let admitted = admitted.and_then(|()| signature::admit(&mut ctx, command));
+        let admitted = admitted.and_then(|()| signature::check_signature(&mut ctx, command));
         replies.push(match admitted.and_then(|()| dispatch(&mut ctx, command)) {
             Ok(reply) => reply,
             Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),

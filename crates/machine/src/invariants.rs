@@ -15,7 +15,7 @@ use decision::{
 
 use crate::row::{
     Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
-    Requester, Row, Rows, Run, ScopeState, Session, SessionStatus, StoredReply, Timer,
+    Requester, Row, Rows, SessionKeyIndex, ScopeState, Session, SessionStatus, StoredReply, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -77,12 +77,12 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             Key::ApprovalIndex(OrganizationId::above_all(), ApprovalId::above_all()),
         ),
         (
-            Key::Run(
+            Key::SessionKeyIndex(
                 OrganizationId::below_all(),
                 AgentId::below_all(),
                 SessionKey::below_all(),
             ),
-            Key::Run(
+            Key::SessionKeyIndex(
                 OrganizationId::above_all(),
                 AgentId::above_all(),
                 SessionKey::above_all(),
@@ -124,7 +124,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (Key::ApprovalIndex(organization, id), Row::Empty) => check.approval_index(organization, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
-            (Key::Run(organization, agent, name), Row::Run(run)) => {
+            (Key::SessionKeyIndex(organization, agent, name), Row::SessionKeyIndex(run)) => {
                 check.run((organization, agent, name), run)
             }
             (Key::Account(AccountId::Session(id)) | Key::Nonces(id, _) | Key::SessionIndex(_, _, id), _) => {
@@ -238,8 +238,8 @@ impl Check<'_> {
             format!("session {id}: status and ended_at are inconsistent")
         });
         if let Some(name) = &session.key {
-            let run = Key::Run(session.organization.clone(), session.agent.clone(), name.clone());
-            let found = matches!(self.rows.get(&run), Some(Row::Run(run)) if run.session == *id);
+            let run = Key::SessionKeyIndex(session.organization.clone(), session.agent.clone(), name.clone());
+            let found = matches!(self.rows.get(&run), Some(Row::SessionKeyIndex(run)) if run.session == *id);
             self.require(found, || {
                 format!("session {id} is not indexed under its session key {name}")
             });
@@ -249,7 +249,7 @@ impl Check<'_> {
         self.require(indexed, || format!("session {id} is not in its agent's index"));
     }
 
-    fn run(&mut self, (organization, agent, name): (&OrganizationId, &AgentId, &SessionKey), run: &Run) {
+    fn run(&mut self, (organization, agent, name): (&OrganizationId, &AgentId, &SessionKey), run: &SessionKeyIndex) {
         let has_key = |session: &Session| {
             (&session.organization, &session.agent, session.key.as_ref()) == (organization, agent, Some(name))
         };

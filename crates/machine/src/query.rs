@@ -23,7 +23,7 @@ use crate::principal::Principal;
 use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{
     Account, Approval, ApprovalStatus, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked, Row, Rows,
-    Run, Session, SessionStatus, SharedGuard, Timer,
+    SessionKeyIndex, Session, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -317,7 +317,7 @@ pub fn find_by_session_key<R: Rows>(
     let Some(name) = register.session_key.clone() else {
         return Ok(None);
     };
-    let run = rows.get::<Run>(&(register.organization.clone(), register.agent.clone(), name))?;
+    let run = rows.get::<SessionKeyIndex>(&(register.organization.clone(), register.agent.clone(), name))?;
     let Some((id, session)) = run
         .map(|run| Ok::<_, Fault>((run.session.clone(), rows.session(&run.session)?)))
         .transpose()?
@@ -374,7 +374,7 @@ pub fn halted<R: Rows>(
 /// If the kill switch's pause mode caused the approval request and the pause has been released, the
 /// approval is reported as canceled, although its stored status is still open. This makes the
 /// caller retry its call.
-pub fn awaited<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, Fault> {
+pub fn approval_for_waiter<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, Fault> {
     let Some(mut approval) = rows.approval(id)? else {
         return Ok(None);
     };
@@ -529,7 +529,7 @@ pub fn sessions<R: Rows>(
 /// breaker, although that session has been deleted. The session list can no longer show the cause.
 pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Fault> {
     let mut parts = parts(by);
-    parts.retain(|part| !matches!(part, Part::Sessions(..)));
+    parts.retain(|part| !matches!(part, ScopeRange::Sessions(..)));
     let (limit, after) = (LATCHED_MAX, None);
     let item = |scope: &Scope, row| match row {
         Row::ScopeState(state) if state.latch.is_some() => AccountId::from_scope(scope.clone()),
@@ -540,7 +540,7 @@ pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Faul
 }
 
 /// A contiguous part of a table that is keyed by scope.
-enum Part {
+enum ScopeRange {
     One(Scope),
     /// The half-open range between two scopes.
     Range(Scope, Scope),
@@ -550,11 +550,11 @@ enum Part {
 
 /// Returns the parts of a table that the caller may access. For a tenant, they contain no rows of
 /// other tenants.
-fn parts(by: &Principal) -> Vec<Part> {
-    let mut parts = vec![Part::One(Scope::Global)];
+fn parts(by: &Principal) -> Vec<ScopeRange> {
+    let mut parts = vec![ScopeRange::One(Scope::Global)];
     match &by.organization {
         Some(own) => parts.extend(organization_parts(own)),
-        None => parts.push(Part::Range(
+        None => parts.push(ScopeRange::Range(
             Scope::Organization(OrganizationId::below_all()),
             Scope::Guard(OrganizationId::above_all(), GuardId::above_all()),
         )),
@@ -562,21 +562,21 @@ fn parts(by: &Principal) -> Vec<Part> {
     parts
 }
 
-fn organization_parts(owner: &OrganizationId) -> [Part; 4] {
+fn organization_parts(owner: &OrganizationId) -> [ScopeRange; 4] {
     let agent = |agent| Scope::Agent(owner.clone(), agent);
     let guard = |guard| Scope::Guard(owner.clone(), guard);
     [
-        Part::One(Scope::Organization(owner.clone())),
-        Part::Range(agent(AgentId::below_all()), agent(AgentId::above_all())),
-        Part::Sessions(owner.clone(), None),
-        Part::Range(guard(GuardId::below_all()), guard(GuardId::above_all())),
+        ScopeRange::One(Scope::Organization(owner.clone())),
+        ScopeRange::Range(agent(AgentId::below_all()), agent(AgentId::above_all())),
+        ScopeRange::Sessions(owner.clone(), None),
+        ScopeRange::Range(guard(GuardId::below_all()), guard(GuardId::above_all())),
     ]
 }
 
 /// Lists the rows of a table that is keyed by scope, one part after another.
 fn list_by_scope<R: Rows, T>(
     rows: &R,
-    parts: Vec<Part>,
+    parts: Vec<ScopeRange>,
     page: Page<ScopeCursor>,
     key: impl Fn(Scope) -> Option<Key>,
     item: impl Fn(&Scope, Row) -> Option<T>,
@@ -588,7 +588,7 @@ fn list_by_scope<R: Rows, T>(
             break;
         }
         match part {
-            Part::One(scope) if after.as_ref().is_none_or(|after| *after < scope) => {
+            ScopeRange::One(scope) if after.as_ref().is_none_or(|after| *after < scope) => {
                 let row = key(scope.clone())
                     .map(|key| rows.read(&key))
                     .transpose()?
@@ -597,7 +597,7 @@ fn list_by_scope<R: Rows, T>(
                 // If this fills the page, the check at the top of the loop ends it.
                 let _more = list.push(found, ScopeCursor::Named(scope));
             }
-            Part::Range(first, last) if after.as_ref().is_none_or(|after| *after < last) => {
+            ScopeRange::Range(first, last) if after.as_ref().is_none_or(|after| *after < last) => {
                 let first = after.clone().map_or(first.clone(), |after| after.max(first));
                 let (Some(first), Some(last)) = (key(first), key(last)) else {
                     continue;
@@ -617,7 +617,7 @@ fn list_by_scope<R: Rows, T>(
                     Ok(list.push(found, ScopeCursor::Named(scope)))
                 })?;
             }
-            Part::Sessions(owner, agent) => {
+            ScopeRange::Sessions(owner, agent) => {
                 let [first, last] = match agent {
                     Some(agent) => [(); 2].map(|()| agent.clone()),
                     None => [AgentId::below_all(), AgentId::above_all()],
@@ -645,7 +645,7 @@ fn list_by_scope<R: Rows, T>(
                     Ok(list.push(found, cursor))
                 })?;
             }
-            Part::One(_) | Part::Range(..) => {}
+            ScopeRange::One(_) | ScopeRange::Range(..) => {}
         }
     }
     Ok(list.listed())

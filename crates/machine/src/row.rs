@@ -56,8 +56,8 @@ pub use nonces::Nonces;
 pub use revoked::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
-    LastCall, REJECTED_MAX, Run, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
-    Trip, WINDOW_TOOLS_MAX, Waiting,
+    LastCall, REJECTED_MAX, SessionKeyIndex, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
+    Trip, WINDOW_TOOLS_MAX, PendingCall,
 };
 pub use ticket::{Authorization, Ticket};
 
@@ -97,7 +97,7 @@ decision::stored! {
         /// A revocation.
         15 Revoked(Revoked),
         /// The session that a session key refers to.
-        16 Run(Run),
+        16 SessionKeyIndex(SessionKeyIndex),
         /// An API key, console link or console session.
         17 Credential(Credential),
         /// The delivery progress of a notification channel.
@@ -262,7 +262,7 @@ tables! {
     IdempotencyRecord() by (Requester, RequestId): |(by, request)| Key::Request(by.clone(), request.clone());
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
     Revoked() by String: |key| Key::Revoked(key.clone());
-    Run() by (OrganizationId, AgentId, SessionKey): |(owner, agent, key)| Key::Run(owner.clone(), agent.clone(), key.clone());
+    SessionKeyIndex() by (OrganizationId, AgentId, SessionKey): |(owner, agent, key)| Key::SessionKeyIndex(owner.clone(), agent.clone(), key.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
     ChannelCursor() by String: |name| Key::Channel(name.clone());
     TrustStore() by (): |()| Key::Authorities;

@@ -24,7 +24,7 @@ use decision::{
 };
 use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Successor};
 use machine::reply::{CommitPosition, Reply, VerdictReply};
-use machine::row::{Account, Call, Key, LastCall, Nonces, Phase, Row, Session, Trip, Waiting};
+use machine::row::{Account, Call, Key, LastCall, Nonces, Phase, Row, Session, Trip, PendingCall};
 use machine::row::{Approval, ApprovalStatus};
 use machine::{AccountId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
 use machine::{Change, Overlay};
@@ -417,7 +417,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
     let approval_id = ApprovalId::parse("apr_1").unwrap();
     let over = approval.status.is_final();
     if !over {
-        session.waiting.push(Waiting {
+        session.waiting.push(PendingCall {
             call_number: 1,
             approval_id: approval_id.clone(),
         });

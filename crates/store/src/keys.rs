@@ -125,7 +125,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(id.as_str()),
         Key::ScopeState(account) => writer.byte(table::SCOPE_STATE).account(account),
         Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
-        Key::Run(organization, agent, name) => writer
+        Key::SessionKeyIndex(organization, agent, name) => writer
             .byte(table::RUN)
             .text(organization.as_str())
             .text(agent.as_str())
@@ -164,7 +164,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::APPROVAL_INDEX => Key::ApprovalIndex(reader.organization()?, reader.approval()?),
         table::SCOPE_STATE => Key::ScopeState(reader.account()?),
         table::REVOKED => Key::Revoked(reader.text()?),
-        table::RUN => Key::Run(
+        table::RUN => Key::SessionKeyIndex(
             reader.organization()?,
             reader.agent()?,
             SessionKey::parse(&reader.text()?)?,

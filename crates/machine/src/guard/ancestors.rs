@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use decision::catalog::Kind;
 use decision::{Keyword, Signal, Signals};
 
-use crate::guard::path::branch;
+use crate::guard::path::ancestry;
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
 use crate::scope::GuardScope;
 
@@ -35,7 +35,7 @@ pub(crate) fn on_path(
             .guard(&GuardScope::Named(organization.clone(), parent.clone()))?
             .is_some()
     {
-        above.extend(branch(rows, organization, Some(parent))?);
+        above.extend(ancestry(rows, organization, Some(parent))?);
     }
     above.retain(|(other, _)| other != scope);
     Ok(above)
@@ -43,7 +43,7 @@ pub(crate) fn on_path(
 
 /// Returns the guards whose policy keys must sign a change to this guard. These are its ancestors,
 /// the guards that it replaces or overrides, and their ancestors.
-pub(crate) fn governing(
+pub(crate) fn guards_that_must_sign(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
     guard: &Guard,

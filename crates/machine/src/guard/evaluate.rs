@@ -46,7 +46,7 @@ pub fn evaluate_arguments(
         matched: Vec::new(),
         inspected: None,
     };
-    if path.reads_content() {
+    if path.requires_inspection() {
         let context = CallContext {
             model: call.model.as_deref().unwrap_or_default(),
             estimate: path.price(&call.tool, call.estimate),
@@ -132,7 +132,7 @@ pub(crate) fn is_evaluated(path: &GuardPath, call: &PreExec) -> bool {
         .rules
         .as_ref()
         .filter(|facts| facts.policy_digest == path.digest());
-    let results = if path.reads_content() {
+    let results = if path.requires_inspection() {
         facts.and_then(|facts| Some(facts.inspected.as_ref()?.hits.len()))
     } else if path.has_rules() {
         facts.map(|facts| facts.matched.len())
@@ -192,7 +192,7 @@ impl RuleEvaluation {
             .as_ref()
             .map(|facts| (&facts.matched, &facts.inspected))
         {
-            Some((_, Some(inspected))) if path.reads_content() => {
+            Some((_, Some(inspected))) if path.requires_inspection() => {
                 evaluation.findings.labels = labels(rows, session, now)?;
                 evaluation.evaluate_content(path, call, inspected);
             }

@@ -59,9 +59,9 @@ impl GuardPath {
         let own = assigned(rows, organization, agent)?;
         // The budget and its scope always come from the agent's assigned guard.
         let (budget, scope) = (own.1.budget, own.1.budget_scope);
-        let mut guards = branch(rows, organization, own.1.parent.as_ref())?;
+        let mut guards = ancestry(rows, organization, own.1.parent.as_ref())?;
         guards.push(own);
-        for (scope, guard) in branch(rows, organization, named)? {
+        for (scope, guard) in ancestry(rows, organization, named)? {
             if !guards.iter().any(|(known, _)| *known == scope) {
                 guards.push((scope, guard));
             }
@@ -104,7 +104,7 @@ impl GuardPath {
     }
 
     /// Returns the guard that decides whether a session trips. Guards in observe mode are excluded.
-    pub fn tripping(&self) -> &Guard {
+    pub fn guard_for_trips(&self) -> &Guard {
         self.enforced().unwrap_or(&self.effective)
     }
 
@@ -141,8 +141,8 @@ impl GuardPath {
     }
 
     /// Returns whether any guard requires content inspection.
-    pub fn reads_content(&self) -> bool {
-        self.guards.iter().any(|(_, guard)| guard.reads_content())
+    pub fn requires_inspection(&self) -> bool {
+        self.guards.iter().any(|(_, guard)| guard.requires_inspection())
     }
 
     /// Returns the expected cost of a call: the caller's estimate, or else the highest listed price
@@ -240,25 +240,25 @@ pub(crate) fn assigned(
 
 /// Returns a named guard and its ancestors, outermost first. The result is empty if `named` is
 /// `None`.
-pub(crate) fn branch(
+pub(crate) fn ancestry(
     rows: &(impl Rows + ?Sized),
     organization: &OrganizationId,
     named: Option<&GuardId>,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut branch = Vec::new();
+    let mut ancestry = Vec::new();
     let mut next = named.cloned();
     while let Some(id) = next.take() {
         let scope = GuardScope::Named(organization.clone(), id);
         let key = Key::Guard(scope.clone());
         // INVARIANT: a parent is created before its children and never changes, and no tree is
         // deeper than the limit. Anything else means that the rows are corrupt.
-        if branch.len() >= GUARD_DEPTH_MAX {
+        if ancestry.len() >= GUARD_DEPTH_MAX {
             return Err(Fault::Missing(key));
         }
         let guard = rows.guard(&scope)?.ok_or(Fault::Missing(key))?;
         next.clone_from(&guard.parent);
-        branch.push((scope, guard));
+        ancestry.push((scope, guard));
     }
-    branch.reverse();
-    Ok(branch)
+    ancestry.reverse();
+    Ok(ancestry)
 }

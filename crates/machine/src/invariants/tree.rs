@@ -6,7 +6,7 @@ use decision::labels::LABELS_MAX;
 use decision::{ApprovalId, GuardId, Labels, OrganizationId, SessionId, Timestamp};
 
 use super::Check;
-use crate::guard::path::{GUARD_DEPTH_MAX, branch};
+use crate::guard::path::{GUARD_DEPTH_MAX, ancestry};
 use crate::row::{Guard, Halt, HaltMode, Hold, Key, Row, ScopeState, Session, Timer};
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -85,7 +85,7 @@ impl Check<'_> {
                 state.tripped = state.tripped.saturating_add(1);
             }
         }
-        let above = branch(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
+        let above = ancestry(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
         for guard in above.iter().filter_map(|(scope, _)| scope.named()) {
             let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
             let state = self.scope_states.entry(agent).or_default();

@@ -6,7 +6,7 @@ use decision::{Limit, NanoUsd};
 
 use crate::command::AllocateBudget;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::guard::path::branch;
+use crate::guard::path::ancestry;
 use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::account::Allocation;
 use crate::row::reply::Reply;
@@ -66,7 +66,7 @@ fn target_account(ctx: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyRes
     let scope = GuardScope::Named(organization.clone(), allocate.guard.clone());
     let guard = ctx.rows.guard(&scope)?;
     let guard = guard.ok_or(NotFoundError::Guard(scope))?;
-    let above = branch(&*ctx.rows, organization, guard.parent.as_ref())?;
+    let above = ancestry(&*ctx.rows, organization, guard.parent.as_ref())?;
     match &allocate.account {
         AccountId::Guard(_, source) if above.iter().all(|(scope, _)| scope.named() != Some(source)) => {
             Err(not_an_ancestor().into())

@@ -19,7 +19,7 @@ use crate::row::reply::{Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::accounts::{self, Settle, own_available, settle};
 use crate::step::counters::{record_activity, record_outcome, trip_if_over_limit};
-use crate::step::dedup::{call_of, close_call};
+use crate::step::dedup::{find_call_by_request, close_call};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::labels;
 use crate::step::meters;
@@ -35,7 +35,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
         let Some(request_id) = &report.call else {
             return settle_call(ctx, report, session);
         };
-        let call = call_of(ctx, &report.session, request_id)?;
+        let call = find_call_by_request(ctx, &report.session, request_id)?;
         let call = call.ok_or_else(|| PreconditionError::UnknownCallRequest(request_id.clone()))?;
         let numbered = PostExec {
             call_number: call.id.1,
@@ -77,8 +77,8 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
     let used = charge_accounts_and_meters(ctx, report, &mut hold, amount, charged_at_expiry, basis)?;
     let remaining = own_available(ctx, &path, &session)?;
     update_session(ctx, report, &mut session, amount);
-    labels::gain(ctx, &mut session, &path, report.labels.iter().flatten())?;
-    trip_if_over_limit(ctx, &mut session, path.tripping(), number)?;
+    labels::add_to_session(ctx, &mut session, &path, report.labels.iter().flatten())?;
+    trip_if_over_limit(ctx, &mut session, path.guard_for_trips(), number)?;
     let uncharged = charge.saturating_sub(amount);
     let detail = Detail::Settled {
         held: hold.amount,
@@ -155,7 +155,7 @@ fn is_repeated_report(report: &PostExec, phase: Phase) -> bool {
     let Phase::Settled {
         reported,
         tokens: reported_tokens,
-        named,
+        usage_fingerprint: fingerprint,
         ..
     } = phase
     else {
@@ -164,7 +164,7 @@ fn is_repeated_report(report: &PostExec, phase: Phase) -> bool {
     !report.partial
         && reported == report.actual
         && reported_tokens == tokens(report)
-        && named == usage_fingerprint(report)
+        && fingerprint == usage_fingerprint(report)
 }
 
 /// Saves the call and its hold after a partial report, or closes them after a final one.
@@ -188,7 +188,7 @@ fn close(
         charged: hold.charged,
         reported: report.actual,
         tokens: tokens(report),
-        named: usage_fingerprint(report),
+        usage_fingerprint: usage_fingerprint(report),
     };
     close_call(ctx, session, call);
 }

@@ -22,7 +22,7 @@ use crate::step::counters::{
     count, identical, record_activity, retry_after, trip, warn, warnings, warnings_exhausted,
 };
 use crate::step::dedup::{
-    Arrival, arrival, forget_request, move_window, nonces, number_in_window, numbered, remember,
+    CallLookup, look_up_call, forget_request, move_window, nonces, number_in_window, with_number_and_nonce, remember,
 };
 use crate::step::facts::{CallApproval, CallFacts, has_max_pending, price, rule_results, select_denial};
 use crate::step::retry::answer_retry;
@@ -32,12 +32,12 @@ use crate::step::{approval, labels};
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
     accounts::not_negative("estimated_cost", call.estimate)?;
-    let call = &*numbered(ctx, &session, call)?;
+    let call = &*with_number_and_nonce(ctx, &session, call)?;
     let (pending, earlier) = match look_up(ctx, &mut session, call)? {
         // The first retry after an approver's decision is evaluated like a new call.
-        Arrival::Retry(earlier) if is_decided(ctx, &earlier)? => (Some(earlier), None),
-        Arrival::Retry(earlier) => return answer_retry(ctx, &session, call, earlier),
-        Arrival::New(earlier) => (None, earlier),
+        CallLookup::Retry(earlier) if is_decided(ctx, &earlier)? => (Some(earlier), None),
+        CallLookup::Retry(earlier) => return answer_retry(ctx, &session, call, earlier),
+        CallLookup::New(earlier) => (None, earlier),
     };
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
     if !is_evaluated(&path, call) {
@@ -100,9 +100,9 @@ fn look_up(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     call: &PreExec,
-) -> ApplyResult<Arrival> {
-    let found = arrival(ctx, call)?;
-    if let Arrival::New(_) = &found {
+) -> ApplyResult<CallLookup> {
+    let found = look_up_call(ctx, call)?;
+    if let CallLookup::New(_) = &found {
         number_in_window(session, call.call_number)?;
     }
     if session.waiting.is_empty() {
@@ -110,8 +110,8 @@ fn look_up(
     }
     let obsolete = approval::obsolete(ctx, session)?;
     let is_affected = match &found {
-        Arrival::New(_) => !obsolete.is_empty(),
-        Arrival::Retry(earlier) => obsolete
+        CallLookup::New(_) => !obsolete.is_empty(),
+        CallLookup::Retry(earlier) => obsolete
             .iter()
             .any(|approval| approval.call_number == earlier.id.1),
     };
@@ -120,7 +120,7 @@ fn look_up(
         return Ok(found);
     }
     approval::withdraw(ctx, session, obsolete)?;
-    arrival(ctx, call)
+    look_up_call(ctx, call)
 }
 
 /// Returns whether the call is pending and an approver has decided on it.
@@ -255,7 +255,7 @@ impl PendingDecision<'_> {
         if self.decision.verdict == Verdict::Allow {
             gained.extend(labels_if_allowed.iter().cloned());
         }
-        labels::gain(ctx, session, self.path, gained.iter())?;
+        labels::add_to_session(ctx, session, self.path, gained.iter())?;
         Ok(true)
     }
 
@@ -315,7 +315,7 @@ impl PendingDecision<'_> {
         let is_repeat = self.decision.rule == Rule::R3;
         if !is_retryable && !is_repeat {
             session.denials = session.denials.saturating_add(1);
-            if self.path.tripping().breakers.denials_exceeded(session.denials) {
+            if self.path.guard_for_trips().breakers.denials_exceeded(session.denials) {
                 trip(ctx, session, Reason::ConsecutiveDenials, number)?;
             }
         }
@@ -425,9 +425,9 @@ impl PendingDecision<'_> {
             Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
             Reason::RateExceeded | Reason::WindowExceeded => true,
             reason if accounts.denying_meter(reason).is_some() => true,
-            Reason::BudgetExhausted | Reason::BudgetOverrun => accounts.own_waits_for_holds(),
+            Reason::BudgetExhausted | Reason::BudgetOverrun => accounts.own_is_blocked_by_holds(),
             Reason::ParentGuardDenied(_) | Reason::OrganizationQuotaExceeded => {
-                accounts.shared_wait_for_holds()
+                accounts.is_blocked_only_by_holds()
             }
             _ => false,
         }
@@ -441,7 +441,7 @@ impl PendingDecision<'_> {
         if is_transient && is_budget_rule {
             return false;
         }
-        match self.path.tripping().trip_policy {
+        match self.path.guard_for_trips().trip_policy {
             // A policy rule of an enforcing guard specifies whether it trips.
             TripPolicy::Behavior if decision.rule == Rule::P3 => {
                 let found = rule_results(self.path, &self.evaluation.matched, true);
@@ -451,7 +451,7 @@ impl PendingDecision<'_> {
             }
             // The loop heuristics first deny with a warning that a model can act on.
             TripPolicy::Behavior if decision.rule == Rule::Q6 => {
-                warnings_exhausted(session, self.path.tripping())
+                warnings_exhausted(session, self.path.guard_for_trips())
             }
             TripPolicy::Behavior => decision.rule.trips_by_default(),
             // A retransmitted request is not misbehavior (section 10 of the specification), and

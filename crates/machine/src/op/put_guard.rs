@@ -14,7 +14,7 @@ use crate::command::{PutBundle, PutGuard};
 use crate::context::{ApplyContext, ApplyError, ApplyResult};
 use crate::event::Event;
 use crate::guard::ancestors;
-use crate::guard::path::{GUARD_DEPTH_MAX, assigned, branch};
+use crate::guard::path::{GUARD_DEPTH_MAX, assigned, ancestry};
 use crate::overlay::{Overlay, RowsMut as _};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;
@@ -102,7 +102,7 @@ fn is_signed(
     put: &PutGuard,
     has_signed: &mut impl FnMut(&[u8; 32]) -> bool,
 ) -> ApplyResult<()> {
-    for (scope, guard) in ancestors::governing(rows, &put.scope, &put.guard)? {
+    for (scope, guard) in ancestors::guards_that_must_sign(rows, &put.scope, &put.guard)? {
         let Some(keys) = &guard.policy_keys else { continue };
         let its_ancestors = ancestors::on_path(rows, &scope, &guard)?;
         let is_its_ancestor =
@@ -203,7 +203,7 @@ fn check_parent(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     if rows.guard(&named)?.is_none() {
         return Err(InvalidError::ParentMissing(named).into());
     }
-    let above = branch(rows, organization, Some(parent))?;
+    let above = ancestry(rows, organization, Some(parent))?;
     if above.iter().any(|(scope, _)| *scope == put.scope) {
         return Err(InvalidError::GuardCycle(put.scope.clone()).into());
     }
@@ -236,8 +236,8 @@ fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard
         }
         GuardScope::Ceiling | GuardScope::Default | GuardScope::Named(..) => return Ok(()),
     };
-    let new_branch = branch(rows, organization, put.guard.parent.as_ref())?;
-    for (scope, _) in branch(rows, organization, parent.as_ref())? {
+    let new_branch = ancestry(rows, organization, put.guard.parent.as_ref())?;
+    for (scope, _) in ancestry(rows, organization, parent.as_ref())? {
         let is_leaving = new_branch.iter().all(|(retained, _)| *retained != scope);
         if is_leaving && let Some(id) = scope.named() {
             check_not_halted(rows, organization, id)?;

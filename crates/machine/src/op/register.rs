@@ -15,7 +15,7 @@ use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SES
 use crate::row::reply::{Registered, Reply};
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::{
-    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
+    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, SessionKeyIndex, Session,
     SessionStatus, StoredReply,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
@@ -98,7 +98,7 @@ fn session_by_key(ctx: &ApplyContext<'_>, register: &Register) -> ApplyResult<Op
         return Ok(None);
     };
     let id = (register.organization.clone(), register.agent.clone(), name);
-    let Some(session_by_key) = ctx.find::<Run>(&id)? else {
+    let Some(session_by_key) = ctx.find::<SessionKeyIndex>(&id)? else {
         return Ok(None);
     };
     match ctx.session(&session_by_key.session) {

@@ -9,7 +9,7 @@ use crate::refusal::{AccessError, NotFoundError};
 use crate::row::halt::user_name;
 use crate::row::reply::{HaltReply, Reply};
 use crate::row::{Halt, PendingRelease, Record, Requester, SECOND_APPROVAL_TIMEOUT};
-use crate::step::halts::{self, ChangeReason, lift};
+use crate::step::halts::{self, ChangeReason, disengage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
     let organization = halts::check_access(ctx, &release.by, &release.scope)?;
@@ -53,7 +53,7 @@ fn execute(ctx: &mut ApplyContext<'_>, release: &Release, organization: String) 
             incident_id: &release.incident_id,
             by: &release.by.name,
         };
-        lift(ctx, &mut halt, change_reason);
+        disengage(ctx, &mut halt, change_reason);
         let epoch = halt.epoch;
         (
             Kind::HaltReleased,

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use decision::{NanoUsd, SessionId};
 
-use super::{Listed, Page, Part, ScopeCursor, list_by_scope, organization_parts, parts, scan};
+use super::{Listed, Page, ScopeRange, ScopeCursor, list_by_scope, organization_parts, parts, scan};
 use crate::principal::Principal;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};
@@ -32,10 +32,10 @@ pub fn accounts<R: Rows>(
         Some(id) if !may_access_account(rows, by, &id)? => Vec::new(),
         Some(AccountId::Organization(organization)) => organization_parts(&organization).into(),
         Some(AccountId::Agent(organization, agent)) => vec![
-            Part::One(Scope::Agent(organization.clone(), agent.clone())),
-            Part::Sessions(organization, Some(agent)),
+            ScopeRange::One(Scope::Agent(organization.clone(), agent.clone())),
+            ScopeRange::Sessions(organization, Some(agent)),
         ],
-        Some(id) => vec![Part::One(id.into())],
+        Some(id) => vec![ScopeRange::One(id.into())],
     };
     let item = |scope: &Scope, row| match (AccountId::from_scope(scope.clone()), row) {
         (Some(id), Row::Account(account)) => Some((id, account)),

@@ -62,7 +62,7 @@ decision::stored! {
             /// The input and output tokens in the final report.
             2 tokens: u64,
             /// A fingerprint of the final report's tokens, model and labels.
-            3 named: u64,
+            3 usage_fingerprint: u64,
         },
         /// The hold was settled by its timer or by the end of the session, which charged this
         /// amount in addition to any partial reports. One late report can replace the amount.

@@ -390,7 +390,7 @@ impl Guard {
     }
 
     /// Returns whether calls under this guard require content inspection.
-    pub fn reads_content(&self) -> bool {
+    pub fn requires_inspection(&self) -> bool {
         self.tools.is_some() || !self.rules.iter().all(Rule::is_plain)
     }
 

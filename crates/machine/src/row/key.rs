@@ -52,7 +52,7 @@ decision::stored! {
         /// A revocation, by its revocation key.
         17 Revoked(String),
         /// An index of sessions by their session key.
-        18 Run(OrganizationId, AgentId, SessionKey),
+        18 SessionKeyIndex(OrganizationId, AgentId, SessionKey),
         /// An API key, console link or console session.
         19 Credential(CredentialId),
         /// An index of API keys by organization.

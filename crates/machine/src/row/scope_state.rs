@@ -24,18 +24,18 @@ decision::stored! {
         2 latch: Option<Latch>,
         /// The number of tripped sessions that no longer latch the scope, because the scope was
         /// reset after they tripped.
-        3 lifted: Option<u32>,
+        3 unlatched: Option<u32>,
         /// For an agent, the named guards that its sessions registered under, and their ancestors.
         /// A halt of any of them applies to all of the agent's sessions.
         4 guards: Option<BTreeMap<GuardId, GuardMembership>>,
         /// For an agent, the labels that apply to all of its sessions. An expiry timer exists
         /// whenever this is set.
-        5 labels: Option<HeldLabels>,
+        5 labels: Option<RetainedLabels>,
     }
 
     /// The labels that are retained on an agent.
     #[derive(Default)]
-    pub struct HeldLabels {
+    pub struct RetainedLabels {
         /// The labels and their counts.
         0 labels: Labels,
         /// The log time at which each label expires.
@@ -43,7 +43,7 @@ decision::stored! {
     }
 }
 
-impl HeldLabels {
+impl RetainedLabels {
     /// Removes the labels that have expired.
     pub fn expire(&mut self, now: Timestamp) {
         self.until.retain(|_, until| now < *until);
@@ -90,19 +90,19 @@ decision::stored! {
 impl ScopeState {
     /// Returns whether a trip in this scope has not been reset yet.
     pub fn is_latched(&self) -> bool {
-        self.latch.is_some() || self.tripped > self.lifted.unwrap_or(0)
+        self.latch.is_some() || self.tripped > self.unlatched.unwrap_or(0)
     }
 
     /// Records that one tripped session was reset. Resetting the last one also clears the latch.
     pub fn reset_one(&mut self) {
         self.decrement_tripped();
-        // It is unknown whether this session is counted in `lifted`. Assume that it is, because the
+        // It is unknown whether this session is counted in `unlatched`. Assume that it is, because the
         // opposite mistake would unblock the scope while another session's trip should still block
         // it.
-        self.lifted = self
-            .lifted
-            .map(|lifted| lifted.saturating_sub(1))
-            .filter(|lifted| *lifted > 0);
+        self.unlatched = self
+            .unlatched
+            .map(|unlatched| unlatched.saturating_sub(1))
+            .filter(|unlatched| *unlatched > 0);
         if self.tripped == 0 {
             self.latch = None;
         }
@@ -147,14 +147,14 @@ impl ScopeState {
     /// Clears the scope's latch. The sessions that have tripped stay tripped.
     pub fn reset(&mut self) {
         self.latch = None;
-        self.lifted = Some(self.tripped).filter(|tripped| *tripped > 0);
+        self.unlatched = Some(self.tripped).filter(|tripped| *tripped > 0);
     }
 
     /// Decrements the number of tripped sessions without changing the latch.
     pub fn decrement_tripped(&mut self) {
         self.tripped = self.tripped.saturating_sub(1);
-        let lifted = self.lifted.map(|lifted| lifted.min(self.tripped));
-        self.lifted = lifted.filter(|lifted| *lifted > 0);
+        let unlatched = self.unlatched.map(|unlatched| unlatched.min(self.tripped));
+        self.unlatched = unlatched.filter(|unlatched| *unlatched > 0);
     }
 }
 

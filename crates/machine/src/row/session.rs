@@ -67,7 +67,7 @@ decision::stored! {
         12 highest_call: u64,
         /// The pending calls. There is one if the whole session pauses, and otherwise at most
         /// `OPEN_APPROVALS_MAX`.
-        13 waiting: Vec<Waiting>,
+        13 waiting: Vec<PendingCall>,
         /// The log time at which the session ended. Its rows are deleted after
         /// [`Session::retention`].
         14 ended_at: Option<Timestamp>,
@@ -108,7 +108,7 @@ decision::stored! {
     }
 
     /// The index row that maps a session key to its session.
-    pub struct Run {
+    pub struct SessionKeyIndex {
         /// The ID of the session.
         0 session: SessionId,
     }
@@ -244,7 +244,7 @@ decision::stored! {
     }
 
     /// A call that is pending approval.
-    pub struct Waiting {
+    pub struct PendingCall {
         /// The number of the call.
         0 call_number: u64,
         /// The approval that it is waiting for.

@@ -227,7 +227,7 @@ impl Accounts {
 
     /// Returns whether the session's own account would cover the call if all open holds were
     /// released.
-    pub fn own_waits_for_holds(&self) -> bool {
+    pub fn own_is_blocked_by_holds(&self) -> bool {
         self.own().is_some_and(|own| covers_without_holds(own, self.hold))
     }
 
@@ -241,7 +241,7 @@ impl Accounts {
     /// Returns whether the call lacks budget only because other calls have open holds. That is the
     /// case if at least one account is insufficient, and releasing the holds would fix every such
     /// account.
-    pub fn shared_wait_for_holds(&self) -> bool {
+    pub fn is_blocked_only_by_holds(&self) -> bool {
         let shortfalls = |account: &&Record<Account>| !covers(account, self.hold);
         let mut shortfalls = self.accounts.iter().filter(shortfalls).peekable();
         shortfalls.peek().is_some() && shortfalls.all(|account| covers_without_holds(account, self.hold))

@@ -16,7 +16,7 @@ use crate::row::approval::Metering;
 use crate::row::reply::ApprovalReply;
 use crate::row::{
     Approval, ApprovalStatus, Call, Fault, Key, PauseScope, Phase, Record, SESSION_RETENTION, Session,
-    SessionStatus, Timer, Waiting,
+    SessionStatus, Timer, PendingCall,
 };
 use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, mark_nonce_used};
@@ -70,7 +70,7 @@ pub(crate) fn open(
     if guard.pause_scope == PauseScope::Session {
         session.status = SessionStatus::Paused;
     }
-    session.waiting.push(Waiting {
+    session.waiting.push(PendingCall {
         call_number: call.call_number,
         approval_id: id.clone(),
     });

@@ -17,7 +17,7 @@ use crate::row::{
 };
 
 /// The result of looking up an incoming call.
-pub(crate) enum Arrival {
+pub(crate) enum CallLookup {
     /// The call is a retry of this stored call.
     Retry(Record<Call>),
     /// The call must be evaluated. The value is the stored call with the same number, if any.
@@ -25,7 +25,7 @@ pub(crate) enum Arrival {
 }
 
 /// Looks up a call by its request ID, or else by its number.
-pub(crate) fn arrival(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arrival> {
+pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<CallLookup> {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
         if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)? {
@@ -36,7 +36,7 @@ pub(crate) fn arrival(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arr
         }
     }
     let Some(earlier) = ctx.find::<Call>(&(call.session.clone(), call.call_number))? else {
-        return Ok(Arrival::New(None));
+        return Ok(CallLookup::New(None));
     };
     let is_identical = earlier.tool == call.tool && earlier.digest == call.digest;
     // Frameworks resend a call that required approval with a new request ID. It is still the same
@@ -60,27 +60,27 @@ pub(crate) fn arrival(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arr
     let same = earlier.request.is_none() && is_identical;
     match earlier.phase {
         // Without a request ID, only a call that required approval is recognized as a retry.
-        Phase::Cancelled if same => Ok(Arrival::Retry(earlier)),
-        Phase::Denied | Phase::DeniedRetryable if same => Ok(Arrival::New(Some(earlier))),
+        Phase::Cancelled if same => Ok(CallLookup::Retry(earlier)),
+        Phase::Denied | Phase::DeniedRetryable if same => Ok(CallLookup::New(Some(earlier))),
         Phase::AwaitingApproval | Phase::Denied | Phase::DeniedRetryable => Err(taken.into()),
         // The nonce is used, so rule R3 denies the call.
         Phase::Cancelled | Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => {
-            Ok(Arrival::New(Some(earlier)))
+            Ok(CallLookup::New(Some(earlier)))
         }
     }
 }
 
 /// Classifies a retry. After a transient denial, the call is evaluated again.
-fn classify_retry(earlier: Record<Call>) -> Arrival {
+fn classify_retry(earlier: Record<Call>) -> CallLookup {
     match earlier.phase {
-        Phase::DeniedRetryable => Arrival::New(Some(earlier)),
-        _ => Arrival::Retry(earlier),
+        Phase::DeniedRetryable => CallLookup::New(Some(earlier)),
+        _ => CallLookup::Retry(earlier),
     }
 }
 
 /// Assigns a call number and nonce if they are 0. A retry gets the same ones as the original
 /// request.
-pub(crate) fn numbered<'c>(
+pub(crate) fn with_number_and_nonce<'c>(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
     call: &'c PreExec,
@@ -94,7 +94,7 @@ pub(crate) fn numbered<'c>(
         return Ok(Cow::Borrowed(call));
     };
     let mut numbered = call.clone();
-    let earlier = call_of(ctx, &call.session, &request.id)?;
+    let earlier = find_call_by_request(ctx, &call.session, &request.id)?;
     if call.call_number == 0 {
         let next = session.highest_call.saturating_add(1);
         numbered.call_number = earlier.as_ref().map_or(next, |earlier| earlier.id.1);
@@ -117,7 +117,7 @@ fn derive_nonce(request: &RequestId) -> u64 {
 }
 
 /// Returns the call that was made with this request ID.
-pub(crate) fn call_of(
+pub(crate) fn find_call_by_request(
     ctx: &ApplyContext<'_>,
     session: &SessionId,
     request: &RequestId,

@@ -252,14 +252,14 @@ impl CallFacts<'_> {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
         let inputs = DecisionInputs {
-            metadata: self.about(),
+            metadata: self.call_metadata(),
             enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
             observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };
         decide_on(&inputs, self.call)
     }
 
-    fn about(&self) -> CallMetadata<'_> {
+    fn call_metadata(&self) -> CallMetadata<'_> {
         let evaluation = self.evaluation;
         CallMetadata {
             inspectors: evaluation.inspectors,
@@ -269,7 +269,7 @@ impl CallFacts<'_> {
             points: evaluation.points,
             level: evaluation.level,
             exceeded_meter: self.accounts.exceeded_meter(),
-            ..about(self.path, self.call)
+            ..call_metadata(self.path, self.call)
         }
     }
 
@@ -395,7 +395,7 @@ pub(crate) fn decide_on(inputs: &DecisionInputs<'_>, call: &PreExec) -> (Decisio
 }
 
 /// Returns the metadata that every verdict's audit entry has about its call and guards.
-pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c> {
+pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c> {
     CallMetadata {
         guards: match path.guards() {
             [_] => Vec::new(),

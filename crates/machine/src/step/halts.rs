@@ -60,7 +60,7 @@ pub(crate) fn change(ctx: &mut ApplyContext<'_>, halt: &mut Halt, change_reason:
 }
 
 /// Releases a halt.
-pub(crate) fn lift(ctx: &mut ApplyContext<'_>, halt: &mut Record<Halt>, change_reason: ChangeReason<'_>) {
+pub(crate) fn disengage(ctx: &mut ApplyContext<'_>, halt: &mut Record<Halt>, change_reason: ChangeReason<'_>) {
     cancel_timer(ctx, halt);
     halt.engaged = false;
     halt.until = None;
@@ -87,7 +87,7 @@ pub(crate) fn end_drain(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(),
         incident_id: "",
         by: "",
     };
-    lift(ctx, &mut halt, change_reason);
+    disengage(ctx, &mut halt, change_reason);
     let mut entry = ctx.entry(audit::Kind::HaltExpired);
     entry.organization_id = scope.organization().map_or(String::new(), ToString::to_string);
     entry.detail = Detail::Lifted {

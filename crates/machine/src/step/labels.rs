@@ -14,7 +14,7 @@ use crate::scope::AccountId;
 
 /// Increments the count of each label. The agent gets the labels immediately rather than when the
 /// session ends, which the agent could postpone.
-pub(crate) fn gain<'l>(
+pub(crate) fn add_to_session<'l>(
     ctx: &mut ApplyContext<'_>,
     session: &mut Session,
     path: &GuardPath,

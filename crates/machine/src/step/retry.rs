@@ -10,7 +10,7 @@ use crate::guard::path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::own_available;
-use crate::step::facts::{about, decide_on, status};
+use crate::step::facts::{call_metadata, decide_on, status};
 use crate::step::verdict::{self, VerdictEntry, blocked_by};
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
@@ -29,7 +29,7 @@ pub(crate) fn answer_retry(
     let approval_state = ApprovalState::load(ctx, call, &earlier)?;
     let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), &path)?;
     let inputs = DecisionInputs {
-        metadata: about(&path, call),
+        metadata: call_metadata(&path, call),
         enforced: facts(session, call, &earlier, &approval_state, &halts),
         observed: None,
     };

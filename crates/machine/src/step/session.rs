@@ -7,9 +7,9 @@ use decision::{GuardId, RequestId, SessionId};
 use crate::active_halts;
 use crate::context::ApplyContext;
 use crate::event::Event;
-use crate::guard::path::{GuardPath, branch};
+use crate::guard::path::{GuardPath, ancestry};
 use crate::row::{
-    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Run, SESSION_RETENTION,
+    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, SessionKeyIndex, SESSION_RETENTION,
     SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, Table, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
@@ -36,12 +36,12 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_>, session: Record<Session>) -> Re
     ctx.put_key(index(&session));
     if let Some(id) = session_key_id(&session) {
         // A session that still has this key is past its retention period and is being deleted.
-        if let Some(before) = ctx.find::<Run>(&id)? {
+        if let Some(before) = ctx.find::<SessionKeyIndex>(&id)? {
             let mut before = ctx.require::<Session>(&before.session)?;
             before.key = None;
             ctx.save(before);
         }
-        let run = Run {
+        let run = SessionKeyIndex {
             session: session.id.clone(),
         };
         ctx.save(Record::new(id, run));
@@ -51,7 +51,7 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_>, session: Record<Session>) -> Re
 }
 
 /// Returns the ID of the session's row in the session key index, if it has a key.
-fn session_key_id(session: &Session) -> Option<<Run as Table>::Id> {
+fn session_key_id(session: &Session) -> Option<<SessionKeyIndex as Table>::Id> {
     let key = session.key.clone()?;
     Some((session.organization.clone(), session.agent.clone(), key))
 }
@@ -60,7 +60,7 @@ fn session_key_id(session: &Session) -> Option<<Run as Table>::Id> {
 /// an operator terminates the session.
 pub(crate) fn release_session_key(ctx: &mut ApplyContext<'_>, session: &mut Session) {
     if let Some(id) = session_key_id(session) {
-        ctx.remove::<Run>(&id);
+        ctx.remove::<SessionKeyIndex>(&id);
         session.key = None;
     }
 }
@@ -74,7 +74,7 @@ fn update_memberships(
     if session.guard.is_none() {
         return Ok(());
     }
-    let named = branch(&*ctx.rows, &session.organization, session.guard.as_ref())?;
+    let named = ancestry(&*ctx.rows, &session.organization, session.guard.as_ref())?;
     update_scopes(ctx, session, |scope, state| {
         if matches!(scope, AccountId::Agent(..)) {
             named
@@ -226,7 +226,7 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
     halts::forget(ctx, &Scope::Session(id.clone()))?;
     ctx.delete_key(index(&session));
     if let Some(run) = session_key_id(&session) {
-        ctx.remove::<Run>(&run);
+        ctx.remove::<SessionKeyIndex>(&run);
     }
     ctx.remove::<Session>(&id);
     Ok(limit.saturating_sub(left))
@@ -239,7 +239,7 @@ fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool,
         left_at: session.ended_at,
         ..GuardMembership::default()
     };
-    for (scope, _) in branch(&*ctx.rows, &session.organization, session.guard.as_ref())? {
+    for (scope, _) in ancestry(&*ctx.rows, &session.organization, session.guard.as_ref())? {
         if let Some(guard) = scope.named()
             && active_halts::guard_halt(&*ctx.rows, &session.organization, guard, &membership)?.is_some()
         {

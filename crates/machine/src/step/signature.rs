@@ -21,7 +21,7 @@ pub const SIGNATURE_VALIDITY: DurationNs = DurationNs::from_secs(300);
 ///
 /// INVARIANT: a signed command is executed at most once, because its request ID is remembered much
 /// longer than its signature is valid.
-pub(crate) fn admit(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
+pub(crate) fn check_signature(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
     let (Some(by), Some(text)) = (command.by(), signed_command::from_command(command)) else {
         return Ok(());
     };

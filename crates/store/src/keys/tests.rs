@@ -79,7 +79,7 @@ fn key() -> impl Strategy<Value = Key> {
         (requester(), request()).prop_map(|(by, id)| Key::Request(by, id)),
         (number(), timer()).prop_map(|(at, timer)| Key::Timer(Timestamp::from_nanos(at), timer)),
         number().prop_map(Key::Seal),
-        (organization(), agent(), run()).prop_map(|(org, agent, name)| Key::Run(org, agent, name)),
+        (organization(), agent(), run()).prop_map(|(org, agent, name)| Key::SessionKeyIndex(org, agent, name)),
         credential().prop_map(Key::Credential),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
         ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),
@@ -138,7 +138,7 @@ fn encoding_is_stable() {
         (Key::Keys, "0d"),
         (Key::Seal(7), "0e0000000000000007"),
         (
-            Key::Run(
+            Key::SessionKeyIndex(
                 OrganizationId::parse("o").unwrap(),
                 AgentId::parse("a").unwrap(),
                 SessionKey::parse("r").unwrap(),

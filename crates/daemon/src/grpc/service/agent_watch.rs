@@ -85,7 +85,7 @@ async fn stream_approval(
         keep_alive.refresh(&state.node, [&session]);
         let found = state
             .cluster
-            .read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
+            .read_local(|view| Ok((query::approval_for_waiter(view, &id)?, log_index(view))));
         let now = match found {
             Ok((Some(row), index)) => {
                 let arguments = approvals::load_params(&state.node, &id, &row).await;
