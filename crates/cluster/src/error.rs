@@ -108,7 +108,7 @@ pub enum OutOfService {
     },
     /// The responding nodes disagree, and no state is shared by a majority of them.
     #[error(
-        "the nodes' states differ at log index {index} and no majority agrees, so no node serves requests"
+        "replicas have diverged at log index {index} and no majority agrees on the state; all nodes have stopped serving requests"
     )]
     NoMajority {
         /// The log index at which the difference was detected.

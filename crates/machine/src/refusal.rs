@@ -335,7 +335,7 @@ decision::stored! {
         16 NoLimitAmount(AccountId),
         #[error("{0} is an allocation; return it first")]
         17 IsAllocation(AccountId),
-        #[error("{0} is not an allocation")]
+        #[error("account {0} is not a budget allocation")]
         18 NotAllocation(AccountId),
         #[error("cannot allocate from {0}, because it is an allocation itself")]
         19 NestedAllocation(AccountId),

@@ -112,7 +112,7 @@ pub enum SnapshotError {
     #[error("chunk {0} does not match its checksum")]
     ChunkChecksum(u64),
     /// A chunk arrived out of order. The values are its number and the expected number.
-    #[error("received chunk {0}, but expected chunk {1}")]
+    #[error("received snapshot chunk {0}, but expected chunk {1}")]
     ChunkOrder(u64, u64),
     /// A chunk has the wrong size. The values are its number and its size in bytes.
     #[error("chunk {0} has an unexpected size of {1} bytes")]
@@ -174,7 +174,7 @@ pub enum BackfillError {
     #[error("the seal starts at entry {0}, which is already stored")]
     Overlap(u64),
     /// The entries that end at this entry do not link to the node's hash chain.
-    #[error("the entries up to {0} do not link to this node's audit log")]
+    #[error("the received audit entries up to sequence {0} do not match this node's hash chain")]
     OtherChain(u64),
     /// The seal's key is unknown or a signature is invalid.
     #[error(transparent)]

@@ -320,7 +320,7 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
             "nonce",
             json!("another"),
             Signer::ProviderKey,
-            "belongs to another login",
+            "does not match this sign-in attempt",
         ),
         (
             "exp",

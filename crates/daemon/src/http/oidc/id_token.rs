@@ -24,7 +24,7 @@ pub enum IdTokenError {
     UnknownKey,
     #[error("the authorized party (azp) is not this client")]
     AuthorizedParty,
-    #[error("the nonce belongs to another login")]
+    #[error("the token's nonce does not match this sign-in attempt")]
     Nonce,
     #[error("{}", describe(.0))]
     Jwt(#[from] Error),
