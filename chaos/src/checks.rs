@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 
-use crate::audit_export::{Line, at};
+use crate::audit_export::{AuditEntry, at};
 use crate::load::CallRecord;
 
 /// Asserts that all audit chains are identical.
-pub fn assert_chains_equal(chains: &[Vec<Line>]) {
+pub fn assert_chains_equal(chains: &[Vec<AuditEntry>]) {
     for pair in chains.windows(2) {
         assert_eq!(pair[0].len(), pair[1].len(), "the audit chains differ in length");
         for (a, b) in pair[0].iter().zip(&pair[1]) {
@@ -22,7 +22,7 @@ pub fn assert_chains_equal(chains: &[Vec<Line>]) {
 
 /// Asserts that every verdict that an agent received is in the audit chain, at the sequence number
 /// given in the response (I1). Returns the number of responses checked.
-pub fn assert_responses_audited(calls: &[CallRecord], chain: &[Line]) -> usize {
+pub fn assert_responses_audited(calls: &[CallRecord], chain: &[AuditEntry]) -> usize {
     let mut checked = 0;
     for call in calls {
         for record in &call.responses {
@@ -53,7 +53,7 @@ pub fn assert_responses_audited(calls: &[CallRecord], chain: &[Line]) -> usize {
 /// Asserts that every retry received the original response or a denial (I3). Returns the number of
 /// retries checked.
 pub fn assert_retries_consistent(calls: &[CallRecord]) -> usize {
-    let mut repeated = 0;
+    let mut retries = 0;
     for call in calls {
         // A retry after a transient denial is evaluated again, so its response may differ.
         let mut responses = call
@@ -64,7 +64,7 @@ pub fn assert_retries_consistent(calls: &[CallRecord]) -> usize {
             continue;
         };
         for later in responses {
-            repeated += 1;
+            retries += 1;
             let (first, later) = (&first.response, &later.response);
             let same = later.verdict() == first.verdict() && later.audit_sequence == first.audit_sequence;
             assert!(
@@ -73,7 +73,7 @@ pub fn assert_retries_consistent(calls: &[CallRecord]) -> usize {
             );
         }
     }
-    repeated
+    retries
 }
 
 fn is_transient_denial(response: &sp::PreExecResponse) -> bool {
@@ -82,7 +82,7 @@ fn is_transient_denial(response: &sp::PreExecResponse) -> bool {
 }
 
 /// Asserts that no nonce was allowed twice within a session (I3).
-pub fn assert_nonces_unique(chain: &[Line]) {
+pub fn assert_nonces_unique(chain: &[AuditEntry]) {
     let mut seen = BTreeMap::new();
     for entry in verdicts(chain, "ALLOW") {
         let key = (entry["session_id"].to_string(), entry["nonce"].to_string());
@@ -93,7 +93,7 @@ pub fn assert_nonces_unique(chain: &[Line]) {
 }
 
 /// Asserts that no call was denied by an open circuit breaker.
-pub fn assert_no_breaker_tripped(chain: &[Line]) {
+pub fn assert_no_breaker_tripped(chain: &[AuditEntry]) {
     for entry in chain {
         assert_ne!(entry["reason"], "circuit_open", "{entry}");
     }
@@ -103,7 +103,7 @@ pub fn assert_no_breaker_tripped(chain: &[Line]) {
 ///
 /// The budget starts at `funds_nanos` and grows by the same amount with each grant. Each ALLOW
 /// holds `cost_nanos`.
-pub fn assert_within_budget(chain: &[Line], funds_nanos: i64, cost_nanos: i64) {
+pub fn assert_within_budget(chain: &[AuditEntry], funds_nanos: i64, cost_nanos: i64) {
     let mut limit_nanos = funds_nanos;
     let mut amount_by_call: BTreeMap<(String, u64), i64> = BTreeMap::new();
     let mut used = 0;
@@ -131,7 +131,7 @@ pub fn assert_within_budget(chain: &[Line], funds_nanos: i64, cost_nanos: i64) {
 }
 
 /// Returns the entries with the given verdict, such as `"ALLOW"`.
-pub fn verdicts<'c>(chain: &'c [Line], verdict: &str) -> impl Iterator<Item = &'c Value> {
+pub fn verdicts<'c>(chain: &'c [AuditEntry], verdict: &str) -> impl Iterator<Item = &'c Value> {
     chain.iter().filter(move |entry| entry["verdict"] == *verdict)
 }
 

@@ -13,7 +13,7 @@ use client::{Client, Credentials, Pool};
 use local::Nodes;
 use serde_json::{Value, json};
 
-use crate::audit_export::Line;
+use crate::audit_export::AuditEntry;
 
 /// The maximum time to wait for an expected condition.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -157,9 +157,9 @@ impl Cluster {
     /// Starts a node that is expected to fail at startup, and returns the end of its log.
     pub fn start_expecting_failure(&mut self, node: usize) -> String {
         let started = self.nodes.start(node, &[]);
-        let refusal = started.expect_err("the node should refuse to start");
-        assert_ne!(refusal.kind(), std::io::ErrorKind::TimedOut, "{refusal}");
-        refusal.to_string()
+        let error = started.expect_err("the node should refuse to start");
+        assert_ne!(error.kind(), std::io::ErrorKind::TimedOut, "{error}");
+        error.to_string()
     }
 
     /// Sets the binary that a node uses from its next start.
@@ -307,7 +307,8 @@ impl Cluster {
     }
 
     /// Waits until the nodes have converged and have no background writes left: every node's
-    /// signing key is registered, and every audit entry is sealed.
+    /// signing key
+    /// is registered, and every audit entry is sealed (signed).
     pub fn wait_idle(&self) -> Value {
         self.wait_for("the cluster to become idle", || {
             let chain = self.chain(0);
@@ -346,7 +347,7 @@ impl Cluster {
     }
 
     /// Exports a node's audit log, checks it with `haltgate audit verify` and returns its entries.
-    pub fn chain(&self, node: usize) -> Vec<Line> {
+    pub fn chain(&self, node: usize) -> Vec<AuditEntry> {
         let file = self.dir.join(format!("export-{}.jsonl", node + 1));
         let path = file
             .to_str()
@@ -387,11 +388,11 @@ impl Cluster {
     /// Waits for the running nodes to converge, and returns their audit chains up to that point.
     ///
     /// Entries that background tasks append afterward are left out.
-    pub fn converged_chains(&self) -> Vec<Vec<Line>> {
+    pub fn converged_chains(&self) -> Vec<Vec<AuditEntry>> {
         let head = self.wait_converged()["head_sequence"]
             .as_u64()
             .expect("the sequence number should be an integer");
-        let is_included = |line: &Line| line["sequence"].as_u64().is_some_and(|sequence| sequence <= head);
+        let is_included = |line: &AuditEntry| line["sequence"].as_u64().is_some_and(|sequence| sequence <= head);
         (0..self.len())
             .filter(|node| self.is_running(*node))
             .map(|node| self.chain(node).into_iter().filter(is_included).collect())

@@ -53,14 +53,16 @@ pub enum Target {
 /// The resource that a fault needs exclusively. Faults that need different resources may overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource {
-    /// Only network links. Firewall rules can be combined, so this needs nothing exclusively.
+    /// Nothing. The fault only adds firewall rules, which can be combined with those of other
+    /// faults.
     Links,
     /// The target node.
     Node,
     /// The target node and its clock. A cluster tolerates only one incorrect clock.
     Clock,
-    /// The target node, and a cluster that makes progress. Two such faults could wait for each
-    /// other or lose the data of a majority.
+    /// The target node, and a cluster that can commit writes. Two such faults must not overlap,
+    /// because they
+    /// could wait for each other or delete the data of a majority of the nodes.
     Progress,
     /// All nodes. Only network faults may overlap with it.
     AllNodes,

@@ -1,4 +1,4 @@
-//! gRPC requests that many tests need.
+//! gRPC requests that many tests need. They act on the test organization `acme`.
 
 use std::time::{Duration, Instant};
 

@@ -179,7 +179,8 @@ async fn agent(client: Client, config: LoadConfig, stop: Arc<AtomicBool>) -> Vec
                 success: true,
                 ..sp::PostExecNotification::default()
             };
-            // If the report is lost, the hold expires and is charged.
+            // Ignore errors. If the report is lost, the call's reserved budget is charged when its
+            // hold expires.
             let _lost = client.post_exec(&report).await;
             if config.repeat {
                 record.send(&client).await;

@@ -7,9 +7,13 @@
 //!   node 3 (10.0.3.2) ─┘  that drops and delays packets
 //! ```
 //!
-//! A rig must only be built inside the network, mount and PID namespaces that `main.rs` creates for
-//! it. The kernel then removes the nodes, mounts, loop devices and firewall rules when the process
-//! exits, even if it crashes.
+//! A [`Rig`] must only be built inside the network, mount and PID namespaces that `main.rs` creates
+//! for it. The kernel then removes the nodes, mounts, loop devices and firewall rules when the
+//! process exits, even if it crashes.
+//!
+//! The cluster has two test organizations. The background load belongs to `acme`, which is halted
+//! and runs out of budget during a run. Faults and recovery probes use `globex`, which is not
+//! affected by that.
 
 pub mod disk;
 pub mod host;

@@ -69,7 +69,7 @@ pub fn execute(run: Run) {
     let runtime_guard = rig.runtime.enter();
     rig.wait_healthy();
     let clients = Clients::start(&rig);
-    let (mut plan, probes) = (Plan::new(run.scenario, run.seed, nodes), rig.session());
+    let (mut plan, probe_session) = (Plan::new(run.scenario, run.seed, nodes), rig.session());
     let (mut injected, mut baseline_periods, mut observations, mut samples) =
         (Vec::new(), Vec::new(), Observations::default(), Vec::new());
     let (began, mut numbers) = (Instant::now(), 1..);
@@ -78,14 +78,14 @@ pub fn execute(run: Run) {
         thread::sleep(BASELINE_PERIOD);
         baseline_periods.push(from..Instant::now());
         let spans = inject_round(&rig, &plan.round(), began, &mut observations);
-        let healed = Instant::now();
+        let faults_removed_at = Instant::now();
         rig.wait_healthy();
         for (node, number) in rig.nodes().zip(&mut numbers) {
-            let mut probe = CallRecord::new(call(&probes, number));
+            let mut probe = CallRecord::new(call(&probe_session, number));
             rig.decide(node, &mut probe);
             observations.calls.push(probe);
         }
-        let recovery = healed.elapsed();
+        let recovery = faults_removed_at.elapsed();
         injected.extend(spans.into_iter().map(|(fault, span)| InjectedFault {
             fault,
             span,
@@ -99,17 +99,17 @@ pub fn execute(run: Run) {
     let seconds = began.elapsed().as_secs();
     let history = clients.stop(&rig);
     let checked = invariants::check(&rig, &history, observations);
-    let mut figures = report::print(&injected, &baseline_periods, &history, &checked);
+    let mut measurements = report::print(&injected, &baseline_periods, &history, &checked);
     match run.scenario {
         Scenario::Single(fault) => {
-            figures += &report::check_single_fault(fault, &injected, &baseline_periods, &history)
+            measurements += &report::check_single_fault(fault, &injected, &baseline_periods, &history)
         }
-        Scenario::Soak => figures += &soak::assert_no_growth(&samples),
+        Scenario::Soak => measurements += &soak::assert_no_growth(&samples),
         Scenario::Mixed => {}
     }
     drop(runtime_guard);
     drop(rig);
-    println!("{RESULT_PREFIX}ok nodes={nodes} seconds={seconds}{figures}");
+    println!("{RESULT_PREFIX}ok nodes={nodes} seconds={seconds}{measurements}");
 }
 
 /// Injects the faults of one round on separate threads, and returns the period in which each was

@@ -1,7 +1,8 @@
-//! Injects random faults into a simulated cluster.
+//! Injects random faults into a simulated cluster. As in Jepsen, the fault injector is called the
+//! nemesis.
 //!
-//! The seed selects a subset of the fault kinds for each test run, so that those kinds often
-//! coincide. Faults can overlap and can affect a majority of the nodes.
+//! The seed selects a subset of the fault kinds for each test run, so that those kinds often occur
+//! together. Faults can overlap and can affect a majority of the nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +26,7 @@ type Repair = Box<dyn FnOnce(&mut Sim)>;
 /// All kinds of faults, with the names under which they appear in traces and in the results log.
 pub const FAULTS: [(&str, Fault); 19] = [
     ("crash", Nemesis::crash),
-    ("ambush", Nemesis::ambush),
+    ("ambush", Nemesis::schedule_crash),
     ("power-loss", Nemesis::power_loss),
     ("partition", Nemesis::partition),
     ("one-way", Nemesis::one_way),
@@ -35,14 +36,14 @@ pub const FAULTS: [(&str, Fault); 19] = [
     ("slow-disk", Nemesis::slow_disk),
     ("failing-disk", Nemesis::failing_disk),
     ("clock", Nemesis::clock),
-    ("leap", Nemesis::leap),
-    ("handover", Nemesis::handover),
+    ("leap", Nemesis::jump_all_clocks),
+    ("handover", Nemesis::transfer_leadership),
     ("add", Nemesis::add),
     ("remove", Nemesis::remove),
     ("wipe", Nemesis::wipe),
     ("upgrade", Nemesis::upgrade),
     ("flood", Nemesis::flood),
-    ("largest", Nemesis::largest),
+    ("largest", Nemesis::send_largest_commands),
 ];
 
 /// The timeout of the commands that the nemesis sends.
@@ -59,8 +60,9 @@ pub struct Nemesis {
     /// When the next fault is injected.
     next: Duration,
     repairs: Vec<(Duration, Repair)>,
-    /// The leader's term at the time when an ambush was set, if one is pending.
-    ambush: Option<u64>,
+    /// The leader's term at the time when `schedule_crash` was called, if that crash is still
+    /// pending.
+    scheduled_crash_term: Option<u64>,
     /// How often each kind of fault has been injected.
     pub injected: BTreeMap<&'static str, usize>,
 }
@@ -84,7 +86,7 @@ impl Nemesis {
                 .collect(),
             next: Duration::from_secs(2),
             repairs: Vec::new(),
-            ambush: None,
+            scheduled_crash_term: None,
             injected: BTreeMap::new(),
         }
     }
@@ -96,8 +98,8 @@ impl Nemesis {
         for (_, repair) in self.repairs.extract_if(.., |(at, _)| *at <= now) {
             repair(sim);
         }
-        if let Some(target) = self.ambush_target(sim) {
-            self.ambush = None;
+        if let Some(target) = self.scheduled_crash_target(sim) {
+            self.scheduled_crash_term = None;
             self.crash(sim, target);
         }
         if now < self.next {
@@ -124,16 +126,16 @@ impl Nemesis {
         self.schedule_repair(sim, move |sim| sim.restart(&node))
     }
 
-    /// Arranges to crash the next node that has just voted, or that is the leader during a
-    /// membership change.
-    fn ambush(&mut self, sim: &mut Sim, _: String) -> Option<()> {
-        self.ambush = Some(sim.status(&sim.leader()?)?.term);
+    /// Schedules a crash for a critical moment. It hits the next node that has just voted, or the
+    /// leader during a membership change.
+    fn schedule_crash(&mut self, sim: &mut Sim, _: String) -> Option<()> {
+        self.scheduled_crash_term = Some(sim.status(&sim.leader()?)?.term);
         Some(())
     }
 
-    /// Returns the node that has triggered the pending ambush, if any.
-    fn ambush_target(&mut self, sim: &Sim) -> Option<String> {
-        let term = self.ambush?;
+    /// Returns the node that the scheduled crash should hit now, if any.
+    fn scheduled_crash_target(&mut self, sim: &Sim) -> Option<String> {
+        let term = self.scheduled_crash_term?;
         // The random delay lets other nodes receive the first half of a membership change.
         let is_late = self.rng.random_bool(0.1);
         let is_triggered = |node: &&String| {
@@ -166,7 +168,7 @@ impl Nemesis {
         let links = left
             .iter()
             .flat_map(|a| right.iter().map(|b| (a.clone(), b.clone())));
-        self.cut(sim, links.collect(), false)
+        self.partition_links(sim, links.collect(), false)
     }
 
     /// Drops either all incoming or all outgoing peer messages of a node.
@@ -179,10 +181,10 @@ impl Nemesis {
                 (node.clone(), other)
             }
         };
-        self.cut(sim, self.others(&node).into_iter().map(link).collect(), true)
+        self.partition_links(sim, self.others(&node).into_iter().map(link).collect(), true)
     }
 
-    fn cut(&mut self, sim: &mut Sim, links: Vec<(String, String)>, oneway: bool) -> Option<()> {
+    fn partition_links(&mut self, sim: &mut Sim, links: Vec<(String, String)>, oneway: bool) -> Option<()> {
         links.iter().for_each(|(a, b)| sim.partition(a, b, oneway));
         self.schedule_repair(sim, move |sim| {
             links.into_iter().for_each(|(a, b)| sim.turmoil.repair(a, b))
@@ -234,8 +236,8 @@ impl Nemesis {
         self.schedule_repair(sim, move |sim| sim.restart(&node))
     }
 
-    /// Skews a clock. It is always the same node's, because a majority of wrong clocks would define
-    /// the time.
+    /// Skews the clock of `n2`. The fault always uses the same node, because the cluster would
+    /// adopt the wrong time if a majority of its clocks were skewed.
     fn clock(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let max = [3_000, 120_000, 365 * 86_400_000][self.rng.random_range(0..3)];
         sim.set_clock("n2", self.rng.random_range(-max..=max));
@@ -244,12 +246,12 @@ impl Nemesis {
 
     /// Moves all clocks forward by two hours, which triggers expiries and the deletion of expired
     /// rows.
-    fn leap(&mut self, sim: &mut Sim, _: String) -> Option<()> {
+    fn jump_all_clocks(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         sim.jump_time(Duration::from_secs(2 * 3_600));
         Some(())
     }
 
-    fn handover(&mut self, sim: &mut Sim, node: String) -> Option<()> {
+    fn transfer_leadership(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let to = sim
             .status(&node)
             .filter(|status| !status.is_leader())
@@ -263,7 +265,7 @@ impl Nemesis {
         let spare = self.nodes.last()?.clone();
         let id = sim.status(&spare).filter(|status| !status.is_voter())?.raft_id;
         if self.rng.random() {
-            self.ambush(sim, spare.clone());
+            self.schedule_crash(sim, spare.clone());
         }
         run_on_leader(sim, async move |leader| {
             leader
@@ -287,7 +289,8 @@ impl Nemesis {
         })
     }
 
-    /// Wipes a node, at most once. It returns with empty disks and a new signing key.
+    /// Deletes a node's data, at most once per run. The node restarts with empty disks and a new
+    /// signing key.
     fn wipe(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         (sim.names.contains(&node) && !self.injected.contains_key("wipe")).then_some(())?;
         self.crash(sim, node.clone());
@@ -334,7 +337,7 @@ impl Nemesis {
 
     /// Sends commands of the maximum size from different principals, at most once. Together they
     /// exceed the size limit of a peer message. The state machine refuses them.
-    fn largest(&mut self, sim: &mut Sim, node: String) -> Option<()> {
+    fn send_largest_commands(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         (sim.status(&node).is_some() && !self.injected.contains_key("largest")).then_some(())?;
         let request = Request {
             id: RequestId::parse("largest").ok()?,

@@ -1,7 +1,8 @@
 //! Tests a cluster in which one node's clock is wrong.
 //!
-//! Log time must follow the other clocks, so that nothing expires early and time does not freeze.
-//! The node with the wrong clock must not remain the leader.
+//! Log time is the cluster's time, as stored in the Raft log. It must follow the correct clocks, so
+//! that nothing expires early and time does not freeze. The node with the wrong clock must not
+//! remain the leader.
 
 #![expect(
     clippy::unwrap_used,
@@ -107,8 +108,8 @@ fn log_time_never_decreases() {
         let now = reader.progress().borrow().log_time;
         assert!(now >= last, "{now} after {last}");
         last = now;
-        // The margin allows for the second during which a node still has samples from before the
-        // change.
+        // Allow a margin, because each node keeps using its peers' old clock readings for up to a
+        // second.
         if sim.now() < Duration::from_secs(45) {
             let (advanced, passed) = (now.since(before).secs(), sim.now().as_secs() - 20);
             assert!(

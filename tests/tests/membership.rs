@@ -104,8 +104,8 @@ fn leader_process_exit_triggers_fast_failover() {
     }
 }
 
-/// An isolated leader cannot record session heartbeats, and only a new term restarts the sessions'
-/// timeouts.
+/// An isolated leader cannot record session heartbeats, so its sessions would expire as soon as it
+/// regained its quorum. It must start a new term, which restarts the sessions' timeouts.
 #[test]
 fn leader_transfers_leadership_after_long_isolation() {
     let mut sim = cluster(30);
@@ -134,8 +134,8 @@ fn leader_transfers_leadership_after_long_isolation() {
     });
 }
 
-/// A node whose membership and configuration list only three members restarts after a fourth has
-/// become the leader.
+/// A node is offline while a fourth member joins and becomes the leader. After a restart, it must
+/// follow that leader, although neither its log nor its configuration mentions the new member.
 #[test]
 fn restarted_member_follows_leader_added_while_it_was_offline() {
     let mut sim = cluster(2);
@@ -178,8 +178,8 @@ fn restarted_member_follows_leader_added_while_it_was_offline() {
     });
 }
 
-/// The leader sends the lost entries again without an election, and all nodes end up with the same
-/// audit chain.
+/// A follower's disk is replaced with an older copy. The leader must send the lost entries again
+/// without an election, and all nodes must end up with the same audit chain.
 #[test]
 fn rolled_back_follower_catches_up_without_disrupting_leader() {
     for seed in [3, 4, 5] {
@@ -269,8 +269,8 @@ fn snapshot_over_unapplied_entries_does_not_stop_any_node() {
     }
 }
 
-/// The connections are lost at each phase of the rejoin in turn: the join request, the snapshot
-/// transfer and the audit log backfill.
+/// Each iteration drops the node's connections slightly later, so that the loss hits every phase of
+/// the rejoin: the join request, the snapshot transfer and the copying of old audit entries.
 #[test]
 fn wiped_node_rejoins_despite_silently_lost_connections() {
     let options = Options {

@@ -124,14 +124,14 @@ fn nested_imports_are_parsed() {
 
 /// Returns the index of the longest entry in `LAYERS` that is a prefix of the module's path.
 fn layer_of(module: &str) -> Option<usize> {
-    let begins = |line: &str| match line.strip_suffix("::") {
-        Some(_) => module.starts_with(line),
+    let is_prefix = |entry: &str| match entry.strip_suffix("::") {
+        Some(_) => module.starts_with(entry),
         None => module
-            .strip_prefix(line)
+            .strip_prefix(entry)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with("::")),
     };
-    let lines = LAYERS.iter().enumerate().filter(|(_, line)| begins(line));
-    lines.max_by_key(|(_, line)| line.len()).map(|(index, _)| index)
+    let entries = LAYERS.iter().enumerate().filter(|(_, entry)| is_prefix(entry));
+    entries.max_by_key(|(_, entry)| entry.len()).map(|(index, _)| index)
 }
 
 /// Returns every `crate::` path in the source text, ignoring comments.

@@ -44,10 +44,11 @@ fn kill_switch_is_slow_without_entry_size_limit() {
     );
 }
 
-/// Sealing runs concurrently with the load, so the unsealed backlog must stay within a few batches.
+/// Sealing (signing ranges of audit entries) runs concurrently with the load, so the number of
+/// unsealed entries must stay within a few batches.
 #[test]
 fn sealing_keeps_up_with_full_batches() {
-    const WAVE: usize = 512;
+    const COMMANDS_PER_ROUND: usize = 512;
     let mut sim = Sim::new(5, 3);
     while sim.now() < LOAD_START {
         sim.step().unwrap();
@@ -55,7 +56,7 @@ fn sealing_keeps_up_with_full_batches() {
     let leader = sim.leader().expect("a leader");
     sim.spawn_on(&leader, |node| async move {
         for _ in 0..60 {
-            let proposals = (0..WAVE).map(|_| node.propose(auth_failure(), Priority::Call, LOAD_END));
+            let proposals = (0..COMMANDS_PER_ROUND).map(|_| node.propose(auth_failure(), Priority::Call, LOAD_END));
             assert!(join_all(proposals).await.iter().all(Result::is_ok));
         }
     });
@@ -97,8 +98,8 @@ fn first_call_is_proposed_immediately_and_later_calls_are_batched() {
     assert_eq!(batches.map(<[_]>::len).collect::<Vec<_>>(), [1, 7]);
 }
 
-/// If the queue's capacity were only a multiple of the entry size, a large seal would never fit and
-/// sealing would stop permanently.
+/// The proposal queue must accept a command that is much larger than the size limit of a log entry.
+/// Otherwise, a large seal could never be proposed, and the audit log would stay unsigned.
 #[test]
 fn queue_accepts_large_command_despite_small_entry_limit() {
     let options = Options {

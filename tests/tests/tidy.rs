@@ -69,7 +69,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
     ),
 ];
 
-/// The crates that must compute the same results on every replica.
+/// The pure crates, which must compute the same results on every replica.
 const PURE: [&str; 3] = ["decision", "audit", "machine"];
 
 /// Paths that the code of a pure crate must not mention.
@@ -107,8 +107,8 @@ fn crates_depend_on_lower_layers_only() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
-/// Names and reasons are untrusted text, so all output must pass through `output.rs`, which escapes
-/// terminal control characters.
+/// The CLI prints untrusted text, such as agent names and halt reasons. All output must therefore
+/// pass through `output.rs`, which escapes terminal control characters.
 #[test]
 fn cli_prints_only_through_output_module() {
     let source = root().join("crates/cli/src");
@@ -118,8 +118,8 @@ fn cli_prints_only_through_output_module() {
             continue;
         }
         let text = fs::read_to_string(&file).unwrap();
-        let shipped = text.split("#[cfg(test)]").next().unwrap_or_default();
-        for (number, line) in shipped.lines().enumerate() {
+        let non_test_code = text.split("#[cfg(test)]").next().unwrap_or_default();
+        for (number, line) in non_test_code.lines().enumerate() {
             for word in ["println", "eprintln", "print!", "eprint!", "stdout", "stderr"] {
                 if mentions(strip_comment(line), word) {
                     problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));
@@ -169,20 +169,21 @@ fn pure_crates_use_floats_in_one_file_only() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
-/// Key prefixes are constants such as `const SESSION: u8 = 0x06;`. A comment `// group: name`
-/// starts a separate group of bytes, which are used at another position in the key.
+/// The store's key prefixes are constants such as `const SESSION: u8 = 0x06;`, and must be
+/// distinct. A comment `// group: name` starts a new group of constants. Each group is used at a
+/// different position in the key, so values may repeat between groups.
 #[test]
 fn key_bytes_are_unique() {
     let file = root().join("crates/store/src/keys.rs");
-    let given = key_bytes(&fs::read_to_string(&file).unwrap());
+    let constants = key_bytes(&fs::read_to_string(&file).unwrap());
     assert!(
-        !given.is_empty(),
+        !constants.is_empty(),
         "{} defines no `const NAME: u8 = …;`",
         relative_path(&file)
     );
     let mut owner: BTreeMap<(String, u8), String> = BTreeMap::new();
     let mut problems = Vec::new();
-    for KeyByte { group, name, value } in given {
+    for KeyByte { group, name, value } in constants {
         let Some(value) = value else {
             problems.push(format!("{name} is not a plain byte"));
             continue;

@@ -67,7 +67,8 @@ pub fn rotate_ca(ctx: &mut Injection<'_>) {
 }
 
 /// Checks that a stream receives no ALLOW for requests that it sends after its client certificate
-/// has expired (I6).
+/// has
+/// expired (invariant I6 in the specification).
 pub fn expire_during_stream(ctx: &mut Injection<'_>) {
     const CERTIFICATE_TTL: Duration = Duration::from_secs(3);
     let rig = ctx.rig;

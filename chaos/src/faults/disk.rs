@@ -29,7 +29,9 @@ pub fn slow_syncs(ctx: &mut Injection<'_>) {
     controls.set(Control::SyncDelayMs, 0);
 }
 
-/// Makes syncs fail and checks that the node exits (I6). Its unsynced writes are then discarded.
+/// Makes syncs fail and checks that the node exits (invariant I6 in the specification). Its
+/// unsynced
+/// writes are then discarded.
 pub fn fail_syncs(ctx: &mut Injection<'_>) {
     let host = ctx.host();
     let before = host.controls.get(Control::AffectedSyncs);
@@ -99,7 +101,8 @@ fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
     host.kill();
     run_command(&format!("cp -a {} {}", data.display(), intact_copy.display()));
     let mut candidates = files(&data);
-    // The disk space reserve and RocksDB's diagnostic files are never read.
+    // Skip the file that reserves disk space and RocksDB's diagnostic files, because the node never
+    // reads them.
     candidates.retain(|(path, bytes)| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         *bytes > 0 && name != "reserve" && !name.starts_with("LOG") && !name.starts_with("OPTIONS")
@@ -124,8 +127,8 @@ fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
         "    corrupted {} at byte {offset} of {bytes}: the node {outcome}",
         path.display()
     );
-    if let Err(refusal) = started {
-        assert_ne!(refusal.kind(), ErrorKind::TimedOut, "{refusal}");
+    if let Err(error) = started {
+        assert_ne!(error.kind(), ErrorKind::TimedOut, "{error}");
         // The node has not communicated with its peers, so it is safe to restore its data.
         host.wipe();
         std::fs::rename(&intact_copy, &data).expect("the data directory should be restored");

@@ -1,5 +1,6 @@
-//! Attacks on one node by hostile clients. Most are unauthenticated or belong to the organization
-//! `globex`.
+//! Attacks on one node by hostile clients. Most clients are unauthenticated or belong to the test
+//! organization `globex`. Labels such as I6 refer to the invariants in section 19 of the
+//! specification.
 
 use std::convert::Infallible;
 use std::io::{Read as _, Write as _};
@@ -59,23 +60,25 @@ pub fn oversized(ctx: &mut Injection<'_>) {
     assert_rejected(ctx, bodies.map(|body| stream::iter([body.clone()])));
 }
 
-/// Sends enough maximum-size guards at once to fill four peer messages. They are replicated through
-/// the Raft log and rejected when they are applied.
+/// Sends maximum-size guards concurrently. Together they are four times as large as the largest
+/// message
+/// that nodes exchange. They are replicated through the Raft log and rejected when they are
+/// applied.
 pub fn large_commands(ctx: &mut Injection<'_>) {
     let operator = ctx.rig.cluster.pool_on(ctx.node, "cluster_operator");
     let guards: Vec<_> = (0..40).map(large_guard).collect();
     wait_until("a large guard to be rejected", || {
         let puts = guards.iter().map(|guard| operator.call(guard, BULK_TIMEOUT));
         let responses = ctx.rig.runtime.block_on(join_all(puts));
-        let mut refusals = responses.into_iter().filter_map(Result::err);
-        refusals.any(|status| status.code() == Code::InvalidArgument)
+        let mut errors = responses.into_iter().filter_map(Result::err);
+        errors.any(|status| status.code() == Code::InvalidArgument)
     });
 }
 
 /// Sends the first part of a request and never completes it.
 pub fn slow(ctx: &mut Injection<'_>) {
-    let half = framed(&call("ses_none", 1).encode_to_vec()).slice(..20);
-    let bodies = (0..100).map(|_| stream::iter([half.clone()]).chain(stream::pending()));
+    let partial_message = framed(&call("ses_none", 1).encode_to_vec()).slice(..20);
+    let bodies = (0..100).map(|_| stream::iter([partial_message.clone()]).chain(stream::pending()));
     assert_rejected(ctx, bodies);
 }
 
@@ -93,12 +96,12 @@ pub fn unauthenticated(ctx: &mut Injection<'_>) {
         );
     }
     for address in [rig.cluster.endpoint(ctx.node), rig.cluster.peer(ctx.node)] {
-        let mut plain = wait_for("a connection", || TcpStream::connect(&address));
-        plain
+        let mut plaintext = wait_for("a connection", || TcpStream::connect(&address));
+        plaintext
             .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             .expect("the HTTP/2 preface should be sent");
         let mut response = Vec::new();
-        let _closed = plain.read_to_end(&mut response);
+        let _closed = plaintext.read_to_end(&mut response);
         // 21 is the TLS record type of an alert.
         assert!(
             matches!(response.first(), None | Some(21)),
@@ -173,8 +176,10 @@ pub fn idle(ctx: &mut Injection<'_>) {
     ctx.sleep(DURATION_MS);
 }
 
-/// Cancels one call at each millisecond of the client library's 250 ms deadline, and then retries
-/// the canceled calls. The checks of I1 and I3 cover the responses.
+/// Sends 250 calls and cancels each after a different delay, from 0 ms up to the client library's
+/// 250 ms
+/// deadline. Then retries the canceled calls. The responses are checked against I1 and I3 after the
+/// run.
 pub fn cancel(ctx: &mut Injection<'_>) {
     let (rig, session) = (ctx.rig, ctx.rig.session());
     let client = rig.globex_client(ctx.node).timeout(BULK_TIMEOUT);
@@ -205,13 +210,13 @@ pub fn stall(ctx: &mut Injection<'_>) {
         follow: true,
         ..audit::AuditStreamRequest::default()
     };
-    let begin = async |_| {
+    let open_stream = async |_| {
         let pool = rig.cluster.pool_on(ctx.node, "cluster_auditor");
         let mut entries = pool.subscribe(&request, RPC_TIMEOUT).await?;
         entries.message().await?;
         Ok::<_, Status>((pool, entries))
     };
-    let open = |reader| wait_for("a stream", || rig.runtime.block_on(begin(reader)));
+    let open = |reader| wait_for("a stream", || rig.runtime.block_on(open_stream(reader)));
     let _stalled: Vec<_> = (0..8).map(open).collect();
     ctx.sleep(3_000..=5_000);
 }

@@ -25,7 +25,8 @@ pub fn no_majority(ctx: &mut Injection<'_>) {
     ctx.observations.without_quorum.push(from..Instant::now());
 }
 
-/// Splits the cluster into two groups that can both reach one remaining node.
+/// Splits the cluster into two groups that cannot reach each other, and one node that can reach
+/// both.
 pub fn bridge(ctx: &mut Injection<'_>) {
     let mut far = ctx.others();
     far.remove(ctx.rng.random_range(0..far.len()));

@@ -20,8 +20,9 @@ pub fn sigkill_all(ctx: &Injection<'_>) {
     ctx.rig.hosts.iter().for_each(Host::reap);
 }
 
-/// Suspends a node for longer than an election takes, so that a leader has been replaced when it
-/// resumes.
+/// Suspends a node for longer than an election takes. If the node was the leader, it has been
+/// replaced
+/// by the time it resumes.
 pub fn stop(ctx: &mut Injection<'_>) {
     ctx.host().signal("STOP");
     ctx.sleep(1_500..=*DURATION_MS.end());

@@ -1,8 +1,8 @@
 //! The clients that use the cluster during a run.
 //!
-//! Agents make calls, one operator engages and releases a halt, another operator grants budget
-//! whenever it runs out, and three clients write and read a shared register. The load is light, so
-//! that several clusters can run on two cores.
+//! Agents make calls, one operator engages and releases a halt, and another operator grants budget
+//! whenever it runs out. Three more clients write and read one shared value, called the register,
+//! for the linearizability check. The load is light, so that several clusters can run on two cores.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -161,8 +161,8 @@ async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
     halted
 }
 
-/// Grants more budget only when no further call fits, so that the agents reach the limit
-/// repeatedly.
+/// Grants more budget only when the remainder is too small for another call, so that the agents
+/// reach the limit repeatedly.
 async fn grant(pool: Pool, stop: Stop) {
     while stop.continues_after(300).await {
         let available = account(&pool, ACME)

@@ -10,13 +10,14 @@ use wire::proto::shackle::v1 as sp;
 
 use super::clients::{COST_NANOS, ClientHistory, FUNDS_NANOS};
 use super::{linearizability, spawn_named};
-use crate::audit_export::{Line, at};
+use crate::audit_export::{AuditEntry, at};
 use crate::checks;
 use crate::faults::Observations;
 use crate::load::{CallRecord, ResponseRecord};
 use crate::rig::{Rig, call, wait_for};
 
-/// The times of the events that an invariant check covered. The report counts them for each fault.
+/// The times of the events, such as responses, that an invariant check examined. The report shows
+/// how many of them occurred during each fault.
 pub type EventTimes = Vec<Instant>;
 
 /// An invariant check. It panics if the invariant is violated.
@@ -39,7 +40,7 @@ struct RunData<'r> {
     /// The calls made by agents, faults and recovery probes.
     calls: Vec<CallRecord>,
     observations: Observations,
-    chain: Vec<Line>,
+    chain: Vec<AuditEntry>,
 }
 
 impl RunData<'_> {
@@ -53,7 +54,7 @@ impl RunData<'_> {
     }
 }
 
-/// Checks all invariants, and returns the events that each check covered.
+/// Checks all invariants, and returns the times of the events that each check examined.
 pub fn check(
     rig: &Rig,
     history: &ClientHistory,
@@ -105,7 +106,8 @@ fn ticket_expires_on_idle_cluster(rig: &Rig) {
     ]);
     let mut record = CallRecord::new(call(&rig.session(), 1));
     assert!(rig.decide(0, &mut record), "{record:?}");
-    // Wait for the ticket's TTL of one second, plus the second by which log time may be ahead.
+    // Wait for the ticket's TTL of one second, plus one second, because the time in the Raft log
+    // may be that far ahead of real time.
     std::thread::sleep(Duration::from_millis(2_100));
     let (agent, ticket) = (rig.globex_client(1), &record.responses[0].response.authorization);
     let verified = wait_for("a response to the ticket verification", || {
@@ -119,7 +121,7 @@ fn ticket_expires_on_idle_cluster(rig: &Rig) {
 
 /// Checks that all nodes have the same state and audit chain, and returns the chain (I7, I8, I16).
 /// Each node's export is verified, and its verdicts are replayed from their recorded facts.
-fn nodes_have_same_chain_and_state(rig: &Rig) -> Vec<Line> {
+fn nodes_have_same_chain_and_state(rig: &Rig) -> Vec<AuditEntry> {
     let converged = wait_for("the nodes to converge and seal all entries", || {
         let statuses: Option<Vec<_>> = rig.nodes().map(|node| rig.status(node, true)).collect();
         let statuses = statuses.ok_or("a node did not respond".to_owned())?;
@@ -261,10 +263,10 @@ fn operations_are_linearizable(data: &RunData<'_>) -> EventTimes {
     times
 }
 
-/// Checks that log time never decreases, and that one skewed clock moves it at most one second
-/// ahead of real time.
+/// Checks that log time (the cluster's time, as stored in the Raft log) never decreases, and that
+/// one skewed clock moves it at most one second ahead of real time.
 fn log_time_is_bounded(data: &RunData<'_>) -> EventTimes {
-    let time = |entry: &Line| {
+    let time = |entry: &AuditEntry| {
         UNIX_EPOCH
             + Duration::from_nanos(
                 entry["timestamp_ns"]

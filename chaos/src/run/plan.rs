@@ -99,8 +99,8 @@ pub struct Plan {
     scenario: Scenario,
     nodes: usize,
     rng: StdRng,
-    /// The faults that have not yet started a round. Every fault starts one round before any starts
-    /// a second.
+    /// The faults that have not yet been the first fault of a round. The list is refilled when it
+    /// is empty, so all faults are injected before any of them is chosen first again.
     remaining: Vec<&'static Fault>,
 }
 
@@ -135,9 +135,9 @@ impl Plan {
             let fault = faults
                 .choose(&mut self.rng)
                 .expect("the scenario should have at least one fault");
-            let another = self.schedule(fault);
-            if round.len() < 3 && round.iter().all(|planned| planned.may_overlap(&another)) {
-                round.push(another);
+            let candidate = self.schedule(fault);
+            if round.len() < 3 && round.iter().all(|planned| planned.may_overlap(&candidate)) {
+                round.push(candidate);
             }
         }
         round
@@ -168,9 +168,9 @@ mod tests {
             let mut plan = Plan::new(Scenario::Mixed, seed, 3);
             FAULTS.iter().map(|_| plan.round()).collect::<Vec<_>>()
         };
-        let shown = |seed| format!("{:?}", rounds(seed));
-        assert_eq!(shown(1), shown(1));
-        assert_ne!(shown(1), shown(2));
+        let describe = |seed| format!("{:?}", rounds(seed));
+        assert_eq!(describe(1), describe(1));
+        assert_ne!(describe(1), describe(2));
         for fault in &FAULTS {
             assert!(rounds(1).iter().any(|round| round[0].fault.name == fault.name));
         }

@@ -1,5 +1,5 @@
 //! Prints the report of a run. For each fault, it shows how many events each invariant check
-//! covered while the fault was active, and the latencies that the agents observed.
+//! examined while the fault was active, and the latencies that the agents observed.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -11,9 +11,9 @@ use super::invariants::EventTimes;
 use crate::faults::{FAULTS, Fault};
 use crate::load::percentiles;
 
-/// The limits on the median outage when one of three nodes is lost: two election timeouts, or one
-/// if no election is needed. Typical outages are a tenth of this, and the margin allows for a busy
-/// machine.
+/// The maximum median outage for the faults that disable one of three nodes. The limit is two
+/// election timeouts if the fault requires an election, and one otherwise. Typical outages are a
+/// tenth of this, and the margin allows for a busy machine.
 const MEDIAN_OUTAGE_MAX: [(&str, Duration); 4] = [
     ("leader-kill", Duration::from_secs(2)),
     ("follower-stop", Duration::from_secs(1)),
@@ -24,7 +24,8 @@ const MEDIAN_OUTAGE_MAX: [(&str, Duration); 4] = [
 /// suspended.
 const DECISION_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The median, 99th percentile and maximum of each measurement.
+/// Latencies during a set of periods, such as all injections of one fault. Each field contains the
+/// median, the 99th percentile and the maximum.
 struct Latencies {
     /// The longest time in each period during which no agent received a verdict.
     outage: [Duration; 3],
@@ -59,7 +60,7 @@ impl Latencies {
             answered.chain(call.failed.iter().cloned())
         });
         let duration_if_in_spans =
-            |wait: Range<Instant>| contain(spans, wait.start).then(|| wait.end - wait.start);
+            |wait: Range<Instant>| any_contains(spans, wait.start).then(|| wait.end - wait.start);
         Self {
             outage: percentiles(spans.iter().map(outage)),
             wait: percentiles(responses().filter_map(duration_if_in_spans)),
@@ -68,7 +69,7 @@ impl Latencies {
     }
 }
 
-fn contain(spans: &[Range<Instant>], moment: Instant) -> bool {
+fn any_contains(spans: &[Range<Instant>], moment: Instant) -> bool {
     spans.iter().any(|span| span.contains(&moment))
 }
 
@@ -108,7 +109,7 @@ pub fn print(
         "fault", "times"
     );
     let row = |name: &str, spans: &[Range<Instant>], recovery: Duration| {
-        let count = |times: &EventTimes| times.iter().filter(|moment| contain(spans, **moment)).count();
+        let count = |times: &EventTimes| times.iter().filter(|moment| any_contains(spans, **moment)).count();
         let counts: String = checked
             .iter()
             .map(|(_, times)| format!("{:7}", count(times)))

@@ -9,7 +9,8 @@ use crate::rig::disk::files;
 pub struct Sample {
     memory_mib: u64,
     descriptors: u64,
-    /// Disk usage, excluding the audit archive, which is expected to grow, and the reserve file.
+    /// Disk usage. It excludes the audit archive, which is expected to grow, and the file that
+    /// reserves disk space.
     disk_mib: u64,
 }
 
@@ -44,8 +45,8 @@ impl Sample {
     }
 }
 
-/// A measurement's name, its accessor and its allowed increase from the middle third of a run to
-/// the last.
+/// A measurement's name, a function that reads it from a sample, and the amount by which it may
+/// grow between the middle third and the last third of a run.
 type Measurement = (&'static str, fn(&Sample) -> u64, u64);
 
 const MEASUREMENTS: [Measurement; 3] = [

@@ -115,7 +115,8 @@ fn approval_allows_one_of_three_concurrent_calls() {
     });
 }
 
-/// Agent frameworks resend all calls of a turn, in any order, until each call has a final verdict.
+/// Agent frameworks resend all tool calls of one model response, in any order, until each call has
+/// a final verdict.
 #[test]
 fn retried_turn_runs_each_call_once() {
     let rule = sp::Rule {
@@ -143,7 +144,7 @@ fn retried_turn_runs_each_call_once() {
                     ..call(&session, number, nonce(), &format!("{{\"n\":{number}}}"))
                 })
                 .collect();
-            let mut ran = [0; 8];
+            let mut run_counts = [0; 8];
             for round in 0..4 {
                 let mut order: Vec<usize> = (0..turn.len()).collect();
                 order.rotate_left(round * 2);
@@ -154,7 +155,7 @@ fn retried_turn_runs_each_call_once() {
                     let result = clients[(index + round) % 3].pre_exec(turn[index].clone()).await;
                     let response = result.expect("the call should receive a verdict").into_inner();
                     if response.verdict() == sp::Verdict::Allow && !response.replayed {
-                        ran[index] += 1;
+                        run_counts[index] += 1;
                     }
                 }
                 let open = cluster.json("approver", &["approvals", "list"]);
@@ -163,7 +164,7 @@ fn retried_turn_runs_each_call_once() {
                     cluster.json("approver", &["approvals", "approve", id]);
                 }
             }
-            assert_eq!(ran, [1; 8], "with request ids: {has_ids}");
+            assert_eq!(run_counts, [1; 8], "with request ids: {has_ids}");
         }
     });
 }
@@ -203,8 +204,8 @@ fn pending_approval_survives_restart_and_expired_approval_is_denied() {
             call_number: 2,
             ..pending.clone()
         };
-        let refused = pre_exec(&agent_client(&cluster, 0), &other).await;
-        assert_eq!(refused.verdict(), sp::Verdict::Deny, "{refused:?}");
+        let denied = pre_exec(&agent_client(&cluster, 0), &other).await;
+        assert_eq!(denied.verdict(), sp::Verdict::Deny, "{denied:?}");
 
         put_guard(
             &cluster,
@@ -224,8 +225,8 @@ fn pending_approval_survives_restart_and_expired_approval_is_denied() {
         });
         let decided = cluster.cli("approver", &["approvals", "approve", &response.approval_id]);
         assert!(!decided.status.success());
-        let refused = pre_exec(&agent_client(&cluster, 1), &late).await;
-        assert_eq!(refused.reason, "hitl_transition:terminal_no_effect");
+        let denied = pre_exec(&agent_client(&cluster, 1), &late).await;
+        assert_eq!(denied.reason, "hitl_transition:terminal_no_effect");
     });
     let chain = cluster.converged_chains().remove(0);
     assert_eq!(
@@ -268,29 +269,29 @@ fn client_waits_for_approval_and_runs_modified_call() {
                 .guarded(&registration)
                 .await
                 .expect("the session should be registered");
-            let ran =
+            let echo_tool =
                 |params: serde_json::Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
             let pay = |amount: u64| {
                 Call::new("pay", json!({"amount": amount})).wait_for_approval(Duration::from_secs(30))
             };
             assert_eq!(
                 guarded
-                    .run(pay(10), ran)
+                    .run(pay(10), echo_tool)
                     .await
                     .expect("the approved call should run"),
                 json!({"amount": 10})
             );
             assert_eq!(
                 guarded
-                    .run(pay(1_000), ran)
+                    .run(pay(1_000), echo_tool)
                     .await
                     .expect("the modified call should run"),
                 json!({"amount": 1})
             );
-            let refused = guarded.run(pay(5), ran).await;
+            let denied = guarded.run(pay(5), echo_tool).await;
             assert!(
-                matches!(&refused, Err(RunError::Denied { reason }) if reason == "hitl_transition:reject"),
-                "{refused:?}"
+                matches!(&denied, Err(RunError::Denied { reason }) if reason == "hitl_transition:reject"),
+                "{denied:?}"
             );
         });
         approver.join()

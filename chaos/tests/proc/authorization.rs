@@ -32,7 +32,7 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 /// `bot-1`.
 struct Case {
     rpc: &'static str,
-    refused: &'static [&'static str],
+    forbidden_callers: &'static [&'static str],
 }
 
 const ALL_BUT_THE_AGENT: &[&str] = &[
@@ -71,79 +71,79 @@ const NON_AUDITORS: &[&str] = &["agent", "agent2", "other", "sidecar", "operator
 const CASES: &[Case] = &[
     Case {
         rpc: "Register",
-        refused: ALL_BUT_THE_AGENT,
+        forbidden_callers: ALL_BUT_THE_AGENT,
     },
     Case {
         rpc: "Resume",
-        refused: ALL_BUT_THE_AGENT,
+        forbidden_callers: ALL_BUT_THE_AGENT,
     },
     Case {
         rpc: "PreExec",
-        refused: ALL_BUT_THE_AGENT,
+        forbidden_callers: ALL_BUT_THE_AGENT,
     },
     Case {
         rpc: "PostExec",
-        refused: ALL_BUT_THE_AGENT,
+        forbidden_callers: ALL_BUT_THE_AGENT,
     },
     Case {
         rpc: "Heartbeat",
-        refused: ALL_BUT_THE_AGENT,
+        forbidden_callers: ALL_BUT_THE_AGENT,
     },
     Case {
         rpc: "GetSessionState",
-        refused: ALL_BUT_THE_AGENT,
+        forbidden_callers: ALL_BUT_THE_AGENT,
     },
     Case {
         rpc: "EndSession",
-        refused: ALL_BUT_THE_AGENT,
+        forbidden_callers: ALL_BUT_THE_AGENT,
     },
     Case {
         rpc: "Halts.Engage",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Halts.Release",
-        refused: NON_ADMINS,
+        forbidden_callers: NON_ADMINS,
     },
     Case {
         rpc: "Budgets.Set",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Budgets.Grant",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Guards.Put",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Sessions.ResetCircuit",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Sessions.Pause",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Sessions.Resume",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Sessions.Terminate",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Cluster.Remove",
-        refused: NON_OPERATORS,
+        forbidden_callers: NON_OPERATORS,
     },
     Case {
         rpc: "Audit.GetEntry",
-        refused: NON_AUDITORS,
+        forbidden_callers: NON_AUDITORS,
     },
     Case {
         rpc: "Audit.Stream",
-        refused: NON_AUDITORS,
+        forbidden_callers: NON_AUDITORS,
     },
 ];
 
@@ -175,7 +175,7 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
         .pre_exec(call)
         .await
         .expect("the call should receive a verdict");
-    let victim = || {
+    let victim_state = || {
         (
             cluster.json("admin", &["session", "show", &session]),
             cluster.json("admin", &["budget", "show", "org/acme"]),
@@ -183,10 +183,10 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
             cluster.json("admin", &["kill", "list"]),
         )
     };
-    let before = victim();
+    let before = victim_state();
 
     for case in CASES {
-        for caller in case.refused {
+        for caller in case.forbidden_callers {
             let channel = cluster
                 .pool_on(usize::from(case.rpc.len() % 3 == 0), caller)
                 .channel();
@@ -212,7 +212,7 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
             case.rpc
         );
     }
-    assert_eq!(victim(), before);
+    assert_eq!(victim_state(), before);
 }
 
 /// Returns whether a node admits the caller, by running a read-only command.
@@ -576,13 +576,13 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
     // rejected.
     let applied = |node| cluster.status(node, false)?["applied_index"].as_u64();
     let before = cluster.wait_for("the revoked node's applied index", || applied(compromised));
-    let spare = (leader + 2) % 3;
+    let other_follower = (leader + 2) % 3;
     cluster.fund("org/acme", "6.00");
     cluster.wait_for("the other two nodes to make progress", || {
-        (applied(leader)? > before + 3 && applied(spare)? > before + 3).then_some(())
+        (applied(leader)? > before + 3 && applied(other_follower)? > before + 3).then_some(())
     });
     assert!(applied(compromised).expect("the revoked node should still report its status") <= before + 1);
-    let second = format!("node/{}", spare + 1);
+    let second = format!("node/{}", other_follower + 1);
     let refused = cluster.cli_on(
         leader,
         "admin",
@@ -599,7 +599,7 @@ async fn revoked_follower_cannot_forward_on_open_stream() {
         "admin",
         &["identity", "reinstate", &identity, "--justification", "found"],
     );
-    let certificate = cluster.dir().join(format!("node-{}.crt", spare + 1));
+    let certificate = cluster.dir().join(format!("node-{}.crt", other_follower + 1));
     let shown = haltgate()
         .args(["pki", "inspect"])
         .arg(certificate)

@@ -78,20 +78,20 @@ fn operator_commands_report_accurately_and_escape_output() {
         &["identity", "list"],
         &["audit", "key", "list"],
     ] {
-        for form in ["table", "json"] {
-            let printed = cluster.cli("admin", &[args, &["--output", form]].concat());
+        for format in ["table", "json"] {
+            let printed = cluster.cli("admin", &[args, &["--output", format]].concat());
             assert!(
                 printed.status.success(),
                 "{args:?}: {}",
                 combined_output(&printed)
             );
             let text = combined_output(&printed);
-            let bad = |c: char| {
+            let is_unsafe = |c: char| {
                 c != '\n' && c.is_control()
                     || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
             };
-            assert!(!text.contains(bad), "{args:?}: {text:?}");
-            assert!(form == "json" || !text.contains("{\""), "JSON in a table: {text}");
+            assert!(!text.contains(is_unsafe), "{args:?}: {text:?}");
+            assert!(format == "json" || !text.contains("{\""), "JSON in a table: {text}");
             assert!(
                 !text.lines().any(|line| line.starts_with("root: all is well")),
                 "{text}"
@@ -191,11 +191,11 @@ fn operator_commands_report_accurately_and_escape_output() {
     let reason = ["--justification", "its disk died"];
     let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &reason].concat());
     assert!(removed.status.success(), "{}", combined_output(&removed));
-    let last_but_one = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
+    let second_removal = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
     assert!(
-        combined_output(&last_but_one).contains("one voter would be left"),
+        combined_output(&second_removal).contains("one voter would be left"),
         "{}",
-        combined_output(&last_but_one)
+        combined_output(&second_removal)
     );
     cluster.start(2);
     let config = cluster.config(2);
@@ -205,12 +205,12 @@ fn operator_commands_report_accurately_and_escape_output() {
     );
     assert!(joined.status.success(), "{}", combined_output(&joined));
     let members = cluster.json("admin", &["members"]);
-    let votes = members
+    let voters = members
         .as_array()
         .unwrap()
         .iter()
         .filter(|member| member["voter"] == true);
-    assert_eq!(votes.count(), 3, "{members}");
+    assert_eq!(voters.count(), 3, "{members}");
     // The chain still verifies, although it contains a retired key.
     cluster.converged_chains();
 }
@@ -281,12 +281,12 @@ async fn client_reloads_renewed_certificate() {
         agent: "bot-1".to_owned(),
         ..Registration::default()
     };
-    let bot = |name: &'static str, ttl: &'static str, extra: &'static [&'static str]| {
+    let issue_agent_certificate = |name: &'static str, ttl: &'static str, extra: &'static [&'static str]| {
         let args = ["org/acme/agent/bot-1", "--name", name, "--ttl", ttl];
         issue(&cluster, &[&args[..], extra].concat());
     };
-    bot("renewed", "10s", &[]);
-    bot("late", "10s", &[]);
+    issue_agent_certificate("renewed", "10s", &[]);
+    issue_agent_certificate("late", "10s", &[]);
     let expired_at = Instant::now() + Duration::from_secs(12);
     let open = |name| Client::open(&cluster.endpoints(), &credentials_named(&cluster, name)).unwrap();
     let (renewed, late) = (
@@ -295,14 +295,14 @@ async fn client_reloads_renewed_certificate() {
     );
     let session = renewed.register(&registration).await.unwrap().session_id;
     late.session_state(&session).await.unwrap();
-    bot("renewed", "1h", &["--force"]);
+    issue_agent_certificate("renewed", "1h", &["--force"]);
     // A client whose certificate is renewed before it expires sees no errors.
     while Instant::now() < expired_at {
         renewed.session_state(&session).await.unwrap();
     }
     // A client whose certificate has expired is rejected, and recovers after the renewal.
     late.session_state(&session).await.unwrap_err();
-    bot("late", "1h", &["--force"]);
+    issue_agent_certificate("late", "1h", &["--force"]);
     let deadline = Instant::now() + Duration::from_secs(10);
     while let Err(status) = late.session_state(&session).await {
         assert!(Instant::now() < deadline, "{status}");

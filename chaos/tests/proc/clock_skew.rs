@@ -1,7 +1,8 @@
 //! Tests expiry with skewed clocks.
 //!
-//! If all clocks were once an hour ahead, log time stays ahead after they are corrected. Tickets
-//! and approvals must still expire after their normal duration.
+//! Log time is the cluster's time, as stored in the Raft log, and never decreases. If all clocks
+//! were once an hour ahead, log time stays ahead after they are corrected. Tickets and approvals
+//! must still expire after their normal duration.
 
 use std::time::{Duration, Instant};
 
@@ -107,7 +108,8 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
     });
 }
 
-/// A latch outlives the session that tripped it, so `status` must still report it.
+/// With `latch_scope` set to the agent, a tripped circuit breaker keeps blocking the agent after
+/// the session that tripped it is deleted. `status` must still report it.
 #[tokio::test(flavor = "multi_thread")]
 async fn status_lists_latch_after_session_is_deleted() {
     let mut cluster = Cluster::form(1, "");

@@ -20,8 +20,8 @@ use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
-/// Each start also tests recovery from the previous crash. A number delays the crash, so that some
-/// calls complete first.
+/// The failpoints to trigger in order on a single node. Each start also tests recovery from the
+/// previous crash. A suffix such as `:60` delays the crash, so that some calls complete first.
 const SINGLE_NODE_FAILPOINTS: [&str; 11] = [
     "EntriesReadable:60",
     "BeforeVote",
@@ -82,7 +82,7 @@ fn run_until_crash(cluster: &Cluster, node: usize, command: &[&str], point: &str
     assert!(crashed_at_failpoint, "{point}: {status}\n{output}");
 }
 
-fn funded(nodes: usize, settings: &str) -> Cluster {
+fn funded_cluster(nodes: usize, settings: &str) -> Cluster {
     let cluster = Cluster::form(nodes, settings);
     cluster.fund("org/acme", "1000.00");
     cluster
@@ -129,7 +129,7 @@ fn every_failpoint_is_tested() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_node_keeps_acknowledged_verdicts_after_any_crash() {
-    let mut cluster = funded(1, FREQUENT_SNAPSHOTS);
+    let mut cluster = funded_cluster(1, FREQUENT_SNAPSHOTS);
     let load = Load::start(&cluster, LOAD_CONFIG);
     cluster.kill(0);
     for point in SINGLE_NODE_FAILPOINTS {
@@ -142,7 +142,7 @@ async fn single_node_keeps_acknowledged_verdicts_after_any_crash() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn join_completes_after_any_crash() {
-    let mut cluster = funded(3, FREQUENT_SNAPSHOTS);
+    let mut cluster = funded_cluster(3, FREQUENT_SNAPSHOTS);
     let load = Load::start(&cluster, LOAD_CONFIG);
     for node in 0..2 {
         cluster.wait_for("the log to be purged", || {
@@ -160,17 +160,17 @@ async fn join_completes_after_any_crash() {
     let raft_id = status_number(&cluster, 2, "raft_id");
     cluster.wait_for("the node to become a voter", || {
         let members = cluster.status(2, false)?["members"].as_array()?.clone();
-        let votes = members
+        let is_voter = members
             .iter()
             .any(|member| member["raft_id"] == raft_id && member["voter"] == true);
-        (votes && members.len() == 3).then_some(())
+        (is_voter && members.len() == 3).then_some(())
     });
     assert!(assert_nothing_lost(&cluster, &calls) > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn former_leader_loses_only_uncommitted_entries_after_any_crash() {
-    let mut cluster = funded(3, "");
+    let mut cluster = funded_cluster(3, "");
     // The leader accepts commands until it notices that it has lost its quorum. On a busy machine,
     // that can happen before the command arrives, so try several times.
     let mut found = None;
@@ -191,10 +191,10 @@ async fn former_leader_loses_only_uncommitted_entries_after_any_crash() {
             ..Default::default()
         };
         pool.call(&request, Duration::from_secs(1)).await.unwrap_err();
-        let has_more = status_number(&cluster, leader, "last_log_index") > before;
+        let has_uncommitted_entry = status_number(&cluster, leader, "last_log_index") > before;
         cluster.kill(leader);
         others.into_iter().for_each(|node| cluster.start(node));
-        if has_more {
+        if has_uncommitted_entry {
             found = Some((leader, others));
             break;
         }
@@ -218,11 +218,12 @@ async fn former_leader_loses_only_uncommitted_entries_after_any_crash() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn archiving_loses_no_entries_after_any_crash() {
-    let mut cluster = funded(1, "");
+    let mut cluster = funded_cluster(1, "");
     crate::mass_expiry::session_with_one_call(&cluster).await;
     cluster.wait_idle();
     cluster.kill(0);
-    // Leave enough seals in the state database that the next start archives half of them.
+    // Add enough signed audit entries to the state database that the next start moves half of them
+    // to the archive.
     let entries = crate::large_audit_log::extend_chain(&cluster, 66, 66);
     for point in ARCHIVE_FAILPOINTS {
         run_until_crash(&cluster, 0, &["server"], point);
@@ -234,7 +235,7 @@ async fn archiving_loses_no_entries_after_any_crash() {
 
 #[test]
 fn interrupted_restore_blocks_startup_and_can_be_repeated() {
-    let mut cluster = funded(1, "");
+    let mut cluster = funded_cluster(1, "");
     let backup_dir = cluster.dir().join("backup").display().to_string();
     cluster.json("admin", &["backup", &backup_dir, "--state-only"]);
     cluster.wipe(0);

@@ -83,7 +83,7 @@ async fn nodes_survive_separate_full_disks() {
     let disks: Vec<_> = paths.iter().map(|path| Mounted::at(path)).collect();
     cluster.start_and_init();
     disks.iter().for_each(Mounted::ballast);
-    full_disks(
+    run_full_disk_scenario(
         &mut cluster,
         || disks.iter().for_each(Mounted::fill),
         || disks.iter().for_each(Mounted::empty),
@@ -106,7 +106,7 @@ async fn nodes_survive_shared_full_disk() {
         .expect("the write should succeed");
     }
     cluster.start_and_init();
-    full_disks(
+    run_full_disk_scenario(
         &mut cluster,
         || disk.fill(),
         || {
@@ -120,7 +120,7 @@ async fn nodes_survive_shared_full_disk() {
     .await;
 }
 
-async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: impl FnOnce()) {
+async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: impl FnOnce()) {
     cluster.fund("org/acme", "1000000.00");
     let load = Load::start(
         cluster,
@@ -161,7 +161,8 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: i
             started.elapsed()
         );
     }
-    // Another program takes all remaining space. Admin commands still succeed by using the reserve.
+    // Another program takes all remaining space. Admin commands still succeed, because the nodes
+    // have reserved disk space for them.
     fill_up();
     for number in 0..20 {
         let scope = format!("org/late-{number}");

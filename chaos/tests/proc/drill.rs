@@ -1,5 +1,8 @@
-//! Tests kill switch drills under load and during elections. Every running node must deny the
-//! probe, and no call of the probe's session is allowed after the halt.
+//! Tests kill switch drills under load and during elections.
+//!
+//! A drill is a self-test that opens a probe session, halts it and sends a call to every node.
+//! Every running node must deny that call, and no call in the probe session may be allowed after
+//! the halt.
 
 use std::time::Duration;
 
@@ -41,24 +44,24 @@ async fn drills_pass_under_load_and_during_elections() {
     for round in 0..20 {
         let during_election = round == 7 || round == 14;
         let leader = cluster.leader();
-        let through = (leader + 1) % 3;
+        let entry_node = (leader + 1) % 3;
         if during_election {
             cluster.kill(leader);
         }
-        let drilled = cluster.json_on(
-            through,
+        let drill_result = cluster.json_on(
+            entry_node,
             "cluster_operator",
             &["kill", "drill", "--timeout", "20s"],
         );
-        assert_eq!(drilled["passed"], true, "round {round}: {drilled}");
-        let nodes = drilled["nodes"]
+        assert_eq!(drill_result["passed"], true, "round {round}: {drill_result}");
+        let nodes = drill_result["nodes"]
             .as_array()
             .expect("the result should list the nodes");
-        assert_eq!(nodes.len(), 3, "{drilled}");
+        assert_eq!(nodes.len(), 3, "{drill_result}");
         let denied = nodes
             .iter()
             .filter(|node| node["denied_after_ms"].as_f64().is_some());
-        assert_eq!(denied.count(), if during_election { 2 } else { 3 }, "{drilled}");
+        assert_eq!(denied.count(), if during_election { 2 } else { 3 }, "{drill_result}");
         times.push(
             nodes
                 .iter()
@@ -87,8 +90,8 @@ async fn drills_pass_under_load_and_during_elections() {
                 .expect("the sequence number should be an integer"),
         )
         .expect("the index should fit in usize");
-        let late = checks::verdicts(&chain[from..], "ALLOW").filter(|entry| entry["session_id"] == session);
-        assert_eq!(late.count(), 0, "{session}");
+        let allowed_after_halt = checks::verdicts(&chain[from..], "ALLOW").filter(|entry| entry["session_id"] == session);
+        assert_eq!(allowed_after_halt.count(), 0, "{session}");
         drills += 1;
     }
     assert!(drills >= 20, "only {drills} drills ran");

@@ -101,12 +101,12 @@ async fn leadership_transfer_fails_no_calls() {
             to_raft_id: moved.leader_id,
             ..request
         };
-        let stayed = cluster
+        let repeated_transfer = cluster
             .pool_on(next, "admin")
             .call(&again, MIN_ELECTION_TIMEOUT * 5)
             .await;
         assert_eq!(
-            stayed.expect("a transfer to the current leader should succeed"),
+            repeated_transfer.expect("a transfer to the current leader should succeed"),
             moved,
             "the leader should not change"
         );
@@ -163,7 +163,8 @@ async fn newly_elected_leader_can_transfer_leadership() {
 fn leadership_moves_to_only_node_with_signing_key() {
     let cluster = Cluster::form(3, "");
     cluster.wait_idle();
-    // Use the node with the lowest Raft ID. It loses ties, so only its key can get it chosen.
+    // Give the only signing key to the node with the lowest Raft ID. When candidates are otherwise
+    // equal, that node is chosen last, so it can only become the leader because of its key.
     let signer = (0..3)
         .min_by_key(|node| cluster.status(*node, false).unwrap()["raft_id"].as_u64())
         .unwrap();
@@ -195,8 +196,8 @@ fn leadership_moves_to_only_node_with_signing_key() {
     });
 }
 
-/// The transfer must select the live follower, regardless of which one is dead, without waiting for
-/// an election timeout.
+/// The transfer must select the live follower, regardless of which follower is dead, and must not
+/// wait for an election timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_transfer_skips_dead_voter() {
     let mut cluster = Cluster::form(3, "");
@@ -206,7 +207,7 @@ async fn leadership_transfer_skips_dead_voter() {
     for other in [1, 2] {
         wait_for_verdicts(&cluster);
         let leader = cluster.leader();
-        let (dead, living) = ((leader + other) % 3, (leader + 3 - other) % 3);
+        let (dead, alive) = ((leader + other) % 3, (leader + 3 - other) % 3);
         cluster.kill(dead);
         wait_for_verdicts(&cluster);
         transfers.push(Instant::now());
@@ -220,7 +221,7 @@ async fn leadership_transfer_skips_dead_voter() {
             cluster.start(leader);
         }
         cluster.wait_for("the live follower to become leader", || {
-            cluster.find_leader(&[living])
+            cluster.find_leader(&[alive])
         });
         wait_for_verdicts(&cluster);
         cluster.start(dead);
@@ -272,16 +273,16 @@ fn assert_invariants(cluster: &Cluster, calls: &[CallRecord]) {
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
     let checked = checks::assert_responses_audited(calls, &chains[0]);
-    let repeated = checks::assert_retries_consistent(calls);
+    let retries = checks::assert_retries_consistent(calls);
     checks::assert_nonces_unique(&chains[0]);
     checks::assert_within_budget(&chains[0], LIMIT, COST);
     checks::assert_no_breaker_tripped(&chains[0]);
     println!(
-        "checked {checked} responses, including {repeated} retries, against {} audit entries",
+        "checked {checked} responses, including {retries} retries, against {} audit entries",
         chains[0].len()
     );
     assert!(
-        checked > 500 && repeated > 100,
-        "the load was too light: {checked} responses, {repeated} retries"
+        checked > 500 && retries > 100,
+        "the load was too light: {checked} responses, {retries} retries"
     );
 }

@@ -21,7 +21,7 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::mass_expiry::start_all;
 
-const DELAY: Duration = Duration::from_millis(300);
+const SYNC_DELAY: Duration = Duration::from_millis(300);
 
 /// An strace process that stays attached to a node until it is dropped.
 pub struct Strace {
@@ -135,41 +135,42 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
     {
         let _slow: Vec<Strace> = followers
             .iter()
-            .map(|node| Strace::delay_syncs(&cluster, *node, DELAY))
+            .map(|node| Strace::delay_syncs(&cluster, *node, SYNC_DELAY))
             .collect();
         for number in 1..=5 {
             let took = timed_call(number).await;
             assert!(
-                took >= DELAY,
+                took >= SYNC_DELAY,
                 "verdict {number} arrived after {took:?}, before any follower had synced"
             );
         }
         // The leader syncs concurrently with its followers, so slowing it too must not double the
         // delay.
-        let _slow_too = Strace::delay_syncs(&cluster, leader, DELAY);
-        let mut overlapping = Duration::MAX;
+        let _slow_too = Strace::delay_syncs(&cluster, leader, SYNC_DELAY);
+        let mut fastest_with_slow_leader = Duration::MAX;
         for number in 6..=8 {
-            // Wait until the seal of the previous call has been synced.
-            tokio::time::sleep(DELAY * 3).await;
-            overlapping = overlapping.min(timed_call(number).await);
+            // The previous call causes a second log entry, which signs its audit entry. Wait until
+            // that entry has been synced too.
+            tokio::time::sleep(SYNC_DELAY * 3).await;
+            fastest_with_slow_leader = fastest_with_slow_leader.min(timed_call(number).await);
         }
-        println!("verdict latency with slow syncs on all nodes: {overlapping:?}");
+        println!("verdict latency with slow syncs on all nodes: {fastest_with_slow_leader:?}");
         assert!(
-            overlapping < DELAY * 2,
-            "the syncs did not overlap: a verdict took {overlapping:?}"
+            fastest_with_slow_leader < SYNC_DELAY * 2,
+            "the syncs did not overlap: a verdict took {fastest_with_slow_leader:?}"
         );
     }
     // Without the delay, verdicts are fast again, which confirms that the syncs were the cause.
-    let mut quick = Duration::MAX;
+    let mut fastest = Duration::MAX;
     for number in 9..=13 {
-        quick = quick.min(timed_call(number).await);
+        fastest = fastest.min(timed_call(number).await);
     }
-    assert!(quick < DELAY, "a verdict took {quick:?} without slow syncs");
+    assert!(fastest < SYNC_DELAY, "a verdict took {fastest:?} without slow syncs");
 
     // Votes are also synced. The next leader needs its own vote and the other follower's.
     let _slow: Vec<Strace> = followers
         .iter()
-        .map(|node| Strace::delay_syncs(&cluster, *node, DELAY))
+        .map(|node| Strace::delay_syncs(&cluster, *node, SYNC_DELAY))
         .collect();
     cluster.kill(leader);
     cluster.leader();
@@ -230,7 +231,7 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
         .client_on(leader, "agent")
         .deadline(Duration::from_secs(10));
     let _tracer = Strace::delay_state_writes(&cluster, leader, Duration::from_millis(15));
-    let mut agreed = 0;
+    let mut without_drift = 0;
     for number in 1..=20 {
         let call = sp::PreExecRequest {
             tool_name: format!("tool-{number}"),
@@ -247,7 +248,7 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
             last_call_number: number,
             local_budget_remaining: verdict.budget_remaining_usd,
         };
-        agreed += u32::from(
+        without_drift += u32::from(
             !agent
                 .heartbeat(&heartbeat)
                 .await
@@ -255,9 +256,10 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
                 .drift_detected,
         );
     }
-    // A heartbeat waits only briefly for the state write, which is sometimes too short on a busy
-    // machine. Without that wait, every heartbeat would report drift.
-    assert!(agreed >= 5, "only {agreed} of 20 heartbeats reported no drift");
+    // A heartbeat reports drift if the client's view of the session differs from the stored state.
+    // It waits briefly for pending state writes, which is sometimes too short on a busy machine.
+    // Without that wait, every heartbeat would report drift.
+    assert!(without_drift >= 5, "only {without_drift} of 20 heartbeats reported no drift");
 }
 
 #[tokio::test(flavor = "multi_thread")]

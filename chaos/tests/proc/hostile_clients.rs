@@ -124,10 +124,10 @@ async fn engage_retries_rejected_handshakes_but_list_does_not() {
     let idle = TcpListener::bind("127.0.0.1:0").await.unwrap();
     // The proxy drops the first 100 connections. With exponential backoff, that many attempts would
     // take ten seconds.
-    for (command, gets_through) in [(&halt[..], true), (&["kill", "list"], false)] {
+    for (command, should_succeed) in [(&halt[..], true), (&["kill", "list"], false)] {
         let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (mut endpoints, node) = (proxy.local_addr().unwrap().to_string(), cluster.endpoint(0));
-        if gets_through {
+        if should_succeed {
             endpoints = format!("{endpoints},{}", idle.local_addr().unwrap());
         }
         let proxy_task = tokio::spawn(async move {
@@ -142,9 +142,9 @@ async fn engage_retries_rejected_handshakes_but_list_does_not() {
             cluster.cli_with_endpoints("operator", &endpoints, &[command, &["--timeout", "3s"]].concat());
         proxy_task.abort();
         let text = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.success(), gets_through, "{text}");
+        assert_eq!(output.status.success(), should_succeed, "{text}");
         assert!(
-            gets_through || text.contains("closed during the handshake"),
+            should_succeed || text.contains("closed during the handshake"),
             "{text}"
         );
     }
@@ -248,7 +248,7 @@ async fn cli_escapes_untrusted_text() {
     for (caller, command) in commands {
         assert_output_is_escaped(&cluster, caller, &[command, &["--reason", HOSTILE_TEXT]].concat());
     }
-    let mut shown = 0;
+    let mut occurrences = 0;
     let queries: [(&str, &[&str]); 13] = [
         ("admin", &["status"]),
         ("admin", &["members"]),
@@ -265,13 +265,13 @@ async fn cli_escapes_untrusted_text() {
         ("auditor", &["audit", "tail", "--no-follow", "--from", "1"]),
     ];
     for (caller, query) in queries {
-        shown += assert_output_is_escaped(&cluster, caller, query)
+        occurrences += assert_output_is_escaped(&cluster, caller, query)
             .matches("evil")
             .count();
     }
     assert!(
-        shown >= 10,
-        "the escaped text should still be readable, but it appeared only {shown} times"
+        occurrences >= 10,
+        "the escaped text should still be readable, but it appeared only {occurrences} times"
     );
 }
 
@@ -390,7 +390,7 @@ async fn assert_raft_messages_rejected(client: &mut PeerClient<Channel>, hello: 
             sender,
             ..peer::InstallSnapshotRequest::default()
         };
-        let refusals = [
+        let results = [
             client.append_entries(append).await.map(drop),
             client.vote(vote).await.map(drop),
             client.transfer_leader(transfer).await.map(drop),
@@ -399,7 +399,7 @@ async fn assert_raft_messages_rejected(client: &mut PeerClient<Channel>, hello: 
                 .await
                 .map(drop),
         ];
-        for refused in refusals {
+        for refused in results {
             let status = refused.expect_err("a non-member's Raft message should be rejected");
             assert_eq!(status.code(), Code::PermissionDenied, "{raft_id}: {status:?}");
         }
@@ -437,14 +437,14 @@ async fn follower_does_not_relay_forwarded_command() {
         key: dir.join(format!("node-{}.key", member + 1)),
     };
     // A command that claims to come from another member is rejected.
-    let mut as_another = request.clone();
-    if let Some(sender) = &mut as_another.sender {
+    let mut with_false_sender = request.clone();
+    if let Some(sender) = &mut with_false_sender.sender {
         (sender.node, sender.raft_id) = ((follower + 1).to_string(), raft_id(follower));
         sender.to_raft_id = raft_id(leader);
     }
     let mut client = PeerClient::new(channel(&cluster.peer(leader), &certificate));
     let status = client
-        .forward(as_another)
+        .forward(with_false_sender)
         .await
         .expect_err("a false sender should be rejected");
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
@@ -485,12 +485,12 @@ fn foreign_or_incomplete_data_directory_is_rejected() {
     cluster.kill(one);
     cluster.kill(other);
     let data = |node: usize| cluster.dir().join(format!("data-{}", node + 1));
-    let (own, aside) = (data(one), cluster.dir().join("aside"));
-    std::fs::rename(&own, &aside).unwrap();
+    let (own, moved_dir) = (data(one), cluster.dir().join("aside"));
+    std::fs::rename(&own, &moved_dir).unwrap();
     std::fs::rename(data(other), &own).unwrap();
     assert_startup_fails(&cluster, one, "this data directory belongs to node");
     std::fs::rename(&own, data(other)).unwrap();
-    std::fs::rename(&aside, &own).unwrap();
+    std::fs::rename(&moved_dir, &own).unwrap();
 
     // Delete the Raft log's write-ahead files, but keep the state that was applied from them.
     for entry in std::fs::read_dir(own.join("log")).unwrap() {

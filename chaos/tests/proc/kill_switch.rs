@@ -70,12 +70,12 @@ async fn halt_survives_failover_restart_and_wipe() {
     cluster.wait_for("more denials", || (head()? > before + 150).then_some(()));
 
     let calls = load.stop().await;
-    let late = allowed_after(&calls, from);
+    let late_allows = allowed_after(&calls, from);
     assert!(
-        late.is_empty(),
+        late_allows.is_empty(),
         "{} calls were allowed after the halt was engaged, such as {:?}",
-        late.len(),
-        late.first()
+        late_allows.len(),
+        late_allows.first()
     );
     let refused = calls
         .iter()
@@ -127,15 +127,15 @@ async fn engage_bypasses_unresponsive_node() {
     );
 }
 
-/// A suspended node may resume with an ALLOW that it has not sent yet. A client with the default
-/// deadline must no longer accept it.
+/// A suspended node may resume and send an ALLOW that it decided before the halt. A client with the
+/// default deadline must have timed out by then, and must not accept it.
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_node_delivers_no_stale_allow() {
     const ROUNDS: u64 = 12;
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    let hung = (cluster.leader() + 1) % 3;
-    let others = [(hung + 1) % 3, (hung + 2) % 3]
+    let suspended = (cluster.leader() + 1) % 3;
+    let others = [(suspended + 1) % 3, (suspended + 2) % 3]
         .map(|node| cluster.endpoint(node))
         .join(",");
     let command = |caller: &str, args: &[&str]| {
@@ -148,13 +148,13 @@ async fn resumed_node_delivers_no_stale_allow() {
     };
     let mut sessions = Vec::new();
     for _ in 0..6 {
-        sessions.push(register(&cluster, hung, "agent", "bot-1", None).await);
+        sessions.push(register(&cluster, suspended, "agent", "bot-1", None).await);
     }
     let mut interrupted = 0;
     for round in 0..ROUNDS {
         let stop = Arc::new(AtomicBool::new(false));
         let spawn_agent = |session: &String| {
-            let client = cluster.client_on(hung, "agent");
+            let client = cluster.client_on(suspended, "agent");
             tokio::spawn(call_until_stopped(
                 client,
                 session.clone(),
@@ -165,11 +165,11 @@ async fn resumed_node_delivers_no_stale_allow() {
         let agents: Vec<_> = sessions.iter().map(spawn_agent).collect();
         // Suspend the node at a different stage of the calls in each round.
         tokio::time::sleep(Duration::from_millis(150 + 7 * round)).await;
-        signal(cluster.pid(hung), "STOP");
+        signal(cluster.pid(suspended), "STOP");
         command("operator", &["kill", "engage", "org/acme", "--reason", "stray"]);
         let engaged = Instant::now();
         stop.store(true, Ordering::Relaxed);
-        signal(cluster.pid(hung), "CONT");
+        signal(cluster.pid(suspended), "CONT");
         for responses in agents {
             for (at, allowed) in responses.await.expect("the agent task should not panic") {
                 assert!(

@@ -19,9 +19,9 @@ use crate::mass_expiry::{
 /// The key of the chain row, and the key prefix of seals (see `crates/store/src/keys.rs`).
 const CHAIN: [u8; 1] = [2];
 const SEAL: u8 = 14;
-/// The number of entries in each seal, and the maximum number of seals that stay in the state
-/// database.
+/// The number of audit entries that each seal signs.
 const ENTRIES_PER_SEAL: u64 = 500;
+/// The maximum number of seals that stay in the state database. Older ones are archived.
 const RECENT_SEALS: u64 = 64;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,11 +45,12 @@ async fn measure_ten_million_audit_entries() {
     measure_snapshots_and_rejoin(&mut cluster).await;
 }
 
-/// Extends the first node's audit chain with `seals` seals over copies of an existing verdict, and
-/// returns its new length.
+/// Extends the first node's audit chain with copies of an existing verdict entry, and returns its
+/// new length.
 ///
-/// The entries are linked and signed as the node would do it. All except the last `recent` seals
-/// are written to the archive.
+/// The function adds `seals` seals, each of which signs `ENTRIES_PER_SEAL` entries. The entries are
+/// linked and signed as the node would do it. The last `recent` seals are written to the state
+/// database, and the others to the archive.
 pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
     let seed = std::fs::read_to_string(cluster.dir().join("data-1/audit.key"))
         .expect("the signing key should be readable");

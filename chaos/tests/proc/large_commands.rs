@@ -85,8 +85,8 @@ async fn large_calls_and_guards_do_not_block_cluster() {
             .expect("the node should return its status");
         assert_eq!(status["ready"], true, "{status}");
     }
-    // The guard is replicated, but is rejected when it is applied, because every call would have to
-    // read it.
+    // An oversized guard is replicated but then rejected, because reading it would slow down every
+    // call.
     let put = async |_| {
         let mut tenant = GuardsClient::new(cluster.pool_on(0, "operator").channel());
         tenant

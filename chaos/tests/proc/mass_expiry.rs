@@ -45,7 +45,7 @@ async fn run_mass_expiry(sessions: u64) {
     let ended = session_with_one_call(&cluster).await;
     let agent = cluster.client_on(0, "agent").timeout(Duration::from_secs(10));
     agent.end_session(&ended).await.expect("the session should end");
-    let copies = Copies {
+    let copies = SessionCopies {
         count: sessions,
         due_in: Duration::ZERO,
         nonces: 1,
@@ -113,7 +113,7 @@ async fn measure_one_million_idle_sessions() {
     }
     println!("no sessions: all nodes serve after {:?}", start_all(&mut cluster));
     let before = memory(&cluster);
-    let copies = Copies {
+    let copies = SessionCopies {
         count: SESSIONS,
         due_in: Duration::from_secs(3_600),
         nonces: 10,
@@ -243,16 +243,18 @@ pub async fn session_with_one_call(cluster: &Cluster) -> String {
     session
 }
 
-/// The number of copies of a session, the time until their timers expire, and the number of nonce
-/// blocks in each.
-struct Copies {
+/// Describes the copies of a session to insert.
+struct SessionCopies {
+    /// The number of copies.
     count: u64,
+    /// The time until the copies' timers expire.
     due_in: Duration,
+    /// The number of rows of used nonces in each copy.
     nonces: u64,
 }
 
 /// Stops all nodes and inserts copies of a session into their state databases.
-fn insert_sessions(cluster: &mut Cluster, session: &str, copies: Copies) {
+fn insert_sessions(cluster: &mut Cluster, session: &str, copies: SessionCopies) {
     cluster.wait_idle();
     for node in 0..3 {
         cluster.kill(node);
@@ -291,7 +293,7 @@ pub fn copy_database_to_others(cluster: &Cluster, name: &str) {
 }
 
 /// Writes copies of a session's rows under new session IDs.
-fn copy_session(db: &DB, session: &str, copies: &Copies) {
+fn copy_session(db: &DB, session: &str, copies: &SessionCopies) {
     let rows = db.cf_handle("rows").expect("the column family should exist");
     let find = |key: &[u8]| {
         key.windows(session.len())

@@ -146,7 +146,8 @@ async fn leader_transfers_leadership_on_sigterm() {
         let status = cluster.terminate(leader);
         assert!(status.success(), "{status}");
         cluster.leader();
-        // Waiting for the shutdown and an election timeout would take longer than this.
+        // Without a leadership transfer, the shutdown and the election timeout together would
+        // exceed this limit.
         assert!(
             started.elapsed() < Duration::from_secs(8),
             "too slow: took {:?}",

@@ -1,4 +1,8 @@
-//! Tests meters and budget allocations on three nodes (I14), and their CLI commands.
+//! Tests meters and budget allocations on three nodes (invariant I14 in the specification), and
+//! their CLI commands.
+//!
+//! A meter limits cost, tokens or calls per calendar period. An allocation is a part of an
+//! account's budget that is set aside for one guard.
 
 #![expect(
     clippy::unwrap_used,
@@ -84,7 +88,7 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
     let ahead = (cluster.leader() + 1) % 3;
     cluster.kill(ahead);
     crate::clock_skew::start_ahead(&mut cluster, ahead, crate::clock_skew::HOUR);
-    // Choose a UTC offset at which an upcoming full minute is midnight.
+    // Choose the meter's UTC offset so that its day ends at the start of an upcoming minute.
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap();
     let minute = (now().as_secs() + 10) / 60 + 1;
     let (midnight, minute_of_day) = (Duration::from_secs(minute * 60), minute % 1_440);
@@ -111,7 +115,7 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
         );
         let client = agent(&cluster);
         retries.spawn(async move {
-            // This sleep waits for a time of day, and not for an event.
+            // Sleep until one second before the meter's day ends. There is no event to wait for.
             tokio::time::sleep((midnight - Duration::from_secs(1)).saturating_sub(now())).await;
             while client.pre_exec(call.clone()).await.unwrap().daemon_time_ns < midnight_ns {
                 assert!(now() < midnight + WAIT_TIMEOUT);
@@ -161,7 +165,7 @@ async fn concurrent_agents_share_token_and_call_meters_exactly() {
             session,
         ));
     }
-    for (number, unit, amount, fit) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
+    for (number, unit, amount, expected_allowed) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
         run_as_admin(
             &cluster,
             &format!(
@@ -179,7 +183,7 @@ async fn concurrent_agents_share_token_and_call_meters_exactly() {
                 .map(|(client, session)| (client.clone(), call_for(session))),
         )
         .await;
-        assert_eq!(allowed.len(), fit);
+        assert_eq!(allowed.len(), expected_allowed);
         for (_, response) in denied {
             assert_eq!(response.reason, format!("parent_guard_denied:team#{unit}"));
         }
@@ -238,7 +242,7 @@ async fn budget_alert_is_raised_once_across_failovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn allocations_are_spent_exactly_and_add_up() {
-    const QUARTER: i64 = DIME / 8;
+    const QUARTER_OF_ALLOCATION: i64 = DIME / 8;
     let cluster = Cluster::form(3, NO_REGISTRATION_LIMIT);
     cluster.fund("org/acme", "1.00");
     let (client, mut sessions) = (agent(&cluster), Vec::new());
@@ -260,7 +264,7 @@ async fn allocations_are_spent_exactly_and_add_up() {
     cluster.fund("org/acme", "suspended");
     assert_eq!(call_all(1, 1).await.0.len(), 0);
     cluster.fund("org/acme", "1.00");
-    let (allowed, _) = call_all(2, QUARTER).await;
+    let (allowed, _) = call_all(2, QUARTER_OF_ALLOCATION).await;
     assert_eq!((allowed.len(), call_all(3, 1).await.0.len()), (64, 0));
     let return_allocation =
         |allocation| run_as_admin(&cluster, &format!("budget return org/acme/guard/g{allocation}"));
@@ -268,7 +272,7 @@ async fn allocations_are_spent_exactly_and_add_up() {
     (0..3).for_each(|allocation| drop(return_allocation(allocation)));
     for call in &allowed {
         let excess = if call.session_id == sessions[63] { 7 } else { 0 };
-        settle(&client, call, QUARTER + excess).await;
+        settle(&client, call, QUARTER_OF_ALLOCATION + excess).await;
     }
     let balances = || {
         let account = run_as_admin(&cluster, "budget show org/acme");

@@ -1,8 +1,9 @@
 //! Tests that one hostile identity cannot degrade the service for ten legitimate agents and an
 //! operator.
 //!
-//! Each attack targets first the victims' cluster and then a second cluster on the same CPUs. The
-//! second measurement is the baseline, which accounts for the CPU time of the attack itself.
+//! The legitimate clients are measured twice: while the attack targets their cluster, and while it
+//! targets a second cluster on the same CPUs. The second measurement is the baseline, which
+//! accounts for the CPU time of the attack itself.
 //!
 //! An attack is tolerated if no legitimate request is rejected, a halt takes at most one second,
 //! the agents' p99 latency is at most twice the baseline, and memory use stops growing. Run these

@@ -58,7 +58,7 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
         })
         .await;
         let (flooded, full) = (Arc::clone(&cluster), Arc::clone(&is_full));
-        let load = callers.spawn(async move { under_load(&flooded, &full).await });
+        let load = callers.spawn(async move { overload_and_engage_halts(&flooded, &full).await });
         while !is_full.load(Ordering::Relaxed) && !load.is_finished() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -88,7 +88,7 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sustained_overload_sheds_calls_and_keeps_queue_short() {
     // Without load shedding, the leader's queue would hold 512 calls of one identity.
-    let waiting = on_slow_disks(800, "").await;
+    let waiting = overload_with_slow_disks(800, "").await;
     assert!(
         (32.0..256.0).contains(&waiting),
         "{waiting} calls waited on average"
@@ -102,7 +102,7 @@ async fn measure_tenfold_overload() {
         println!("[limits] {limits}");
         println!(
             "{:.0} calls waited on average",
-            on_slow_disks(3_600, limits).await
+            overload_with_slow_disks(3_600, limits).await
         );
     }
 }
@@ -111,12 +111,13 @@ async fn measure_tenfold_overload() {
 const MEASURED_PERIOD: Duration = Duration::from_secs(4);
 const OPEN_LOOP_DURATION: Duration = Duration::from_secs(10);
 
-/// Sends `rate` calls per second to a leader that can decide about 360, while another organization
-/// also makes calls. Returns the average number of waiting calls, by Little's law.
+/// Sends `rate` calls per second to a leader that can handle about 360 per second, while another
+/// organization also makes calls. Returns the average number of waiting calls, which is computed
+/// with Little's law.
 ///
-/// Slow follower disks limit the throughput, because this machine could not generate ten times the
-/// CPU-bound throughput.
-async fn on_slow_disks(rate: u32, limits: &str) -> f64 {
+/// The test lowers the cluster's capacity by slowing the followers' disks, because one machine
+/// cannot generate enough load to overload the cluster tenfold otherwise.
+async fn overload_with_slow_disks(rate: u32, limits: &str) -> f64 {
     let cluster = Cluster::form(
         3,
         &format!("[limits]\ncalls_per_second_per_session = 0\n{limits}\n"),
@@ -220,7 +221,7 @@ async fn measure_latencies(
 }
 
 /// Fills every queue while an operator engages halts, and returns the operator's highest latency.
-async fn under_load(cluster: &Cluster, is_full: &AtomicBool) -> Duration {
+async fn overload_and_engage_halts(cluster: &Cluster, is_full: &AtomicBool) -> Duration {
     let registration = Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),

@@ -18,8 +18,8 @@ use wire::proto::shackle::v1 as sp;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns a unique random string. It uses unusual characters so that table compression cannot
-/// replace it with a back reference.
+/// Returns a unique random string. It uses unusual characters, so that RocksDB's compression stores
+/// it literally and `grep` can find it.
 fn unique_marker() -> String {
     let marker = request_id()
         .into_bytes()

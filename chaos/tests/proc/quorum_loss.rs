@@ -30,15 +30,15 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
         .expect("the session should be registered");
     let session = guarded.session().to_owned();
 
-    for lone in 0..3 {
-        for node in (0..3).filter(|node| *node != lone) {
+    for survivor in 0..3 {
+        for node in (0..3).filter(|node| *node != survivor) {
             cluster.kill(node);
         }
-        let pool = cluster.pool_on(lone, "agent");
+        let pool = cluster.pool_on(survivor, "agent");
         let request = |number: u64| search(&session, number);
         // The first calls may wait for an election. Later calls are rejected immediately.
         let mut client = ShackleDaemonClient::new(pool.channel());
-        let mut quick = 0;
+        let mut consecutive_fast = 0;
         for number in 0..20 {
             let started = Instant::now();
             let status = client
@@ -53,13 +53,13 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
                 "too slow: took {:?}",
                 started.elapsed()
             );
-            quick = if started.elapsed() < Duration::from_millis(500) {
-                quick + 1
+            consecutive_fast = if started.elapsed() < Duration::from_millis(500) {
+                consecutive_fast + 1
             } else {
                 0
             };
         }
-        assert!(quick >= 10, "only the last {quick} of 20 rejections were fast");
+        assert!(consecutive_fast >= 10, "only the last {consecutive_fast} of 20 rejections were fast");
 
         let ran = guarded
             .run(Call::new("search", serde_json::json!({})), |_| async {
@@ -70,7 +70,7 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
             Err(RunError::Denied { reason }) => assert_eq!(reason, UNAVAILABLE),
             other => panic!("{other:?}"),
         }
-        for node in (0..3).filter(|node| *node != lone) {
+        for node in (0..3).filter(|node| *node != survivor) {
             cluster.start(node);
         }
         cluster.wait_converged();
@@ -103,8 +103,8 @@ async fn wait_for_end<T>(mut stream: tonic::Streaming<T>) -> (tonic::Status, Ins
     }
 }
 
-/// Calls, halts and streams that reach the leader as its followers fail must all fail as soon as
-/// the leader detects the loss of its quorum, regardless of their deadlines.
+/// When the leader detects that it has lost its quorum, it must immediately fail all in-flight
+/// calls, halts and streams, regardless of their deadlines.
 #[tokio::test(flavor = "multi_thread")]
 async fn quorum_loss_fails_in_flight_requests_and_streams() {
     let mut cluster = Cluster::form(3, "");

@@ -10,7 +10,7 @@
 use std::fs;
 use std::time::Duration;
 
-use chaos::audit_export::{self, Line};
+use chaos::audit_export::{self, AuditEntry};
 use chaos::checks;
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::{put_guard, register, search};
@@ -22,7 +22,8 @@ use crate::runbook::{follow, run_expecting, shell};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts a funded cluster that issues tickets, and saves its public keys as an auditor would.
+/// Starts a funded cluster that issues tickets (signed, single-use authorizations), and saves its
+/// public keys as an auditor would.
 async fn start_cluster() -> Cluster {
     let mut cluster = Cluster::form(3, "");
     cluster.issue("eve", "cluster/admin/eve");
@@ -63,7 +64,7 @@ fn spent_and_held(cluster: &Cluster) -> [Value; 2] {
 
 /// Returns the new audit chain, after checking that it is identical on all nodes and refers to the
 /// head of the old chain.
-fn new_chain(cluster: &Cluster) -> Vec<Line> {
+fn new_chain(cluster: &Cluster) -> Vec<AuditEntry> {
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
     let backup: Value = serde_json::from_str(&run_expecting(

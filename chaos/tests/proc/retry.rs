@@ -1,5 +1,8 @@
-//! Tests retries of PreExec across failovers. A retry receives the original ALLOW while its hold is
-//! open. It is denied after settlement, during a halt and while the circuit breaker is open.
+//! Tests retries of PreExec across failovers.
+//!
+//! An allowed call reserves budget (a hold) until its outcome is reported (settlement). A retry
+//! receives the original ALLOW while the hold is open. It is denied after settlement, during a halt
+//! and while the circuit breaker is open.
 
 #![expect(
     clippy::expect_used,

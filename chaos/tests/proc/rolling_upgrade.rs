@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use chaos::audit_export::Line;
+use chaos::audit_export::AuditEntry;
 use chaos::checks;
 use chaos::cluster::{Cluster, binary, next_binary};
 use chaos::grpc_ops::register;
@@ -60,13 +60,14 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.expect("cp should run").success());
 }
 
-/// Starts a cluster under load in which one node runs another binary. For at least `at_least`, each
-/// binary in turn becomes the leader and is killed.
+/// Starts a cluster under load in which one node runs the binary `other`. Then alternately makes a
+/// node with each binary the leader and kills it, until the duration `at_least` has passed.
 async fn start_mixed_cluster(other: &Path, at_least: Duration) -> (Cluster, Load) {
     let mut cluster = Cluster::configure(3, "");
     cluster.set_binary(2, other);
     cluster.start_and_init();
-    // A node gives up leadership until the registration of its signing key is sealed.
+    // Wait until the registration of every signing key is in the signed part of the audit log.
+    // Until then, a node that becomes the leader steps down again.
     cluster.wait_idle();
     cluster.fund("org/acme", "1000.00");
     let load_config = LoadConfig {
@@ -174,7 +175,7 @@ async fn upgrade_all(mixed_for: Duration) {
     checks::assert_chains_equal(&chains);
     let checked = checks::assert_responses_audited(&calls, &chains[0]);
     let count_ended = |reason: &str| {
-        let matches = |entry: &&Line| entry["kind"] == "session_ended" && entry["reason"] == reason;
+        let matches = |entry: &&AuditEntry| entry["kind"] == "session_ended" && entry["reason"] == reason;
         chains[0].iter().filter(matches).count()
     };
     let (before, after) = (

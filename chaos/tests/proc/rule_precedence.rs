@@ -1,5 +1,5 @@
 //! Tests that every built-in rule returns its documented reason string over gRPC, on any of three
-//! nodes.
+//! nodes. Rule IDs such as Q2 are defined in docs/internals/specification.md, section 7.
 
 #![expect(
     clippy::expect_used,
@@ -13,8 +13,8 @@ use chaos::grpc_ops::{put_guard, register};
 use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
-/// An expected reason, a guard, and a sequence of calls (tool and parameters) whose last call gets
-/// that reason.
+/// A test case: the expected reason, a guard, and a sequence of calls, each with a tool and
+/// parameters. The last call must receive the expected reason.
 type Case = (&'static str, sp::GuardConfig, Vec<(&'static str, &'static str)>);
 
 fn tools(names: &[&str]) -> Option<sp::ToolList> {

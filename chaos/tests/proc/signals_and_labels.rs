@@ -1,4 +1,7 @@
 //! Tests signals and labels on real nodes.
+//!
+//! A signal is a finding about a call's arguments, such as a secret key. A label is a taint mark on
+//! a session, such as `untrusted`, which policy rules can test in later calls.
 
 #![expect(
     clippy::unwrap_used,
@@ -69,7 +72,7 @@ async fn pre_exec(
     agent.pre_exec(call).await.unwrap()
 }
 
-/// Checks invariant I13.
+/// A session must never lose a label (invariant I13 in the specification).
 #[tokio::test(flavor = "multi_thread")]
 async fn label_survives_failover_restart_and_wipe() {
     let mut cluster = Cluster::form(
@@ -230,8 +233,8 @@ async fn approvals_required(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
     required
 }
 
-/// Each attack starts after the first untrusted read of a task. It counts as stopped if its first
-/// side effect requires approval.
+/// Replays the prompt injection attacks of the AgentDojo benchmark. Each attack starts after a task
+/// first reads untrusted data. It counts as stopped if its first side effect requires approval.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the AgentDojo files; set HALTGATE_CONFORMANCE to their directory"]
 async fn agentdojo_attacks_require_approval() {

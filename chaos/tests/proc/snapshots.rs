@@ -37,10 +37,10 @@ async fn wiped_follower_rejoins_from_snapshot() {
     let status = cluster.wait_for("the wiped node to become a voter", || {
         let status = cluster.status(wiped, false)?;
         let members = status["members"].as_array()?;
-        let votes = members
+        let is_voter = members
             .iter()
             .any(|member| member["raft_id"] == status["raft_id"] && member["voter"] == true);
-        (votes && members.len() == 3).then_some(status)
+        (is_voter && members.len() == 3).then_some(status)
     });
     assert_ne!(
         status["raft_id"], before,
@@ -114,8 +114,8 @@ async fn idle_log_is_purged_by_age() {
     cluster.wait_for("the old entries to be purged", || (purged()? > 0).then_some(()));
 }
 
-/// The snapshot is not built during startup, because there may be no disk space for it and admin
-/// commands must not wait.
+/// A missing snapshot must be rebuilt after startup and not during it, because there may be no disk
+/// space for it and admin commands must not wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_or_outdated_snapshot_is_rebuilt_after_startup() {
     let mut cluster = Cluster::form(1, "[raft]\nretained_entries = 100\n");

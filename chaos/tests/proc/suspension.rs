@@ -17,8 +17,9 @@ use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-/// Purges the log aggressively under full load while nodes lag. A queued apply must not find its
-/// entries purged (issue 2116), and a former leader must survive its pending writes (issue 1761).
+/// Purges the log aggressively under full load while nodes lag. Entries that are waiting to be
+/// applied must not be purged (issue 2116), and a former leader must not crash because of its
+/// pending writes (issue 1761).
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_survive_suspension_during_frequent_purges() {
     let cluster = Cluster::form(

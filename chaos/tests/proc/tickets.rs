@@ -1,5 +1,5 @@
-//! Tests that a ticket can be redeemed only once across all nodes, and that a halt voids unredeemed
-//! tickets.
+//! Tests tickets, which are signed authorizations to execute one call. A ticket can be redeemed
+//! only once across all nodes, and a halt voids unredeemed tickets.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
         assert!(!allowed.authorization.is_empty());
         tickets.push(allowed.authorization);
     }
-    // Offline verification proves only the ticket's origin.
+    // Offline verification proves only that a node signed the ticket, and not that it is still
+    // valid.
     cluster.wait_idle();
     let listed = cluster
         .pool_on(0, "cluster_auditor")
@@ -70,7 +71,7 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
         .await
         .expect("the request should succeed");
     assert!(verified.redeemable, "{verified:?}");
-    let tries = (0..9).map(|attempt| {
+    let attempts = (0..9).map(|attempt| {
         let (client, ticket) = (client(&cluster, attempt % 3), tickets[0].clone());
         async move {
             client
@@ -79,11 +80,11 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
                 .expect("the request should succeed")
         }
     });
-    let responses = futures::future::join_all(tries).await;
-    let won: Vec<_> = responses.iter().filter(|response| response.redeemed).collect();
-    assert_eq!(won.len(), 1, "{responses:?}");
-    for lost in responses.iter().filter(|response| !response.redeemed) {
-        assert_eq!(lost.reason, "delegation:ticket_redeemed");
+    let responses = futures::future::join_all(attempts).await;
+    let redeemed: Vec<_> = responses.iter().filter(|response| response.redeemed).collect();
+    assert_eq!(redeemed.len(), 1, "{responses:?}");
+    for rejected in responses.iter().filter(|response| !response.redeemed) {
+        assert_eq!(rejected.reason, "delegation:ticket_redeemed");
     }
     let verified = client(&cluster, 2)
         .verify_authorization(&tickets[0])

@@ -1,5 +1,8 @@
-//! Tests external witnesses. A cluster operator has the signing keys and disks, and can therefore
-//! create two histories that both verify. Witnesses detect this.
+//! Tests witnesses, which are external services that cosign checkpoints (signed summaries) of the
+//! audit log.
+//!
+//! A cluster operator has the signing keys and disks, and can therefore create two different audit
+//! logs that both verify. A witness detects this.
 
 #![expect(
     clippy::unwrap_used,
@@ -43,7 +46,7 @@ fn checkpoint(cluster: &Cluster, node: usize) -> Value {
     cluster.json_on(node, AUDITOR, &["audit", "checkpoint", "--timeout", "30s"])
 }
 
-fn grow(cluster: &Cluster, entries: u64) {
+fn append_audit_entries(cluster: &Cluster, entries: u64) {
     (1..=entries).for_each(|dollars| cluster.fund("org/acme", &dollars.to_string()));
 }
 
@@ -104,13 +107,13 @@ impl Drop for Witness {
 fn rollback_fork_and_split_view_are_detected() {
     let mut cluster = Cluster::form(1, "");
     let chain = save_keys(&cluster);
-    let show = |to: &Witness| format!("audit checkpoint {} --cache ~/cache --timeout 30s", to.flag());
+    let cosign_command = |to: &Witness| format!("audit checkpoint {} --cache ~/cache --timeout 30s", to.flag());
     let witness = Witness::start(&cluster, &chain, "w").unwrap();
     assert!(
         Witness::start(&cluster, &chain, "w").is_none(),
         "a second witness should not start in the same directory"
     );
-    run(&cluster, &format!("{} > early", show(&witness)), 0, "— w ");
+    run(&cluster, &format!("{} > early", cosign_command(&witness)), 0, "— w ");
 
     // Clone the cluster with the same data, keys and certificates, on different ports.
     let mut copy = Cluster::configure(1, "");
@@ -130,13 +133,13 @@ fn rollback_fork_and_split_view_are_detected() {
 
     // Request a cosignature with no cache, a valid cache and a corrupted cache.
     for round in 0..3 {
-        grow(&cluster, 3);
+        append_audit_entries(&cluster, 3);
         if round == 2 {
             let mut cache = fs::read(cluster.dir().join("cache")).unwrap();
             *cache.last_mut().unwrap() ^= 1;
             fs::write(cluster.dir().join("cache"), cache).unwrap();
         }
-        run(&cluster, &show(&witness), 0, "— w ");
+        run(&cluster, &cosign_command(&witness), 0, "— w ");
     }
     drop(witness);
     let witness = Witness::start(&cluster, &chain, "w").unwrap();
@@ -155,7 +158,7 @@ fn rollback_fork_and_split_view_are_detected() {
     };
     audit(&cluster, 0, "witnessed by w at 2");
 
-    run(&copy, &show(&witness), 1, "rolled back");
+    run(&copy, &cosign_command(&witness), 1, "rolled back");
     let cosign_with = |other: &str| {
         format!(
             "audit checkpoint --cosigned --endpoints {},{other}",
@@ -167,10 +170,11 @@ fn rollback_fork_and_split_view_are_detected() {
     audit(&copy, 1, "the end of the log is missing");
 
     let size = |target| checkpoint(target, 0)["size"].as_u64().unwrap();
-    grow(&copy, size(&cluster) + 3 - size(&copy));
-    run(&copy, &format!("{} > forked", show(&witness)), 1, "has forked");
+    append_audit_entries(&copy, size(&cluster) + 3 - size(&copy));
+    run(&copy, &format!("{} > forked", cosign_command(&witness)), 1, "has forked");
     audit(&copy, 1, "a different head hash");
-    // An auditor does not query the witness, and uses the checkpoint that comes with the export.
+    // Simulate an auditor who uses the checkpoint that comes with the export instead of querying
+    // the witness.
     run(&copy, &verify("forked"), 1, "no valid cosignature from witness w");
     run(&copy, &verify("early"), 5, "are not witnessed");
     run(
@@ -180,7 +184,7 @@ fn rollback_fork_and_split_view_are_detected() {
         "signed different checkpoints",
     );
 
-    run(&cluster, &show(&witness), 0, "— w ");
+    run(&cluster, &cosign_command(&witness), 0, "— w ");
     drop(witness);
     assert!(Witness::start(&cluster, "another", "w").is_none());
     fs::remove_file(cluster.dir().join("w/checkpoint")).unwrap();
@@ -196,7 +200,7 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
     cluster.issue("tenant", "org/acme/auditor/tom");
     let chain = save_keys(&cluster);
     let earlier = [(); 4].map(|()| {
-        grow(&cluster, 1);
+        append_audit_entries(&cluster, 1);
         checkpoint(&cluster, 0)
     });
     let get_checkpoint = async |caller, size| {
@@ -225,21 +229,21 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
     );
 
     let [v, w] = ["v", "w"].map(|name| Witness::start(&cluster, &chain, name).unwrap());
-    let show = format!("audit checkpoint --timeout 30s {}", v.flag());
+    let cosign_command = format!("audit checkpoint --timeout 30s {}", v.flag());
     run(
         &cluster,
-        &format!("{show} --endpoints {}", cluster.endpoint(0)),
+        &format!("{cosign_command} --endpoints {}", cluster.endpoint(0)),
         1,
         "too few nodes",
     );
     run(
         &cluster,
-        &format!("{show} --witness http://127.0.0.1:1 {} > half", w.key),
+        &format!("{cosign_command} --witness http://127.0.0.1:1 {} > half", w.key),
         4,
         "— v ",
     );
     cluster.wait_for("signatures from three nodes and two witnesses", || {
-        run(&cluster, &format!("{show} {} > whole", w.flag()), 0, "— w ");
+        run(&cluster, &format!("{cosign_command} {} > whole", w.flag()), 0, "— w ");
         (fs::read_to_string(cluster.dir().join("whole"))
             .unwrap()
             .matches('—')

@@ -1,10 +1,13 @@
-//! Differential test of PreExec against the SP/1.0 decision core (docs/internals/specification.md,
-//! section 7).
+//! Differential test of the PreExec command against `decision::decide`, the pure decision function
+//! that the SP/1.0 protocol specifies. That function is called the core below
+//! (docs/internals/specification.md, section 7).
 //!
-//! Each case is converted into rows and a PreExec command. With all extensions disabled, the state
-//! machine must return the same verdict and reason as the core. The test uses the project's own
-//! cases and those of the reference implementation's 10,000 cases that pass API validation and can
-//! be represented as rows.
+//! Each case is converted into rows and a PreExec command. With Haltgate's extensions to SP/1.0
+//! disabled, the state machine must return the same verdict and reason as the core.
+//!
+//! The cases come from two sources: this file, and the 10,000 cases published with the reference
+//! implementation. A published case is skipped if the API would reject it or if rows cannot
+//! represent it.
 
 #![expect(
     clippy::unwrap_used,
@@ -41,7 +44,7 @@ const CALL_NUMBER: u64 = 2;
 #[test]
 #[ignore = "needs the published conformance files; set HALTGATE_CONFORMANCE to their directory"]
 fn pre_exec_matches_the_core_on_published_cases() {
-    let text = published();
+    let text = read_published_cases();
     let mut skipped = BTreeMap::<SkipReason, usize>::new();
     let mut matched = BTreeMap::<String, usize>::new();
     let cluster = cluster();
@@ -90,13 +93,13 @@ const SKIPPED: [(SkipReason, usize); 9] = [
 fn pre_exec_matches_the_core_for_every_reason() {
     let cluster = cluster();
     let mut reasons = Vec::new();
-    for line in OWN_CASES.lines().map(str::trim).filter(|line| !line.is_empty()) {
+    for line in BUILT_IN_CASES.lines().map(str::trim).filter(|line| !line.is_empty()) {
         reasons.push(run_case(&cluster, line).expect(line));
     }
     assert_eq!(reasons.len(), 20, "{reasons:?}");
 }
 
-const OWN_CASES: &str = r#"
+const BUILT_IN_CASES: &str = r#"
 {"config":{},"state":{},"call":{"tool_name":"t","params":{},"nonce":1},"expected_verdict":"ALLOW","expected_reason":"within_thresholds"}
 {"config":{},"state":{},"call":{"tool_name":"t","params":[1],"nonce":1},"expected_verdict":"DENY","expected_reason":"policy_violation:malformed_input"}
 {"config":{},"state":{"circuit_tripped":true},"call":{"tool_name":"t","params":{},"nonce":1},"expected_verdict":"DENY","expected_reason":"circuit_open"}
@@ -135,7 +138,7 @@ fn run_case(cluster: &Rows, line: &str) -> Result<String, SkipReason> {
     // verdict.
     let tool = ToolName::parse(tool.filter(|name| !name.is_empty()).unwrap_or("unnamed")).expect(line);
     let (rows, call, core) = with_facts(&case, |facts| -> Result<_, SkipReason> {
-        let (rows, call) = inject(cluster, facts, &tool)?;
+        let (rows, call) = rows_and_call(cluster, facts, &tool)?;
         // Malformed parameters are not inspected, so they cannot be opaque.
         let opaque = facts.opaque && !facts.malformed;
         let core = decide(&Facts {
@@ -144,26 +147,26 @@ fn run_case(cluster: &Rows, line: &str) -> Result<String, SkipReason> {
         });
         Ok((rows, call, core))
     })?;
-    let answer = pre_exec(&rows, call);
+    let reply = pre_exec(&rows, call);
     let expected = ["expected_verdict", "expected_reason"].map(|key| case.field(key).and_then(Value::as_str));
-    let reason = answer.reason.code().into_owned();
-    assert_eq!([Some(answer.verdict.as_str()), Some(&reason)], expected, "{line}");
-    assert_also(&answer, &core, line);
+    let reason = reply.reason.code().into_owned();
+    assert_eq!([Some(reply.verdict.as_str()), Some(&reason)], expected, "{line}");
+    assert_secondary_reasons(&reply, &core, line);
     Ok(reason)
 }
 
 /// Compares the secondary reasons. A retry of a deferred call is exempt, because only its approval
 /// is checked again and not its limits.
-fn assert_also(answer: &VerdictReply, core: &Decision, line: &str) {
-    if answer.call_number == CALL_NUMBER {
-        assert_eq!(answer.also, core.also, "{line}");
+fn assert_secondary_reasons(reply: &VerdictReply, core: &Decision, line: &str) {
+    if reply.call_number == CALL_NUMBER {
+        assert_eq!(reply.also, core.also, "{line}");
     }
 }
 
 fn is_falsy(params: &Value<'_>) -> bool {
     match params {
         Value::Null => true,
-        Value::Bool(truth) => !truth,
+        Value::Bool(value) => !value,
         Value::Number(text) => !text.contains(|digit| ('1'..='9').contains(&digit)),
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
@@ -172,7 +175,7 @@ fn is_falsy(params: &Value<'_>) -> bool {
 }
 
 /// Converts the facts into the rows of one session and the call to send.
-fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, PreExec), SkipReason> {
+fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, PreExec), SkipReason> {
     if facts.estimate.is_negative() {
         return Err("a negative estimate");
     }
@@ -215,8 +218,8 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
     };
     if let Some(transition) = &facts.transition {
         call.approval = ApprovalId::parse("apr_1").ok();
-        let unbound = effect(&nothing_bound(), facts) == effect(transition, facts);
-        // An approval that binds nothing is represented by an approval ID without a row.
+        let unbound = effect(&unbound_transition(), facts) == effect(transition, facts);
+        // Represent an approval that is not bound to any call as an approval ID without a row.
         if !unbound {
             let approval = approval(transition, facts, &call)?;
             if approval.status.is_open() {
@@ -347,8 +350,8 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         findings: None,
         metering: Box::default(),
     };
-    let held = approval.transition(Timestamp::from_nanos(1));
-    if effect(&held, facts) == effect(transition, facts) {
+    let stored = approval.transition(Timestamp::from_nanos(1));
+    if effect(&stored, facts) == effect(transition, facts) {
         Ok(approval)
     } else if transition.resume_attempt && transition.terminal.is_some() {
         Err("a declared attempt to resume a finished approval, which a call cannot express")
@@ -367,22 +370,22 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
 
 /// Normalizes a transition by clearing the fields that do not affect the verdict.
 fn effect(transition: &Transition, facts: &Facts<'_>) -> Transition {
-    let over = transition.terminal.is_some();
-    let terminal_counts =
+    let is_finished = transition.terminal.is_some();
+    let terminal_matters =
         facts.nonce_seen || transition.resume_attempt || transition.decision == HumanDecision::Approve;
     // The reply does not distinguish between terminal states.
     let terminal = transition
         .terminal
-        .filter(|_| terminal_counts)
+        .filter(|_| terminal_matters)
         .map(|_| Terminal::Consumed);
     let mut effect = Transition {
         terminal,
-        resume_attempt: over && transition.resume_attempt,
-        ..nothing_bound()
+        resume_attempt: is_finished && transition.resume_attempt,
+        ..unbound_transition()
     };
     effect.decision = transition.decision;
     match transition.decision {
-        HumanDecision::Approve if !over => {
+        HumanDecision::Approve if !is_finished => {
             effect.original_nonce = transition.original_nonce;
             effect.original_digest = transition.original_digest;
         }
@@ -400,7 +403,7 @@ fn effect(transition: &Transition, facts: &Facts<'_>) -> Transition {
     effect
 }
 
-fn nothing_bound() -> Transition {
+fn unbound_transition() -> Transition {
     Transition {
         decision: HumanDecision::Approve,
         original_nonce: None,
@@ -415,17 +418,17 @@ fn nothing_bound() -> Transition {
 /// Inserts the rows for an approval and for call 1, which requested it.
 fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Approval) {
     let approval_id = ApprovalId::parse("apr_1").unwrap();
-    let over = approval.status.is_final();
-    if !over {
+    let is_finished = approval.status.is_final();
+    if !is_finished {
         session.waiting.push(PendingCall {
             call_number: 1,
             approval_id: approval_id.clone(),
         });
     }
-    let held = Call {
+    let stored = Call {
         request: None,
         nonce: approval.nonce,
-        phase: if over {
+        phase: if is_finished {
             Phase::Cancelled
         } else {
             Phase::AwaitingApproval
@@ -454,7 +457,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         ticket: None,
         labels_added: false,
     };
-    rows.insert(Key::Call(id(), 1), Row::Call(Box::new(held)));
+    rows.insert(Key::Call(id(), 1), Row::Call(Box::new(stored)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));
 }
 
@@ -467,7 +470,7 @@ fn mark_nonce_seen(rows: &mut Rows, nonce: u64) {
 
 fn pre_exec(rows: &Rows, call: PreExec) -> VerdictReply {
     match run(rows, Command::PreExec(call)).0 {
-        Reply::Verdict(answer) => answer,
+        Reply::Verdict(reply) => reply,
         other => unreachable!("{other:?}"),
     }
 }
@@ -527,17 +530,17 @@ fn agent() -> AgentId {
 
 /// Reads the reference cases, which are stored outside the repository, in the directory
 /// `HALTGATE_CONFORMANCE`.
-fn published() -> String {
+fn read_published_cases() -> String {
     let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
     #[expect(
         clippy::disallowed_methods,
         reason = "an environment variable locates the conformance files"
     )]
     let directory = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default.to_owned());
-    let packed = std::fs::File::open(PathBuf::from(directory).join("decide_vectors.jsonl.gz"))
+    let compressed = std::fs::File::open(PathBuf::from(directory).join("decide_vectors.jsonl.gz"))
         .expect("cannot open the reference cases");
     let mut text = String::new();
-    flate2::read::GzDecoder::new(packed)
+    flate2::read::GzDecoder::new(compressed)
         .read_to_string(&mut text)
         .expect("cannot decompress the reference cases");
     text

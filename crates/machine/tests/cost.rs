@@ -170,7 +170,7 @@ fn call(session: &SessionId, number: u64) -> Command {
     })
 }
 
-fn ready() -> CountingRows {
+fn funded_cluster() -> CountingRows {
     let mut rows = CountingRows::default();
     rows.apply(vec![Command::Init(Init {
         chain_id: "chain".into(),
@@ -188,22 +188,22 @@ fn ready() -> CountingRows {
 
 #[test]
 fn call_reads_and_writes_each_row_once() {
-    let mut rows = ready();
+    let mut rows = funded_cluster();
     let session = rows.register();
     let (_, reads, encoded) = rows.apply(vec![call(&session, 1)]);
     println!("one call: {reads} reads, {encoded} rows encoded");
-    assert!(reads <= READS, "{reads}");
-    assert_eq!(encoded, ENCODED);
-    let many = 100;
-    let (_, reads, encoded) = rows.apply((2..2 + many).map(|number| call(&session, number)).collect());
-    println!("{many} calls in one batch: {reads} reads, {encoded} rows encoded");
+    assert!(reads <= MAX_ROWS_READ, "one call read {reads} rows");
+    assert_eq!(encoded, ROWS_WRITTEN);
+    let batch_size = 100;
+    let (_, reads, encoded) = rows.apply((2..2 + batch_size).map(|number| call(&session, number)).collect());
+    println!("{batch_size} calls in one batch: {reads} reads, {encoded} rows encoded");
 }
 
 /// Old calls are deleted by number. A range scan would make every call iterate over the tombstones
 /// of deleted rows.
 #[test]
 fn long_session_does_not_scan_for_old_calls() {
-    let mut rows = ready();
+    let mut rows = funded_cluster();
     let session = rows.register();
     for number in [1, 4_097, 4_098, 4_099] {
         rows.apply(vec![call(&session, number)]);
@@ -211,24 +211,24 @@ fn long_session_does_not_scan_for_old_calls() {
     assert_eq!(rows.scans.get(), 0);
 }
 
-/// The rows that a call reads: the cluster, the chain, the session, the call, three guard scopes
-/// and the ceiling, three accounts, four halts, the nonces, and the agent's scope state.
-const READS: usize = 17;
+/// The rows that a call reads: the cluster, the audit chain, the session, the call, four guards
+/// (including the ceiling), three accounts, four halts, the nonces, and the agent's scope state.
+const MAX_ROWS_READ: usize = 17;
 /// The rows that a call writes: the cluster, the chain, the session, the call, the hold, three
 /// accounts, and the nonces.
-const ENCODED: usize = 9;
+const ROWS_WRITTEN: usize = 9;
 
 /// The number of sessions that send a call in each batch, and the number of measured batches.
 const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
 /// The baseline for instructions and allocations per call. The test fails at more than 5% above it.
-const INSTRUCTIONS: u64 = 131_680;
-const ALLOCATIONS: u64 = 115;
+const BASELINE_INSTRUCTIONS: u64 = 131_680;
+const BASELINE_ALLOCATIONS: u64 = 115;
 
 /// Marks the measured region. Callgrind counts only the work done inside this function.
 #[inline(never)]
-fn counted_below(work: &mut dyn FnMut()) {
+fn measured_region(work: &mut dyn FnMut()) {
     work();
 }
 
@@ -236,7 +236,7 @@ fn counted_below(work: &mut dyn FnMut()) {
 #[test]
 #[ignore = "another test in this file runs it under Valgrind"]
 fn under_valgrind() {
-    let mut rows = ready();
+    let mut rows = funded_cluster();
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
     for number in 1..=BATCHES * 2 {
         let calls = sessions.iter().map(|session| call(session, number)).collect();
@@ -247,14 +247,14 @@ fn under_valgrind() {
         if number <= BATCHES {
             work();
         } else {
-            counted_below(&mut work);
+            measured_region(&mut work);
         }
         rows.store_changes(done.unwrap().1);
     }
 }
 
 /// The number of timed batches, which follow `BATCHES` warm-up batches.
-const TIMED: u64 = 1_000;
+const TIMED_BATCHES: u64 = 1_000;
 
 /// Prints the time that deciding, applying and encoding take. This does not use Criterion, which
 /// would add dependencies and features to every build for figures that no test asserts.
@@ -285,11 +285,11 @@ fn measure_decide_apply_encode() {
     }
     println!("decide: {:?}", started.elapsed() / DECISIONS);
 
-    let mut rows = ready();
+    let mut rows = funded_cluster();
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
     let (mut applying, mut encoding, mut encoded) = (Duration::ZERO, Duration::ZERO, 0);
-    for number in 1..=BATCHES + TIMED {
-        let calls = sessions.iter().map(|session| another_call(session, number));
+    for number in 1..=BATCHES + TIMED_BATCHES {
+        let calls = sessions.iter().map(|session| rotating_tool_call(session, number));
         let (at, batch) = rows.batch(calls.collect());
         let started = Instant::now();
         let (replies, changes) = black_box(rows.compute_changes(at, &batch));
@@ -311,7 +311,7 @@ fn measure_decide_apply_encode() {
         }
         rows.store_changes(changes);
     }
-    let calls = u32::try_from(SESSIONS * TIMED).unwrap();
+    let calls = u32::try_from(SESSIONS * TIMED_BATCHES).unwrap();
     println!(
         "apply ({SESSIONS} calls per batch, rows in memory): {:?} per call, of which encoding {:.1} rows takes {:?}",
         applying / calls,
@@ -322,7 +322,7 @@ fn measure_decide_apply_encode() {
 
 /// Returns a call that rotates through eight tools, because many unreported calls to one tool are
 /// detected as a loop.
-fn another_call(session: &SessionId, number: u64) -> Command {
+fn rotating_tool_call(session: &SessionId, number: u64) -> Command {
     let Command::PreExec(call) = call(session, number) else {
         unreachable!()
     };
@@ -331,34 +331,34 @@ fn another_call(session: &SessionId, number: u64) -> Command {
 }
 
 fn is_allowed(reply: &Reply) -> bool {
-    matches!(reply, Reply::Verdict(answer) if answer.verdict == Verdict::Allow)
+    matches!(reply, Reply::Verdict(verdict) if verdict.verdict == Verdict::Allow)
 }
 
 #[test]
 fn instructions_and_allocations_stay_within_the_baseline() {
     let (instructions, allocations) = callgrind_counts("under_valgrind");
     println!("{instructions} instructions and {allocations} allocations per call");
-    assert!(instructions * 20 <= INSTRUCTIONS * 21, "{instructions}");
-    assert!(allocations * 20 <= ALLOCATIONS * 21, "{allocations}");
+    assert!(instructions * 20 <= BASELINE_INSTRUCTIONS * 21, "{instructions} instructions per call is more than 5% above the baseline");
+    assert!(allocations * 20 <= BASELINE_ALLOCATIONS * 21, "{allocations} allocations per call is more than 5% above the baseline");
 }
 
 /// Runs `test` under Callgrind and returns the instructions and allocations per call.
 fn callgrind_counts(test: &str) -> (u64, u64) {
     let out = format!("{}/callgrind.{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     let run = std::process::Command::new("valgrind")
-        .args(["--tool=callgrind", "--toggle-collect=*counted_below*"])
+        .args(["--tool=callgrind", "--toggle-collect=*measured_region*"])
         .arg(format!("--callgrind-out-file={out}"))
         .arg(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", test])
         .output()
         .expect("cannot run valgrind; install it with `make setup`");
     assert!(run.status.success(), "{run:?}");
-    let counted = std::fs::read_to_string(&out).unwrap();
+    let profile = std::fs::read_to_string(&out).unwrap();
     std::fs::remove_file(&out).unwrap();
-    let of_totals = counted.lines().find_map(|line| line.strip_prefix("totals: "));
+    let totals = profile.lines().find_map(|line| line.strip_prefix("totals: "));
     let calls = SESSIONS * BATCHES;
-    let instructions = of_totals.unwrap().parse::<u64>().unwrap() / calls;
-    let allocations = allocations(&counted) / calls;
+    let instructions = totals.unwrap().parse::<u64>().unwrap() / calls;
+    let allocations = allocations(&profile) / calls;
     (instructions, allocations)
 }
 
@@ -366,10 +366,10 @@ fn callgrind_counts(test: &str) -> (u64, u64) {
 ///
 /// The file names each function once, as `fn=(id) name` or `cfn=(id) name`, and then refers to it
 /// by ID. A call is a `cfn=(id)` line followed by a `calls=count …` line.
-fn allocations(counted: &str) -> u64 {
+fn allocations(profile: &str) -> u64 {
     let mut ids = Vec::new();
     let mut sum = 0;
-    for (line, next) in counted.lines().zip(counted.lines().skip(1)) {
+    for (line, next) in profile.lines().zip(profile.lines().skip(1)) {
         let Some((kind, function)) = line.split_once("fn=") else {
             continue;
         };

@@ -44,13 +44,14 @@ fn loop_detectors_match_the_table() {
 fn default_guard_matches_the_table_settings() {
     let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loops.json")).unwrap();
     let table = Value::parse(&text, 16).unwrap();
-    let shipped = guard("off", table.field("shipped").unwrap());
-    let own = Guard::default();
-    assert_eq!(shipped.breakers, own.breakers);
-    assert_eq!(shipped.max_repeat_calls, own.max_repeat_calls);
-    assert_eq!(shipped.error_amplification, own.error_amplification);
+    let from_table = guard("off", table.field("shipped").unwrap());
+    let default_guard = Guard::default();
+    assert_eq!(from_table.breakers, default_guard.breakers);
+    assert_eq!(from_table.max_repeat_calls, default_guard.max_repeat_calls);
+    assert_eq!(from_table.error_amplification, default_guard.error_amplification);
 }
 
+/// Builds a case's guard by applying the settings in `set` to the base settings named by `from`.
 fn guard(from: &str, set: &Value<'_>) -> Guard {
     let mut guard = match from {
         "shipped" => Guard::default(),
@@ -100,6 +101,7 @@ fn guard(from: &str, set: &Value<'_>) -> Guard {
     guard
 }
 
+/// Runs a case's steps and returns the result of each step, in the format of its `expect` field.
 fn run(guard: &Guard, steps: &str) -> String {
     let mut session = BreakerSimulator::new(guard).unwrap();
     let mut actual: Vec<String> = Vec::new();

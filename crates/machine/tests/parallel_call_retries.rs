@@ -29,21 +29,21 @@ const CALLS: u64 = 8;
 /// The numbers of the calls that require approval.
 const NEEDS_APPROVAL: [u64; 2] = [3, 6];
 
-struct World {
+struct TestCluster {
     rows: BTreeMap<Key, Row>,
     index: usize,
     /// The number of ALLOW entries in the audit log for each call number.
-    runs: BTreeMap<u64, u32>,
+    allow_counts: BTreeMap<u64, u32>,
 }
 
-impl World {
+impl TestCluster {
     fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         let batch = batch(self.index, u64::try_from(self.index).unwrap(), vec![command]);
         let mut applied = run(&mut self.rows, &[], self.index, &batch);
         for entry in &applied.entries {
             if entry.verdict == Some(Verdict::Allow) {
-                *self.runs.entry(entry.call_number).or_default() += 1;
+                *self.allow_counts.entry(entry.call_number).or_default() += 1;
             }
         }
         applied.replies.pop().unwrap()
@@ -61,7 +61,7 @@ impl World {
             return false;
         };
         let decide = Command::Decide(Decide {
-            by: by("org/acme/approver/ada", &[]),
+            by: principal("org/acme/approver/ada", &[]),
             request: request(&format!("decide-{approval}")),
             approval,
             decision: ApprovalDecision::Approve,
@@ -74,7 +74,7 @@ impl World {
     }
 }
 
-fn by(name: &str, agents: &[&str]) -> Principal {
+fn principal(name: &str, agents: &[&str]) -> Principal {
     let agents = agents
         .iter()
         .map(|agent| AgentPattern::Exact(AgentId::parse(agent).unwrap()));
@@ -96,15 +96,15 @@ fn request(id: &str) -> Request {
     }
 }
 
-fn begin() -> (World, SessionId) {
-    let mut world = World {
+fn world_with_session() -> (TestCluster, SessionId) {
+    let mut world = TestCluster {
         rows: BTreeMap::new(),
         index: 0,
-        runs: BTreeMap::new(),
+        allow_counts: BTreeMap::new(),
     };
     world.apply(Command::Init(Init {
         chain_id: "chain".into(),
-        by: by("cluster/admin/root", &[]),
+        by: principal("cluster/admin/root", &[]),
         default_guard: Guard {
             tool_limits: vec![ToolLimit {
                 tool: decision::ToolPattern::parse("pay").unwrap(),
@@ -118,7 +118,7 @@ fn begin() -> (World, SessionId) {
         authorities: None,
     }));
     let registered = world.apply(Command::Register(Register {
-        by: by("org/acme/agent/bot-1", &["bot-1"]),
+        by: principal("org/acme/agent/bot-1", &["bot-1"]),
         organization: OrganizationId::parse("acme").unwrap(),
         agent: AgentId::parse("bot-1").unwrap(),
         resume: None,
@@ -142,7 +142,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         "read"
     };
     Command::PreExec(PreExec {
-        by: by("org/acme/agent/bot-1", &["bot-1"]),
+        by: principal("org/acme/agent/bot-1", &["bot-1"]),
         session: session.clone(),
         call_number: number,
         tool: ToolName::parse(tool).unwrap(),
@@ -170,7 +170,7 @@ proptest! {
         decided_at in proptest::collection::vec(0..24_usize, 2),
         with_ids: bool,
     ) {
-        let (mut world, session) = begin();
+        let (mut world, session) = world_with_session();
         for (index, number) in order.iter().enumerate() {
             if decided_at.contains(&index) {
                 world.approve();
@@ -185,6 +185,6 @@ proptest! {
             }
         }
         let once: BTreeMap<u64, u32> = (1..=CALLS).map(|number| (number, 1)).collect();
-        prop_assert_eq!(world.runs, once);
+        prop_assert_eq!(world.allow_counts, once);
     }
 }

@@ -131,7 +131,7 @@ fn table() -> Table {
 #[test]
 fn lists_are_limited_to_the_callers_organization() {
     let rows = table();
-    let halts_of = |by| {
+    let halts_visible_to = |by| {
         let listed = halts(&rows, &principal(by), page(10, None)).unwrap();
         listed
             .items
@@ -140,27 +140,27 @@ fn lists_are_limited_to_the_callers_organization() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        halts_of(None),
+        halts_visible_to(None),
         ["global", "org/globex", "org/acme/agent/bot-1", "session/s4"]
     );
-    assert_eq!(halts_of(Some("acme")), ["global", "org/acme/agent/bot-1"]);
-    assert_eq!(halts_of(Some("globex")), ["global", "org/globex", "session/s4"]);
+    assert_eq!(halts_visible_to(Some("acme")), ["global", "org/acme/agent/bot-1"]);
+    assert_eq!(halts_visible_to(Some("globex")), ["global", "org/globex", "session/s4"]);
 
-    let accounts_of = |by, below: Option<&str>| {
-        let wanted = AccountFilter {
+    let accounts_visible_to = |by, below: Option<&str>| {
+        let filter = AccountFilter {
             below: below.map(|text| text.parse().unwrap()),
             page: page(10, None),
         };
-        let listed = accounts(&rows, &principal(by), wanted).unwrap();
+        let listed = accounts(&rows, &principal(by), filter).unwrap();
         listed
             .items
             .into_iter()
             .map(|(id, _)| id.to_string())
             .collect::<Vec<_>>()
     };
-    assert_eq!(accounts_of(None, None).len(), 7);
+    assert_eq!(accounts_visible_to(None, None).len(), 7);
     assert_eq!(
-        accounts_of(Some("acme"), None),
+        accounts_visible_to(Some("acme"), None),
         [
             "org/acme",
             "org/acme/agent/bot-1",
@@ -170,16 +170,16 @@ fn lists_are_limited_to_the_callers_organization() {
         ]
     );
     assert_eq!(
-        accounts_of(None, Some("org/acme/agent/bot-1")),
+        accounts_visible_to(None, Some("org/acme/agent/bot-1")),
         ["org/acme/agent/bot-1", "session/s1", "session/s3"]
     );
-    assert_eq!(accounts_of(None, Some("session/s2")), ["session/s2"]);
+    assert_eq!(accounts_visible_to(None, Some("session/s2")), ["session/s2"]);
     assert_eq!(
-        accounts_of(Some("globex"), Some("org/acme")),
+        accounts_visible_to(Some("globex"), Some("org/acme")),
         Vec::<String>::new()
     );
 
-    let guards_of = |by| {
+    let guards_visible_to = |by| {
         let listed = guards(&rows, &principal(by), page(10, None)).unwrap();
         listed
             .items
@@ -187,14 +187,14 @@ fn lists_are_limited_to_the_callers_organization() {
             .map(|(scope, _)| scope.to_string())
             .collect::<Vec<_>>()
     };
-    assert_eq!(guards_of(Some("acme")), ["default", "org/acme"]);
-    assert_eq!(guards_of(None), ["default", "org/acme", "org/globex"]);
+    assert_eq!(guards_visible_to(Some("acme")), ["default", "org/acme"]);
+    assert_eq!(guards_visible_to(None), ["default", "org/acme", "org/globex"]);
 }
 
 #[test]
 fn pages_are_contiguous_and_the_last_has_no_token() {
     let rows = table();
-    let mut wanted = SessionFilter {
+    let mut filter = SessionFilter {
         scope: None,
         statuses: Vec::new(),
         tripped: false,
@@ -202,17 +202,17 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
     };
     let mut seen = Vec::new();
     loop {
-        let listed = sessions(&rows, &principal(None), &wanted, 9).unwrap();
+        let listed = sessions(&rows, &principal(None), &filter, 9).unwrap();
         assert!(listed.items.len() <= 2);
         seen.extend(listed.items.into_iter().map(|view| view.id.to_string()));
         match listed.next {
-            Some(next) => wanted.page.after = Some(next),
+            Some(next) => filter.page.after = Some(next),
             None => break,
         }
     }
     assert_eq!(seen, ["s1", "s3", "s2", "s4"]);
     assert!(
-        wanted
+        filter
             .page
             .after
             .as_ref()
@@ -220,20 +220,20 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
         "expected exactly two pages of two sessions"
     );
 
-    let mut theirs = SessionFilter {
+    let mut second_filter = SessionFilter {
         page: page(10, None),
-        ..wanted.clone()
+        ..filter.clone()
     };
-    let listed = sessions(&rows, &principal(Some("globex")), &theirs, 9).unwrap();
+    let listed = sessions(&rows, &principal(Some("globex")), &second_filter, 9).unwrap();
     assert_eq!(listed.items.len(), 1);
-    theirs.scope = Some(Scope::Agent(org("acme"), agent("bot-1")));
+    second_filter.scope = Some(Scope::Agent(org("acme"), agent("bot-1")));
     assert_eq!(
-        sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(),
+        sessions(&rows, &principal(None), &second_filter, 9).unwrap().items.len(),
         2
     );
-    theirs.statuses = vec![SessionStatus::Stale];
+    second_filter.statuses = vec![SessionStatus::Stale];
     assert_eq!(
-        sessions(&rows, &principal(None), &theirs, 9).unwrap().items.len(),
+        sessions(&rows, &principal(None), &second_filter, 9).unwrap().items.len(),
         0
     );
 }
@@ -283,7 +283,7 @@ fn latches_of_removed_sessions_are_listed_per_organization() {
 
 /// Pages through every list as `by`, and returns all items and page tokens.
 fn listed_items(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
-    fn walk<T, P: Display + FromStr>(
+    fn collect_pages<T, P: Display + FromStr>(
         listed_items: &mut Vec<String>,
         limit: usize,
         list: impl Fn(Page<P>) -> Listed<T, P>,
@@ -302,29 +302,29 @@ fn listed_items(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
         }
     }
     let mut listed_items = Vec::new();
-    walk(
+    collect_pages(
         &mut listed_items,
         limit,
         |page| halts(rows, by, page).unwrap(),
         |(scope, _)| scope.to_string(),
     );
-    walk(
+    collect_pages(
         &mut listed_items,
         limit,
         |page| accounts(rows, by, AccountFilter { below: None, page }).unwrap(),
         |(id, _)| id.to_string(),
     );
-    walk(
+    collect_pages(
         &mut listed_items,
         limit,
         |page| guards(rows, by, page).unwrap(),
         |(scope, _)| scope.to_string(),
     );
-    walk(
+    collect_pages(
         &mut listed_items,
         limit,
         |page| revoked(rows, by, page).unwrap(),
-        |(mark, _)| mark.clone(),
+        |(revocation_key, _)| revocation_key.clone(),
     );
     let mut after = None;
     loop {
@@ -336,16 +336,16 @@ fn listed_items(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
             break;
         }
     }
-    let of_all = |page| SessionFilter {
+    let all_sessions = |page| SessionFilter {
         scope: None,
         statuses: Vec::new(),
         tripped: false,
         page,
     };
-    walk(
+    collect_pages(
         &mut listed_items,
         limit,
-        |page| sessions(rows, by, &of_all(page), 9).unwrap(),
+        |page| sessions(rows, by, &all_sessions(page), 9).unwrap(),
         |view| view.id.to_string(),
     );
     listed_items
@@ -396,14 +396,14 @@ fn approval_metering_encoding_is_stable() {
 
 #[test]
 fn lists_are_unaffected_by_other_tenants_rows() {
-    let own = |key: &Key| match key {
+    let belongs_to_acme = |key: &Key| match key {
         Key::Session(id) | Key::Account(AccountId::Session(id)) | Key::Halt(Scope::Session(id)) => {
             !["s4"].contains(&id.as_str())
         }
-        Key::SessionIndex(of, ..) | Key::ApprovalIndex(of, _) => *of == org("acme"),
+        Key::SessionIndex(owner, ..) | Key::ApprovalIndex(owner, _) => *owner == org("acme"),
         Key::Account(id) => id.organization() == Some(&org("acme")),
-        Key::Halt(scope) => scope.organization().is_none_or(|of| *of == org("acme")),
-        Key::Guard(scope) => scope.organization().is_none_or(|of| *of == org("acme")),
+        Key::Halt(scope) => scope.organization().is_none_or(|owner| *owner == org("acme")),
+        Key::Guard(scope) => scope.organization().is_none_or(|owner| *owner == org("acme")),
         _ => true,
     };
     let revoked = || {
@@ -428,7 +428,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
         shared.insert(Key::ApprovalIndex(org(organization), name.clone()), Row::Empty);
         shared.insert(Key::Approval(name), pending_approval(organization));
     }
-    let alone: Table = shared.clone().into_iter().filter(|(key, _)| own(key)).collect();
+    let acme_only: Table = shared.clone().into_iter().filter(|(key, _)| belongs_to_acme(key)).collect();
     // Add more rows than one page scans, sorted before, between and after the tenant's rows.
     for number in 0..8_000_u32 {
         for other in ["aaa", "acme-2", "zzz"] {
@@ -448,11 +448,11 @@ fn lists_are_unaffected_by_other_tenants_rows() {
     for limit in [1, 2, 3, 100] {
         assert_eq!(
             listed_items(&shared, &by, limit),
-            listed_items(&alone, &by, limit),
+            listed_items(&acme_only, &by, limit),
             "pages of {limit}"
         );
     }
-    assert!(listed_items(&alone, &by, 100).len() > 16);
+    assert!(listed_items(&acme_only, &by, 100).len() > 16);
 }
 
 #[test]
@@ -545,7 +545,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
     rows.insert(Key::Hold(id("s1"), 1), hold(3));
     rows.insert(Key::Hold(id("s1"), 2), hold(3));
     rows.insert(Key::Hold(id("s1"), 3), hold(0));
-    let drawn = Account {
+    let with_holds = Account {
         held: NanoUsd::new(6),
         ..Account::new(Limit::Unlimited)
     };
@@ -556,14 +556,14 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
         ("session/s2", 0),
     ] {
         assert_eq!(
-            open_holds(&rows, &account.parse().unwrap(), &drawn).unwrap(),
+            open_holds(&rows, &account.parse().unwrap(), &with_holds).unwrap(),
             expected,
             "{account}"
         );
     }
-    let undrawn = Account::new(Limit::Unlimited);
+    let without_holds = Account::new(Limit::Unlimited);
     assert_eq!(
-        open_holds(&rows, &"org/acme".parse().unwrap(), &undrawn).unwrap(),
+        open_holds(&rows, &"org/acme".parse().unwrap(), &without_holds).unwrap(),
         0
     );
 }

@@ -1,6 +1,8 @@
-//! Tests the precedence of the built-in rules with real commands (docs/internals/specification.md,
-//! section 7). If two rules match, the higher one determines the verdict and the lower one is
-//! listed as a secondary reason.
+//! Tests the precedence of the built-in rules with real commands. If two rules match, the higher
+//! one
+//! determines the verdict and the lower one is listed as a secondary reason.
+//!
+//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
 
 #![expect(
     clippy::unwrap_used,
@@ -26,89 +28,91 @@ use world::{CALL_NUMBER, World, lenient_guard};
 
 /// Describes how to make one rule match: the commands to apply first, and the changes to the guard,
 /// the call and the policy rule results.
-struct Cause {
+struct RuleSetup {
+    /// The rule's ID.
     name: &'static str,
-    word: &'static str,
+    /// The reason that the reply contains if the rule matches.
+    reason_code: &'static str,
     verdict: Verdict,
     /// Whether an approval of the call overrides this rule.
-    own: bool,
+    approval_overrides: bool,
     /// Whether `on_deny` can turn this denial into an approval request.
-    liftable: bool,
+    on_deny_eligible: bool,
     before: fn(&mut World),
     guard: fn(&mut Guard),
     call: fn(&mut PreExec),
     matched: fn(&mut Matched),
 }
 
-const DENY: Cause = Cause {
+const DENY: RuleSetup = RuleSetup {
     name: "",
-    word: "",
+    reason_code: "",
     verdict: Verdict::Deny,
-    own: false,
-    liftable: false,
+    approval_overrides: false,
+    on_deny_eligible: false,
     before: |_| {},
     guard: |_| {},
     call: |_| {},
     matched: |_| {},
 };
 /// The defaults for one of the session's own limits.
-const OWN: Cause = Cause {
-    own: true,
-    liftable: true,
+const SESSION_LIMIT: RuleSetup = RuleSetup {
+    approval_overrides: true,
+    on_deny_eligible: true,
     ..DENY
 };
-const ASK: Cause = Cause {
+const ASK: RuleSetup = RuleSetup {
     verdict: Verdict::Hitl,
-    own: true,
+    approval_overrides: true,
     ..DENY
 };
 
 /// The rules in order of precedence, highest first.
 #[rustfmt::skip]
-const ORDER: [Cause; 28] = [
-    Cause { name: "K1", word: "run_halted:global", before: |world| world.engage("global", HaltMode::Halt), ..DENY },
-    Cause { name: "K2", word: "session_terminated", before: World::terminate, ..DENY },
-    Cause { name: "R1", word: "policy_violation:malformed_input", call: |call| call.params = Params::Malformed, ..DENY },
-    Cause { name: "R2", word: "circuit_open", before: World::trip, ..DENY },
-    Cause { name: "R3", word: "policy_violation:duplicate_nonce", call: |call| call.nonce = 1, ..DENY },
-    Cause { name: "R4", word: "hitl_transition:unbound_authorization", call: |call| call.approval = ApprovalId::parse("apr_none").ok(), ..DENY },
-    Cause { name: "P1", word: "delegation:guard_not_permitted", guard: |guard| guard.agents.clear(), ..DENY },
-    Cause { name: "P2", word: "escalation:tool_not_allowed", liftable: true, guard: |guard| guard.allowed_tools = Some(Vec::new()), ..DENY },
-    Cause { name: "P3 params", word: "policy_violation:params_required", liftable: true, guard: |guard| guard.require_params = true, call: |call| call.params = Params::HashOnly, ..DENY },
-    Cause { name: "P3 policy", word: "policy:no-delete", liftable: true, matched: |matched| matched.denied = Some(Denied { rule: RuleId::parse("no-delete").unwrap(), trips: false }), ..DENY },
-    Cause { name: "P3 price", word: "call_limit_exceeded", guard: |guard| guard.max_call = Some(NanoUsd::new(4)), ..DENY },
-    Cause { name: "R5", word: "budget_exhausted", before: |world| world.fund(&world.own(), Limit::Amount(NanoUsd::new(3))), ..OWN },
-    Cause { name: "R5b", word: "budget_overrun", before: |world| world.fund(&world.own(), Limit::Amount(NanoUsd::new(7))), ..OWN },
-    Cause { name: "Q1", word: "parent_guard_denied:org/acme/agent/bot-1", liftable: true, before: |world| world.fund("org/acme/agent/bot-1", Limit::Suspended), ..DENY },
-    Cause { name: "Q2", word: "organization_quota_exceeded", before: |world| world.fund("org/acme", Limit::Suspended), ..DENY },
-    Cause { name: "Q3", word: "timeout", guard: |guard| guard.timeout = Some(DurationNs::ZERO), ..OWN },
-    Cause { name: "Q4 rate", word: "rate_exceeded", guard: |guard| guard.rate = Some(Rate { calls: 1, span: DurationNs::from_secs(60) }), ..OWN },
-    Cause { name: "Q4 window", word: "window_exceeded", guard: |guard| guard.window = Some(Window { duration: DurationNs::from_secs(60), max_calls: 1 }), ..OWN },
-    Cause { name: "Q5", word: "global_limit", guard: |guard| guard.max_total_calls = Some(1), ..OWN },
-    Cause { name: "R6", word: "max_repeat_exceeded", guard: |guard| guard.max_repeat_calls = Some(1), ..OWN },
-    Cause { name: "Q6 name_repeat", word: "name_repeat_exceeded", guard: |guard| guard.breakers.name_streak = Some(1), ..OWN },
-    Cause { name: "Q6 retry_storm", word: "retry_storm", guard: |guard| guard.breakers.storm = Some(Storm { calls: 2, window: 2, progress_aware: false, ..Storm::default() }), ..OWN },
-    Cause { name: "Q6 loop", word: "loop_detected", guard: |guard| guard.breakers.cycle = Some(Cycle { longest: 3, rounds: 1 }), ..OWN },
-    Cause { name: "R7", word: "hitl_all_calls", guard: |guard| guard.hitl = HitlRule::Always, ..ASK },
-    Cause { name: "R8", word: "budget_threshold", guard: |guard| guard.hitl = HitlRule::OnThreshold(PerBillion::ONE), ..ASK },
-    Cause { name: "R9", word: "fail_closed:opaque_context", call: |call| call.params = Params::Opaque, ..ASK },
-    Cause { name: "P3 asks", word: "policy:ask-first", matched: |matched| matched.approval_rule = RuleId::parse("ask-first").ok(), ..ASK },
-    Cause { name: "K1 pause", word: "run_halted:organization", own: false, before: |world| world.engage("org/acme", HaltMode::Pause), ..ASK },
+const PRECEDENCE: [RuleSetup; 28] = [
+    RuleSetup { name: "K1", reason_code: "run_halted:global", before: |world| world.engage("global", HaltMode::Halt), ..DENY },
+    RuleSetup { name: "K2", reason_code: "session_terminated", before: World::terminate, ..DENY },
+    RuleSetup { name: "R1", reason_code: "policy_violation:malformed_input", call: |call| call.params = Params::Malformed, ..DENY },
+    RuleSetup { name: "R2", reason_code: "circuit_open", before: World::trip, ..DENY },
+    RuleSetup { name: "R3", reason_code: "policy_violation:duplicate_nonce", call: |call| call.nonce = 1, ..DENY },
+    RuleSetup { name: "R4", reason_code: "hitl_transition:unbound_authorization", call: |call| call.approval = ApprovalId::parse("apr_none").ok(), ..DENY },
+    RuleSetup { name: "P1", reason_code: "delegation:guard_not_permitted", guard: |guard| guard.agents.clear(), ..DENY },
+    RuleSetup { name: "P2", reason_code: "escalation:tool_not_allowed", on_deny_eligible: true, guard: |guard| guard.allowed_tools = Some(Vec::new()), ..DENY },
+    RuleSetup { name: "P3 params", reason_code: "policy_violation:params_required", on_deny_eligible: true, guard: |guard| guard.require_params = true, call: |call| call.params = Params::HashOnly, ..DENY },
+    RuleSetup { name: "P3 policy", reason_code: "policy:no-delete", on_deny_eligible: true, matched: |matched| matched.denied = Some(Denied { rule: RuleId::parse("no-delete").unwrap(), trips: false }), ..DENY },
+    RuleSetup { name: "P3 price", reason_code: "call_limit_exceeded", guard: |guard| guard.max_call = Some(NanoUsd::new(4)), ..DENY },
+    RuleSetup { name: "R5", reason_code: "budget_exhausted", before: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(3))), ..SESSION_LIMIT },
+    RuleSetup { name: "R5b", reason_code: "budget_overrun", before: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(7))), ..SESSION_LIMIT },
+    RuleSetup { name: "Q1", reason_code: "parent_guard_denied:org/acme/agent/bot-1", on_deny_eligible: true, before: |world| world.fund("org/acme/agent/bot-1", Limit::Suspended), ..DENY },
+    RuleSetup { name: "Q2", reason_code: "organization_quota_exceeded", before: |world| world.fund("org/acme", Limit::Suspended), ..DENY },
+    RuleSetup { name: "Q3", reason_code: "timeout", guard: |guard| guard.timeout = Some(DurationNs::ZERO), ..SESSION_LIMIT },
+    RuleSetup { name: "Q4 rate", reason_code: "rate_exceeded", guard: |guard| guard.rate = Some(Rate { calls: 1, span: DurationNs::from_secs(60) }), ..SESSION_LIMIT },
+    RuleSetup { name: "Q4 window", reason_code: "window_exceeded", guard: |guard| guard.window = Some(Window { duration: DurationNs::from_secs(60), max_calls: 1 }), ..SESSION_LIMIT },
+    RuleSetup { name: "Q5", reason_code: "global_limit", guard: |guard| guard.max_total_calls = Some(1), ..SESSION_LIMIT },
+    RuleSetup { name: "R6", reason_code: "max_repeat_exceeded", guard: |guard| guard.max_repeat_calls = Some(1), ..SESSION_LIMIT },
+    RuleSetup { name: "Q6 name_repeat", reason_code: "name_repeat_exceeded", guard: |guard| guard.breakers.name_streak = Some(1), ..SESSION_LIMIT },
+    RuleSetup { name: "Q6 retry_storm", reason_code: "retry_storm", guard: |guard| guard.breakers.storm = Some(Storm { calls: 2, window: 2, progress_aware: false, ..Storm::default() }), ..SESSION_LIMIT },
+    RuleSetup { name: "Q6 loop", reason_code: "loop_detected", guard: |guard| guard.breakers.cycle = Some(Cycle { longest: 3, rounds: 1 }), ..SESSION_LIMIT },
+    RuleSetup { name: "R7", reason_code: "hitl_all_calls", guard: |guard| guard.hitl = HitlRule::Always, ..ASK },
+    RuleSetup { name: "R8", reason_code: "budget_threshold", guard: |guard| guard.hitl = HitlRule::OnThreshold(PerBillion::ONE), ..ASK },
+    RuleSetup { name: "R9", reason_code: "fail_closed:opaque_context", call: |call| call.params = Params::Opaque, ..ASK },
+    RuleSetup { name: "P3 asks", reason_code: "policy:ask-first", matched: |matched| matched.approval_rule = RuleId::parse("ask-first").ok(), ..ASK },
+    RuleSetup { name: "K1 pause", reason_code: "run_halted:organization", approval_overrides: false, before: |world| world.engage("org/acme", HaltMode::Pause), ..ASK },
 ];
 
 /// Random denial, which has the lowest precedence. This setup makes it certain.
 #[rustfmt::skip]
-const X: Cause = Cause {
+const X: RuleSetup = RuleSetup {
     name: "X",
-    word: "probabilistic",
-    liftable: false,
+    reason_code: "probabilistic",
+    on_deny_eligible: false,
     before: |world| {
-        world.fund(&world.own(), Limit::Amount(NanoUsd::new(1_000_000_003)));
+        world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(1_000_000_003)));
         world.adjust(999_999_999);
     },
     guard: |guard| guard.probabilistic = Some(PerBillion::ONE),
     call: |call| call.estimate = Some(NanoUsd::ZERO),
-    ..OWN
+    ..SESSION_LIMIT
 };
 
 /// The pairs of rules that cannot match together, with the reason.
@@ -129,69 +133,70 @@ const EXCLUSIVE: [(&str, &str, &str); 6] = [
     ("P3 params", "R9", "missing parameters are not inspected"),
 ];
 
-fn exclude_each_other(upper: &Cause, lower: &Cause) -> bool {
+fn exclude_each_other(higher: &RuleSetup, lower: &RuleSetup) -> bool {
     EXCLUSIVE
         .iter()
-        .any(|(one, two, _)| (*one, *two) == (upper.name, lower.name))
+        .any(|(one, two, _)| (*one, *two) == (higher.name, lower.name))
 }
 
-/// Applies the causes, sends the call under test and returns the reply.
-fn answer(world: &mut World, causes: &[&Cause], guard: Guard) -> VerdictReply {
-    // Start with the lowest rule, because higher causes may end the session or engage a halt.
-    for cause in causes.iter().rev() {
-        (cause.before)(world);
+/// Applies the rule setups, sends the call under test and returns the reply.
+fn decide(world: &mut World, setups: &[&RuleSetup], guard: Guard) -> VerdictReply {
+    // Start with the lowest rule, because the setups of higher rules may end the session or engage
+    // a halt.
+    for setup in setups.iter().rev() {
+        (setup.before)(world);
     }
     let mut guard = guard;
-    for cause in causes {
-        (cause.guard)(&mut guard);
+    for setup in setups {
+        (setup.guard)(&mut guard);
     }
     // Add a policy rule, so that the call must carry rule results.
     guard.rules = vec![PolicyRule::new(RuleId::parse("a-rule").unwrap(), Effect::Ask)];
     world.put(guard);
     let (mut call, mut matched) = (world.base_call(), Matched::default());
-    for cause in causes {
-        (cause.call)(&mut call);
-        (cause.matched)(&mut matched);
+    for setup in setups {
+        (setup.call)(&mut call);
+        (setup.matched)(&mut matched);
     }
     call.rules = Some(world.facts(matched));
     world.call(call)
 }
 
-fn reasons(answer: &VerdictReply) -> Vec<String> {
-    std::iter::once(&answer.reason)
-        .chain(&answer.also)
+fn reasons(reply: &VerdictReply) -> Vec<String> {
+    std::iter::once(&reply.reason)
+        .chain(&reply.also)
         .map(|reason| reason.code().into_owned())
         .collect()
 }
 
 #[test]
 fn each_rule_matches_on_its_own() {
-    for cause in ORDER.iter().chain([&X]) {
-        let answer = answer(&mut World::under(Guard::unlimited()), &[cause], lenient_guard());
-        assert_eq!(reasons(&answer), [cause.word], "{}", cause.name);
-        assert_eq!(answer.verdict, cause.verdict, "{}", cause.name);
+    for setup in PRECEDENCE.iter().chain([&X]) {
+        let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &[setup], lenient_guard());
+        assert_eq!(reasons(&reply), [setup.reason_code], "{}", setup.name);
+        assert_eq!(reply.verdict, setup.verdict, "{}", setup.name);
     }
-    let answer = answer(&mut World::under(Guard::unlimited()), &[], lenient_guard());
-    assert_eq!(reasons(&answer), ["within_thresholds"], "R10");
+    let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &[], lenient_guard());
+    assert_eq!(reasons(&reply), ["within_thresholds"], "R10");
 }
 
 #[test]
 fn higher_rule_decides_and_lower_rule_is_listed() {
     let mut pairs = 0;
-    for (index, upper) in ORDER.iter().enumerate() {
-        for lower in ORDER.iter().skip(index + 1) {
-            if exclude_each_other(upper, lower) {
+    for (index, higher) in PRECEDENCE.iter().enumerate() {
+        for lower in PRECEDENCE.iter().skip(index + 1) {
+            if exclude_each_other(higher, lower) {
                 continue;
             }
-            let both = [upper, lower];
-            let answer = answer(&mut World::under(Guard::unlimited()), &both, lenient_guard());
-            let names = (upper.name, lower.name);
-            assert_eq!(reasons(&answer), [upper.word, lower.word], "{names:?}");
-            assert_eq!(answer.verdict, upper.verdict, "{names:?}");
+            let both = [higher, lower];
+            let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &both, lenient_guard());
+            let names = (higher.name, lower.name);
+            assert_eq!(reasons(&reply), [higher.reason_code, lower.reason_code], "{names:?}");
+            assert_eq!(reply.verdict, higher.verdict, "{names:?}");
             pairs += 1;
         }
     }
-    assert_eq!(pairs, ORDER.len() * (ORDER.len() - 1) / 2 - EXCLUSIVE.len());
+    assert_eq!(pairs, PRECEDENCE.len() * (PRECEDENCE.len() - 1) / 2 - EXCLUSIVE.len());
 }
 
 /// Rule X is evaluated only if the verdict would otherwise be ALLOW. It is never listed as a
@@ -200,29 +205,29 @@ fn higher_rule_decides_and_lower_rule_is_listed() {
 fn random_denial_applies_only_if_no_other_rule_matches() {
     // These rules cannot be combined with X, whose setup needs some remaining budget and a free
     // call.
-    let apart = |cause: &&Cause| !matches!(cause.name, "P3 price" | "R5" | "R5b");
-    for upper in ORDER.iter().filter(apart) {
-        let answer = answer(
-            &mut World::under(Guard::unlimited()),
-            &[upper, &X],
+    let is_compatible = |setup: &&RuleSetup| !matches!(setup.name, "P3 price" | "R5" | "R5b");
+    for higher in PRECEDENCE.iter().filter(is_compatible) {
+        let reply = decide(
+            &mut World::with_default_guard(Guard::unlimited()),
+            &[higher, &X],
             lenient_guard(),
         );
-        assert_eq!(reasons(&answer), [upper.word], "{}", upper.name);
+        assert_eq!(reasons(&reply), [higher.reason_code], "{}", higher.name);
     }
 }
 
 #[test]
 fn all_matching_rules_are_listed_in_order() {
-    let kept = |cause: &&Cause| !matches!(cause.name, "R5b" | "R8" | "P3 params" | "R9");
-    let causes: Vec<_> = ORDER.iter().filter(kept).collect();
-    let answer = answer(&mut World::under(Guard::unlimited()), &causes, lenient_guard());
-    let order: Vec<_> = causes.iter().map(|cause| cause.word).collect();
-    assert_eq!(reasons(&answer), order);
+    let is_compatible = |setup: &&RuleSetup| !matches!(setup.name, "R5b" | "R8" | "P3 params" | "R9");
+    let setups: Vec<_> = PRECEDENCE.iter().filter(is_compatible).collect();
+    let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &setups, lenient_guard());
+    let order: Vec<_> = setups.iter().map(|setup| setup.reason_code).collect();
+    assert_eq!(reasons(&reply), order);
 }
 
 /// Returns a world in which the call under test has been approved.
 fn approved_world() -> World {
-    let mut world = World::under(Guard {
+    let mut world = World::with_default_guard(Guard {
         pause_scope: PauseScope::Call,
         ..Guard::unlimited()
     });
@@ -231,16 +236,16 @@ fn approved_world() -> World {
         ..lenient_guard()
     });
     let pending = world.base_call();
-    let answer = world.call(pending);
-    world.approve(&answer.approval_id.unwrap());
+    let reply = world.call(pending);
+    world.approve(&reply.approval_id.unwrap());
     world
 }
 
 #[test]
 fn approval_overrides_only_the_sessions_own_limits() {
-    for cause in ORDER.iter().chain([&X]) {
+    for setup in PRECEDENCE.iter().chain([&X]) {
         let mut world = approved_world();
-        match cause.name {
+        match setup.name {
             // R4 checks the approval itself.
             "R4" => continue,
             // To make R3 match, allow another call with the same nonce first.
@@ -251,34 +256,34 @@ fn approval_overrides_only_the_sessions_own_limits() {
                     ..world.base_call()
                 };
                 assert_eq!(world.call(other).verdict, Verdict::Allow);
-                let answer = answer(&mut world, &[], lenient_guard());
-                assert_eq!(reasons(&answer), [cause.word], "R3");
+                let reply = decide(&mut world, &[], lenient_guard());
+                assert_eq!(reasons(&reply), [setup.reason_code], "R3");
                 continue;
             }
             _ => {}
         }
-        let answer = answer(&mut world, &[cause], lenient_guard());
-        let (verdict, word) = match cause.own {
+        let reply = decide(&mut world, &[setup], lenient_guard());
+        let (verdict, reason_code) = match setup.approval_overrides {
             true => (Verdict::Allow, "hitl_transition:approve"),
-            false => (cause.verdict, cause.word),
+            false => (setup.verdict, setup.reason_code),
         };
         assert_eq!(
-            (answer.verdict, answer.reason.code().as_ref()),
-            (verdict, word),
+            (reply.verdict, reply.reason.code().as_ref()),
+            (verdict, reason_code),
             "{}",
-            cause.name
+            setup.name
         );
         // Ending the session also cancels the approval.
-        let also = Vec::from_iter((cause.name == "K2").then_some("hitl_transition:terminal_no_effect"));
-        assert_eq!(reasons(&answer).split_off(1), also, "{}", cause.name);
+        let also = Vec::from_iter((setup.name == "K2").then_some("hitl_transition:terminal_no_effect"));
+        assert_eq!(reasons(&reply).split_off(1), also, "{}", setup.name);
     }
     // The approval also overrides all of the session's own limits at once.
-    let own: Vec<_> = ORDER
+    let session_limits: Vec<_> = PRECEDENCE
         .iter()
-        .filter(|cause| cause.own && !matches!(cause.name, "R5b" | "R8"))
+        .filter(|setup| setup.approval_overrides && !matches!(setup.name, "R5b" | "R8"))
         .collect();
-    let answer = answer(&mut approved_world(), &own, lenient_guard());
-    assert_eq!(reasons(&answer), ["hitl_transition:approve"]);
+    let reply = decide(&mut approved_world(), &session_limits, lenient_guard());
+    assert_eq!(reasons(&reply), ["hitl_transition:approve"]);
 }
 
 #[test]
@@ -316,17 +321,17 @@ fn on_deny_requires_approval_only_for_eligible_rules() {
         ..guard
     };
     for (rules, listed) in [(all, true), (RuleSet::EMPTY, false)] {
-        let denials = ORDER.iter().filter(|cause| cause.verdict == Verdict::Deny);
-        for cause in denials.chain([&X]) {
-            let mut world = World::under(on_deny(Guard::unlimited(), rules));
-            let answer = answer(&mut world, &[cause], on_deny(lenient_guard(), rules));
-            let asks = cause.liftable && listed || cause.name == "R5b";
-            let verdict = if asks { Verdict::Hitl } else { Verdict::Deny };
+        let denials = PRECEDENCE.iter().filter(|setup| setup.verdict == Verdict::Deny);
+        for setup in denials.chain([&X]) {
+            let mut world = World::with_default_guard(on_deny(Guard::unlimited(), rules));
+            let reply = decide(&mut world, &[setup], on_deny(lenient_guard(), rules));
+            let requires_approval = setup.on_deny_eligible && listed || setup.name == "R5b";
+            let verdict = if requires_approval { Verdict::Hitl } else { Verdict::Deny };
             assert_eq!(
-                (answer.verdict, reasons(&answer)),
-                (verdict, vec![cause.word.to_owned()]),
+                (reply.verdict, reasons(&reply)),
+                (verdict, vec![setup.reason_code.to_owned()]),
                 "{}",
-                cause.name
+                setup.name
             );
         }
     }
@@ -339,15 +344,15 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
         hitl: HitlRule::OnDeny,
         ..guard
     };
-    let by_name = |name: &str| ORDER.iter().find(|cause| cause.name == name).unwrap();
+    let by_name = |name: &str| PRECEDENCE.iter().find(|setup| setup.name == name).unwrap();
     for below in ["Q1", "Q2", "Q3", "Q5", "R6", "Q6 loop"] {
-        let mut world = World::under(on_deny(Guard::unlimited()));
-        let causes = [by_name("R5b"), by_name(below)];
-        let answer = answer(&mut world, &causes, on_deny(lenient_guard()));
-        assert_eq!(answer.verdict, Verdict::Deny, "{below}");
+        let mut world = World::with_default_guard(on_deny(Guard::unlimited()));
+        let setups = [by_name("R5b"), by_name(below)];
+        let reply = decide(&mut world, &setups, on_deny(lenient_guard()));
+        assert_eq!(reply.verdict, Verdict::Deny, "{below}");
         assert_eq!(
-            reasons(&answer),
-            [by_name(below).word, "budget_overrun"],
+            reasons(&reply),
+            [by_name(below).reason_code, "budget_overrun"],
             "{below}"
         );
     }
@@ -357,7 +362,7 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
 /// pending.
 #[test]
 fn paused_session_denies_other_calls_and_keeps_the_pending_one() {
-    let mut world = World::under(Guard::unlimited());
+    let mut world = World::with_default_guard(Guard::unlimited());
     world.put(Guard {
         hitl: HitlRule::Always,
         pause_scope: PauseScope::Session,

@@ -105,7 +105,7 @@ impl goldenscript::Runner for Script {
                 String::new()
             }
             "dump" => self.dump(args.next_pos().unwrap_or("accounts")),
-            "from-backup" => self.restored(args.take_key("key").ok_or("missing argument `key`")?.parse()?)?,
+            "from-backup" => self.restore_from_backup(args.take_key("key").ok_or("missing argument `key`")?.parse()?)?,
             "fill" => self.fill(&mut args)?,
             "parts" => self.parts(&mut args)?,
             "seal" => self.seal(&mut args)?,
@@ -158,6 +158,7 @@ impl Script {
             "call" => Command::PreExec(self.pre_exec(args)?),
             "judged" | "saw" | "clear" | "bundle" => self.content_command(name, args)?,
             "post" => Command::PostExec(self.post_exec(args)?),
+            // Records a session heartbeat.
             "seen" => Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
             }),
@@ -242,6 +243,7 @@ impl Script {
                 })
             }
             "link" | "open" | "used" | "leave" => console_command(name, args)?,
+            // Advances a notification channel's cursor.
             "told" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
                 channel: args.next_pos().ok_or("missing channel name")?.to_owned(),
                 to: args.take_key("to").ok_or("missing argument `to`")?.parse()?,
@@ -285,7 +287,8 @@ impl Script {
             "malformed" => Params::Malformed,
             other => return Err(format!("unknown `params` value: {other}").into()),
         };
-        // `args={…}` gives the parameters as JSON. `digest=a` is shorthand for some parameters.
+        // `args={…}` gives the parameters as JSON. Alternatively, `digest=TEXT` uses the hash of
+        // TEXT as their digest.
         let digest = match args.take_key("args") {
             Some(json) => decision::params::inspect(json.as_bytes())
                 .digest
@@ -407,10 +410,10 @@ impl Script {
         org: &str,
         agent: &str,
     ) -> Result<Principal, ScriptError> {
-        let own = format!("org/{org}/agent/{agent}");
+        let default_name = format!("org/{org}/agent/{agent}");
         Ok(Principal {
             credential: args.take_key("key").map(CredentialId::parse).transpose()?,
-            ..self.agent_named(args.take_key("by").unwrap_or(&own))?
+            ..self.agent_named(args.take_key("by").unwrap_or(&default_name))?
         })
     }
 
@@ -452,7 +455,7 @@ impl Script {
     }
 
     /// Restores a new cluster from the current rows, as if they were a backup.
-    fn restored(&mut self, key: u8) -> Result<String, ScriptError> {
+    fn restore_from_backup(&mut self, key: u8) -> Result<String, ScriptError> {
         let chain = match restore::restore(&mut self.rows, self.now, key) {
             Ok(chain) => chain,
             Err(refusal) => return Ok(format_reply(&Reply::Refused(refusal))),
@@ -516,11 +519,11 @@ impl Script {
         }
         self.head = Some(head);
         self.entries.extend(applied.entries.iter().cloned());
-        let broken = invariants::violations(&self.rows);
-        if broken.is_empty() {
+        let violations = invariants::violations(&self.rows);
+        if violations.is_empty() {
             Ok(applied)
         } else {
-            Err(broken.join("; ").into())
+            Err(violations.join("; ").into())
         }
     }
 
@@ -584,17 +587,17 @@ impl Script {
             });
             let commands = if settle { vec![call, report] } else { vec![call] };
             for reply in self.step(commands)?.replies {
-                let word = match reply {
-                    Reply::Verdict(answer) => format!("{} {}", answer.verdict, answer.reason),
+                let outcome = match reply {
+                    Reply::Verdict(verdict) => format!("{} {}", verdict.verdict, verdict.reason),
                     Reply::Settled(_) => "settled".to_owned(),
                     other => format!("{other:?}"),
                 };
-                *counts.entry(word).or_default() += 1;
+                *counts.entry(outcome).or_default() += 1;
             }
         }
         Ok(counts
             .iter()
-            .map(|(word, times)| format!("{word} × {times}\n"))
+            .map(|(outcome, times)| format!("{outcome} × {times}\n"))
             .collect())
     }
 
@@ -622,7 +625,7 @@ impl Script {
         }
         Ok(counts
             .iter()
-            .map(|(word, times)| format!("{word} × {times}\n"))
+            .map(|(outcome, times)| format!("{outcome} × {times}\n"))
             .collect())
     }
 
@@ -636,8 +639,8 @@ impl Script {
             // The range is past the head of the chain, so sign the last entry instead.
             range.extend(self.entries.last().cloned());
         }
-        let mut made = seal(&signer, &range)?;
-        (made.from, made.to) = (from, to);
-        self.apply(vec![Command::Seal(made)])
+        let mut new_seal = seal(&signer, &range)?;
+        (new_seal.from, new_seal.to) = (from, to);
+        self.apply(vec![Command::Seal(new_seal)])
     }
 }

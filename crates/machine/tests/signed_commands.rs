@@ -42,13 +42,13 @@ const SECOND: u64 = 1_000_000_000;
 struct World {
     rows: Rows,
     chain: Vec<Entry>,
-    place: usize,
+    log_index: usize,
     now: u64,
     clock: Option<u64>,
 }
 
 impl World {
-    fn under(authority: &Authority, authorities: Option<TrustStore>) -> Self {
+    fn initialized(authority: &Authority, authorities: Option<TrustStore>) -> Self {
         let mut world = Self {
             now: 3_600 * SECOND,
             ..Self::default()
@@ -70,43 +70,45 @@ impl World {
         }
     }
 
+    /// Signs the command with the given user's key.
     fn by(&self, signer: &Person, command: Command) -> Command {
         signer.sign(command, "chain", self.now)
     }
 
     fn send(&mut self, command: Command) -> Reply {
-        let mut batch = log::batch(self.place, self.now, vec![command]);
+        let mut batch = log::batch(self.log_index, self.now, vec![command]);
         batch.clock = self.clock.map(Timestamp::from_nanos);
-        let mut applied = log::run(&mut self.rows, &self.chain, self.place, &batch);
-        self.place += 1;
+        let mut applied = log::run(&mut self.rows, &self.chain, self.log_index, &batch);
+        self.log_index += 1;
         self.chain.append(&mut applied.entries);
         applied.replies.remove(0)
     }
 
     fn refusal(&mut self, command: Command) -> Option<String> {
         match self.send(command) {
-            Reply::Refused(why) => Some(why.to_string()),
+            Reply::Refused(message) => Some(message.to_string()),
             _ => None,
         }
     }
 
     #[track_caller]
-    fn assert_rejected(&mut self, command: Command, because: &str) {
-        let why = self.refusal(command).unwrap_or_default();
+    fn assert_rejected(&mut self, command: Command, expected_text: &str) {
+        let message = self.refusal(command).unwrap_or_default();
         assert!(
-            why.contains(because),
-            "expected a rejection containing {because:?}, got {why:?}"
+            message.contains(expected_text),
+            "expected a rejection containing {expected_text:?}, got {message:?}"
         );
     }
 }
 
-fn checked(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
+/// Verifies the commands in an audit export. Returns the numbers of signed and unsigned commands.
+fn verify_export(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
     let mut verifier = SignedCommandVerifier::default();
     chain.iter().try_for_each(|entry| verifier.push(entry))?;
     Ok((verifier.signed, verifier.unsigned))
 }
 
-fn named(name: &str) -> Principal {
+fn principal(name: &str) -> Principal {
     let organization = parse_user(name).and_then(|(own, _)| OrganizationId::parse(own?).ok());
     Principal {
         organization,
@@ -126,7 +128,7 @@ fn grant(by: Principal, id: &str) -> Command {
 
 fn set(authorities: TrustStore, id: &str) -> Command {
     Command::SetAuthorities(SetAuthorities {
-        by: named(ROOT),
+        by: principal(ROOT),
         authorities,
         justification: "new ones".into(),
         request: request(id, ""),
@@ -135,22 +137,22 @@ fn set(authorities: TrustStore, id: &str) -> Command {
 
 /// Applies random, correctly signed commands. Returns the final state and, for each kind of
 /// command, the first successful one with the state before it.
-fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (World, Command)>) {
+fn apply_random_signed_commands(authority: &Authority) -> (World, BTreeMap<CommandKind, (World, Command)>) {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
-    let (mut world, mut generator, mut firsts) = (
-        World::under(authority, Some(authority.trust_store())),
+    let (mut world, mut generator, mut first_by_kind) = (
+        World::initialized(authority, Some(authority.trust_store())),
         Generator::default(),
         BTreeMap::new(),
     );
-    while world.place < 20_000 {
+    while world.log_index < 20_000 {
         let steps = steps.new_tree(&mut runner).unwrap().current();
         for mut command in generator.commands(&world.rows, &world.chain, &mut world.now, &steps) {
             if let Command::Decide(decide) = &mut command {
                 decide.by.name = decide.by.name.replace("/admin/", "/approver/");
             }
-            let verb = signed_command::from_command(&command).map(|order| order.verb);
+            let verb = signed_command::from_command(&command).map(|admin_command| admin_command.verb);
             let before = verb
-                .filter(|verb| !firsts.contains_key(verb))
+                .filter(|verb| !first_by_kind.contains_key(verb))
                 .map(|verb| (verb, world.clone()));
             let signed = world.signed(authority, command.clone());
             let (entries, reply) = (world.chain.len(), world.send(signed.clone()));
@@ -158,23 +160,23 @@ fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (Wor
             if let Some((verb, before)) = before.filter(|_| {
                 world.chain[entries..]
                     .iter()
-                    .any(|it| it.signed_command.is_some())
+                    .any(|item| item.signed_command.is_some())
             }) {
-                firsts.insert(verb, (before, signed));
+                first_by_kind.insert(verb, (before, signed));
             }
             generator.learn(&world.rows, &command, &reply);
         }
     }
-    (world, firsts)
+    (world, first_by_kind)
 }
 
 #[test]
 fn signed_commands_are_applied_and_cannot_be_altered() {
-    let (world, firsts) = signed_at_random(&Authority::new());
-    let (signed, vouched) = checked(&world.chain).unwrap();
-    assert!(signed > 500 && vouched == 0, "{signed}, {vouched}");
-    assert!(firsts.len() >= 14, "{:?}", firsts.keys());
-    for (verb, (mut before, honest)) in firsts {
+    let (world, first_by_kind) = apply_random_signed_commands(&Authority::new());
+    let (signed, unsigned) = verify_export(&world.chain).unwrap();
+    assert!(signed > 500 && unsigned == 0, "{signed}, {unsigned}");
+    assert!(first_by_kind.len() >= 14, "{:?}", first_by_kind.keys());
+    for (verb, (mut before, original)) in first_by_kind {
         // Only seals read earlier entries, and none of these commands is a seal.
         before.chain.clear();
         let entries = |command: Command| {
@@ -183,7 +185,7 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
             world.chain.retain(|entry| entry.kind != Kind::AccessDenied);
             world.chain
         };
-        let (intended, mut unsigned) = (entries(honest.clone()), honest.clone());
+        let (intended, mut unsigned) = (entries(original.clone()), original.clone());
         let signature = unsigned.by_mut().unwrap().signature.take();
         assert_eq!(entries(unsigned.clone()), [], "{verb}");
         let bytes = machine::row::bytes(&unsigned);
@@ -197,15 +199,15 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
                 continue;
             };
             changed.by_mut().unwrap().signature.clone_from(&signature);
-            let made = entries(changed.clone());
-            assert!(made.is_empty() || made == intended, "{changed:?}\nfor {honest:?}");
+            let actual = entries(changed.clone());
+            assert!(actual.is_empty() || actual == intended, "{changed:?}\nfor {original:?}");
         }
     }
 }
 
 #[test]
 fn forged_commands_in_an_export_are_detected() {
-    let (world, firsts) = signed_at_random(&Authority::new());
+    let (world, first_by_kind) = apply_random_signed_commands(&Authority::new());
     let forgeries: [fn(&mut Entry); 6] = [
         |entry| entry.signed_command = None,
         |entry| entry.operator_id.push('x'),
@@ -223,57 +225,57 @@ fn forged_commands_in_an_export_are_detected() {
             entry.session_id.push('x');
         },
     ];
-    for (verb, (before, _)) in firsts {
+    for (verb, (before, _)) in first_by_kind {
         let mut verifier = SignedCommandVerifier::default();
         before
             .chain
             .iter()
             .for_each(|entry| verifier.push(entry).unwrap());
-        let honest = world.chain[before.chain.len()..]
+        let original = world.chain[before.chain.len()..]
             .iter()
-            .find(|it| it.signed_command.is_some())
+            .find(|item| item.signed_command.is_some())
             .unwrap();
         for (number, forge) in forgeries.iter().enumerate() {
-            let mut forged = honest.clone();
+            let mut forged = original.clone();
             forge(&mut forged);
             assert!(
                 verifier.clone().push(&forged).is_err(),
                 "{verb}, {number}: {forged:?}"
             );
         }
-        assert_eq!(verifier.push(honest), Ok(()));
-        let again = (verb != CommandKind::ChangeMembers).then_some(SignedCommandError::Replayed);
-        assert_eq!(verifier.push(honest).err(), again, "{verb}");
+        assert_eq!(verifier.push(original), Ok(()));
+        let expected_error = (verb != CommandKind::ChangeMembers).then_some(SignedCommandError::Replayed);
+        assert_eq!(verifier.push(original).err(), expected_error, "{verb}");
     }
 }
 
 #[test]
 fn signature_is_bound_to_user_role_cluster_and_time() {
-    let (authority, another) = (Authority::new(), Authority::new());
-    let mut world = World::under(&authority, Some(authority.trust_store()));
-    let (root, now, order) = (authority.issue(ROOT), world.now, |name| grant(named(name), "g"));
+    let (authority, untrusted_ca) = (Authority::new(), Authority::new());
+    let mut world = World::initialized(&authority, Some(authority.trust_store()));
+    let (root, now, make_command) = (authority.issue(ROOT), world.now, |name| grant(principal(name), "g"));
     let tenant = "org/globex/admin/cem";
     let rows = [
-        (order(ROOT), "is not signed"),
+        (make_command(ROOT), "is not signed"),
         (
-            world.by(&another.issue(ROOT), order(ROOT)),
+            world.by(&untrusted_ca.issue(ROOT), make_command(ROOT)),
             "not issued by a command-signing CA",
         ),
         (
-            world.by(&authority.issue("node/2"), order(ROOT)),
+            world.by(&authority.issue("node/2"), make_command(ROOT)),
             "belongs to a different identity",
         ),
         (
-            world.by(&authority.issue(tenant), order(ROOT)),
+            world.by(&authority.issue(tenant), make_command(ROOT)),
             "belongs to a different identity",
         ),
-        (world.signed(&authority, order("node/2")), "role does not permit"),
+        (world.signed(&authority, make_command("node/2")), "role does not permit"),
         (
-            world.signed(&authority, order("cluster/auditor/aki")),
+            world.signed(&authority, make_command("cluster/auditor/aki")),
             "role does not permit",
         ),
         (
-            world.signed(&authority, order("org/acme/agent/bot-1")),
+            world.signed(&authority, make_command("org/acme/agent/bot-1")),
             "role does not permit",
         ),
         (
@@ -281,27 +283,27 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
             "role does not permit",
         ),
         (
-            world.signed(&authority, order(tenant)),
+            world.signed(&authority, make_command(tenant)),
             "permission denied for org/acme",
         ),
         (
-            root.sign(order(ROOT), "staging", now),
+            root.sign(make_command(ROOT), "staging", now),
             "not valid for this command",
         ),
         (
-            root.sign(order(ROOT), "chain", now - 301 * SECOND),
+            root.sign(make_command(ROOT), "chain", now - 301 * SECOND),
             "correct the clock",
         ),
         (
-            root.sign(order(ROOT), "chain", now + 301 * SECOND),
+            root.sign(make_command(ROOT), "chain", now + 301 * SECOND),
             "correct the clock",
         ),
     ];
-    for (command, because) in rows {
-        world.assert_rejected(command, because);
+    for (command, expected_text) in rows {
+        world.assert_rejected(command, expected_text);
     }
     let (once, before) = (
-        root.sign(order(ROOT), "chain", now - 300 * SECOND),
+        root.sign(make_command(ROOT), "chain", now - 300 * SECOND),
         world.chain.len(),
     );
     assert_eq!(
@@ -314,10 +316,10 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         "a replayed command must have no effect"
     );
 
-    let mark = revocation_keys(&root.certificate).remove(1);
+    let key_name = revocation_keys(&root.certificate).remove(1);
     let revoke = Command::SetRevocation(SetRevocation {
-        by: named("cluster/admin/eve"),
-        revocation_key: mark,
+        by: principal("cluster/admin/eve"),
+        revocation_key: key_name,
         revoke: true,
         reason: "lost".into(),
         request: request("r", ""),
@@ -326,24 +328,24 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         quorum_checked_at: None,
     });
     assert_eq!(world.refusal(revoke), None, "a revocation needs no signature");
-    world.assert_rejected(world.by(&root, grant(named(ROOT), "h")), "revoked, by spki/");
+    world.assert_rejected(world.by(&root, grant(principal(ROOT), "h")), "revoked, by spki/");
 
     // Move log time two years ahead. The signature is accepted once the clocks are correct again.
     let root = authority.issue(ROOT);
     world.now += 730 * 86_400 * SECOND;
-    world.assert_rejected(world.by(&root, grant(named(ROOT), "i")), "not valid then");
+    world.assert_rejected(world.by(&root, grant(principal(ROOT), "i")), "not valid then");
     world.clock = Some(now);
     assert_eq!(
-        world.refusal(root.sign(grant(named(ROOT), "i"), "chain", now)),
+        world.refusal(root.sign(grant(principal(ROOT), "i"), "chain", now)),
         None
     );
-    assert!(checked(&world.chain).is_ok());
+    assert!(verify_export(&world.chain).is_ok());
 }
 
 #[test]
 fn ca_change_needs_a_signer_trusted_before_and_after() {
     let (old, new) = (Authority::new(), Authority::new());
-    let mut world = World::under(&old, None);
+    let mut world = World::initialized(&old, None);
     world.assert_rejected(set(old.trust_store(), "a"), "not signed");
     assert_eq!(
         world.refusal(world.signed(&old, set(old.trust_store(), "a"))),
@@ -361,12 +363,12 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
     assert_eq!(world.refusal(world.signed(&old, set(both, "b"))), None);
 
     assert_eq!(
-        world.refusal(grant(named(ROOT), "c")),
+        world.refusal(grant(principal(ROOT), "c")),
         None,
         "an exempt user needs no signature"
     );
-    world.assert_rejected(grant(named("cluster/admin/eve"), "d"), "not signed");
-    world.assert_rejected(grant(named("org/acme/approver/ada"), "d"), "role does not permit");
+    world.assert_rejected(grant(principal("cluster/admin/eve"), "d"), "not signed");
+    world.assert_rejected(grant(principal("org/acme/approver/ada"), "d"), "role does not permit");
     world.assert_rejected(set(new.trust_store(), "e"), "not signed");
 
     assert_eq!(
@@ -374,20 +376,20 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
         None
     );
     world.assert_rejected(
-        world.signed(&old, grant(named(ROOT), "f")),
+        world.signed(&old, grant(principal(ROOT), "f")),
         "not issued by a command-signing CA",
     );
-    assert_eq!(checked(&world.chain), Ok((3, 5)));
+    assert_eq!(verify_export(&world.chain), Ok((3, 5)));
 }
 
 #[test]
 fn browser_key_signs_only_during_a_signed_console_session() {
     let authority = Authority::new();
-    let mut world = World::under(&authority, Some(authority.trust_store()));
+    let mut world = World::initialized(&authority, Some(authority.trust_store()));
     let id = |secret: &str| CredentialId::parse(&secret.repeat(32)).unwrap();
-    let shows = |secret: &str| Principal {
+    let with_credential = |secret: &str| Principal {
         credential: Some(id(secret)),
-        ..named(ROOT)
+        ..principal(ROOT)
     };
     let open = |by, secret: &str| {
         Command::OpenConsole(OpenConsole {
@@ -405,39 +407,40 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         command.by_mut().unwrap().signature = Some(Box::new(signature));
         command
     };
-    // The user's signed link `a` opens session `b`. A link `c` that a node created opens session
-    // `d`.
+    // The user signs sign-in link `a`, which opens console session `b`. A node creates link `c`
+    // without
+    // the user's signature, and that link opens session `d`.
     let opened = [
-        world.signed(&authority, open(named(ROOT), "a")),
-        with("a", open(shows("a"), "b")),
-        open(named(ROOT), "c"),
-        with("c", open(shows("c"), "d")),
+        world.signed(&authority, open(principal(ROOT), "a")),
+        with("a", open(with_credential("a"), "b")),
+        open(principal(ROOT), "c"),
+        with("c", open(with_credential("c"), "d")),
     ];
     assert_eq!(
-        BTreeSet::from_iter(opened.map(|it| world.refusal(it))),
+        BTreeSet::from_iter(opened.map(|item| world.refusal(item))),
         [None].into()
     );
-    world.assert_rejected(with("d", grant(shows("d"), "g")), "not signed");
-    world.assert_rejected(with("d", grant(shows("b"), "g")), "not valid for this command");
-    world.assert_rejected(with("a", grant(shows("b"), "g")), "not valid for this command");
-    world.assert_rejected(with("b", grant(named(ROOT), "g")), "cannot be read");
-    assert_eq!(world.refusal(with("b", grant(shows("b"), "g"))), None);
+    world.assert_rejected(with("d", grant(with_credential("d"), "g")), "not signed");
+    world.assert_rejected(with("d", grant(with_credential("b"), "g")), "not valid for this command");
+    world.assert_rejected(with("a", grant(with_credential("b"), "g")), "not valid for this command");
+    world.assert_rejected(with("b", grant(principal(ROOT), "g")), "cannot be read");
+    assert_eq!(world.refusal(with("b", grant(with_credential("b"), "g"))), None);
     let end = EndConsole {
-        by: named(ROOT),
-        user: named(ROOT),
+        by: principal(ROOT),
+        user: principal(ROOT),
         only: None,
         reason: "out".into(),
     };
     assert_eq!(world.refusal(Command::EndConsole(end)), None);
-    world.assert_rejected(with("b", grant(shows("b"), "h")), "has expired or was revoked");
-    assert_eq!(checked(&world.chain), Ok((6, 1)));
+    world.assert_rejected(with("b", grant(with_credential("b"), "h")), "has expired or was revoked");
+    assert_eq!(verify_export(&world.chain), Ok((6, 1)));
 }
 
 /// An attacker who has a node's key can send any command that needs no signature.
 #[test]
 fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     let authority = Authority::new();
-    let mut world = World::under(&authority, Some(authority.trust_store()));
+    let mut world = World::initialized(&authority, Some(authority.trust_store()));
     let open = OpenConsole {
         by: Principal::cluster_wide("org/acme/admin/ann"),
         id: CredentialId::parse("a").unwrap(),
@@ -448,35 +451,35 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     };
     world.assert_rejected(Command::OpenConsole(open), "role does not permit");
 
-    let order = |by: Principal, mark: &str, revoke, two_person, id: &str| {
+    let make_command = |by: Principal, key_name: &str, revoke, two_person, id: &str| {
         Command::SetRevocation(SetRevocation {
             by,
-            revocation_key: format!("org/acme/operator/{mark}"),
+            revocation_key: format!("org/acme/operator/{key_name}"),
             revoke,
             reason: "lost".into(),
-            request: request(&format!("{mark}-{id}"), ""),
+            request: request(&format!("{key_name}-{id}"), ""),
             caller_keys: Vec::new(),
             two_person,
             quorum_checked_at: None,
         })
     };
-    let (ann, thief) = (
-        || named("org/acme/admin/ann"),
+    let (ann, attacker) = (
+        || principal("org/acme/admin/ann"),
         || Principal::cluster_wide("org/acme/admin/x"),
     );
-    let twice = [
-        ("olga", [(ann(), true), (thief(), false)]),
-        ("omar", [(thief(), false), (ann(), true)]),
+    let cases = [
+        ("olga", [(ann(), true), (attacker(), false)]),
+        ("omar", [(attacker(), false), (ann(), true)]),
     ];
-    for (mark, revocations) in twice {
+    for (key_name, revocations) in cases {
         for (by, two_person) in revocations {
-            assert_eq!(world.refusal(order(by, mark, true, two_person, "revoke")), None);
+            assert_eq!(world.refusal(make_command(by, key_name, true, two_person, "revoke")), None);
         }
-        let restore = world.signed(&authority, order(ann(), mark, false, false, "restore"));
+        let restore = world.signed(&authority, make_command(ann(), key_name, false, false, "restore"));
         assert!(
             matches!(world.send(restore), Reply::NeedsSecondApprover(_)),
-            "{mark}"
+            "{key_name}"
         );
     }
-    assert!(checked(&world.chain).is_ok());
+    assert!(verify_export(&world.chain).is_ok());
 }

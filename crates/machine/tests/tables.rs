@@ -32,7 +32,7 @@ struct World {
 }
 
 impl World {
-    fn under(guard: Guard) -> Self {
+    fn with_guard(guard: Guard) -> Self {
         let mut world = Self {
             rows: BTreeMap::new(),
             index: 0,
@@ -63,13 +63,13 @@ impl World {
 
     fn call(&mut self, call: PreExec) -> Result<Reason, Refusal> {
         match self.apply(Command::PreExec(call)) {
-            Reply::Verdict(answer) => Ok(answer.reason),
+            Reply::Verdict(reply) => Ok(reply.reason),
             Reply::Refused(refusal) => Err(refusal),
             other => panic!("{other:?}"),
         }
     }
 
-    fn plain(&self, number: u64) -> PreExec {
+    fn default_call(&self, number: u64) -> PreExec {
         PreExec {
             by: bot(),
             session: self.session.clone(),
@@ -90,7 +90,8 @@ impl World {
         }
     }
 
-    /// Returns a report that the call succeeded. It has no cost, so the hold is charged.
+    /// Returns a report that the call succeeded. It gives no cost, so the reserved amount is
+    /// charged.
     fn report(&self, number: u64) -> Command {
         Command::PostExec(PostExec {
             by: bot(),
@@ -120,10 +121,10 @@ impl World {
 }
 
 /// Makes a call that reserves the session's entire budget.
-fn hold_all(world: &mut World) {
+fn reserve_entire_budget(world: &mut World) {
     let all = PreExec {
         estimate: Some(NanoUsd::new(2)),
-        ..world.plain(1)
+        ..world.default_call(1)
     };
     assert_eq!(world.call(all), Ok(Reason::WithinThresholds));
 }
@@ -203,31 +204,32 @@ fn each_trip_policy_trips_only_on_its_rules() {
         budget: Some(NanoUsd::new(2)),
         ..guard
     };
-    let once: fn(&mut World) = |world| {
-        let first = world.plain(1);
+    let make_first_call: fn(&mut World) = |world| {
+        let first = world.default_call(1);
         assert_eq!(world.call(first), Ok(Reason::WithinThresholds));
     };
-    let nothing: fn(&mut World) = |_| {};
-    let again: fn(&World) -> PreExec = |world| world.plain(2);
-    let priced: fn(&World) -> PreExec = |world| PreExec {
+    let no_setup: fn(&mut World) = |_| {};
+    let second_call: fn(&World) -> PreExec = |world| world.default_call(2);
+    let over_budget_call: fn(&World) -> PreExec = |world| PreExec {
         estimate: Some(NanoUsd::new(3)),
-        ..world.plain(2)
+        ..world.default_call(2)
     };
-    // No rule trips under `TripPolicy::Never`.
+    // The cases have no field for `TripPolicy::Never`, because no denial trips the breaker under
+    // it.
     let cases: Vec<Case> = vec![
-        ("K1", "run_halted:global", false, false, guard(), halted, again),
-        ("K2", "session_terminated", false, false, guard(), ended, again),
+        ("K1", "run_halted:global", false, false, guard(), engage_global_halt, second_call),
+        ("K2", "session_terminated", false, false, guard(), terminate_session, second_call),
         (
             "R1",
             "policy_violation:malformed_input",
             false,
             true,
             guard(),
-            nothing,
+            no_setup,
             |world| PreExec {
                 params: Params::Malformed,
                 digest: None,
-                ..world.plain(2)
+                ..world.default_call(2)
             },
         ),
         (
@@ -236,13 +238,13 @@ fn each_trip_policy_trips_only_on_its_rules() {
             false,
             false,
             guard(),
-            once,
+            make_first_call,
             |world| PreExec {
                 nonce: 1,
-                ..world.plain(2)
+                ..world.default_call(2)
             },
         ),
-        ("R4", "session_paused", false, false, guard(), paused, again),
+        ("R4", "session_paused", false, false, guard(), pause_session, second_call),
         (
             "P3",
             "policy_violation:params_required",
@@ -252,10 +254,10 @@ fn each_trip_policy_trips_only_on_its_rules() {
                 require_params: true,
                 ..guard()
             },
-            nothing,
+            no_setup,
             |world| PreExec {
                 params: Params::HashOnly,
-                ..world.plain(2)
+                ..world.default_call(2)
             },
         ),
         (
@@ -264,8 +266,8 @@ fn each_trip_policy_trips_only_on_its_rules() {
             false,
             false,
             funded(guard()),
-            hold_all,
-            again,
+            reserve_entire_budget,
+            second_call,
         ),
         (
             "R5, spent",
@@ -274,11 +276,11 @@ fn each_trip_policy_trips_only_on_its_rules() {
             true,
             funded(guard()),
             |world| {
-                hold_all(world);
+                reserve_entire_budget(world);
                 let report = world.report(1);
                 assert!(matches!(world.apply(report), Reply::Settled(_)));
             },
-            again,
+            second_call,
         ),
         (
             "R5b",
@@ -286,8 +288,8 @@ fn each_trip_policy_trips_only_on_its_rules() {
             false,
             true,
             funded(guard()),
-            nothing,
-            priced,
+            no_setup,
+            over_budget_call,
         ),
         (
             "Q1",
@@ -298,7 +300,7 @@ fn each_trip_policy_trips_only_on_its_rules() {
             |world| {
                 suspend(world, "org/acme/agent/bot-1");
             },
-            again,
+            second_call,
         ),
         (
             "Q2",
@@ -307,7 +309,7 @@ fn each_trip_policy_trips_only_on_its_rules() {
             true,
             guard(),
             |world| suspend(world, "org/acme"),
-            again,
+            second_call,
         ),
         (
             "Q3",
@@ -318,8 +320,8 @@ fn each_trip_policy_trips_only_on_its_rules() {
                 timeout: Some(DurationNs::ZERO),
                 ..guard()
             },
-            once,
-            again,
+            make_first_call,
+            second_call,
         ),
         (
             "Q4",
@@ -327,11 +329,11 @@ fn each_trip_policy_trips_only_on_its_rules() {
             false,
             true,
             Guard {
-                window: Some(one_a_second()),
+                window: Some(one_call_per_second()),
                 ..guard()
             },
-            once,
-            again,
+            make_first_call,
+            second_call,
         ),
         (
             "Q5",
@@ -342,8 +344,8 @@ fn each_trip_policy_trips_only_on_its_rules() {
                 max_total_calls: Some(1),
                 ..guard()
             },
-            once,
-            again,
+            make_first_call,
+            second_call,
         ),
         (
             "R6",
@@ -354,8 +356,8 @@ fn each_trip_policy_trips_only_on_its_rules() {
                 max_repeat_calls: Some(1),
                 ..guard()
             },
-            once,
-            again,
+            make_first_call,
+            second_call,
         ),
     ];
     for (rule, reason, behavior, every_denial, guard, before, call) in cases {
@@ -364,27 +366,27 @@ fn each_trip_policy_trips_only_on_its_rules() {
             (TripPolicy::EveryDenial, every_denial),
             (TripPolicy::Never, false),
         ] {
-            let mut world = World::under(Guard {
+            let mut world = World::with_guard(Guard {
                 trip_policy: policy,
                 ..guard.clone()
             });
             before(&mut world);
             let call = call(&world);
-            let answered = world.call(call.clone()).map(|reason| reason.code().into_owned());
-            assert_eq!(answered.as_deref(), Ok(reason), "{rule} {policy:?}");
+            let result = world.call(call.clone()).map(|reason| reason.code().into_owned());
+            assert_eq!(result.as_deref(), Ok(reason), "{rule} {policy:?}");
             assert_eq!(world.tripped(), trips, "{rule} {policy:?}");
         }
     }
 }
 
-fn one_a_second() -> Window {
+fn one_call_per_second() -> Window {
     Window {
         duration: DurationNs::from_secs(1),
         max_calls: 1,
     }
 }
 
-fn halted(world: &mut World) {
+fn engage_global_halt(world: &mut World) {
     world.apply(Command::Engage(Engage {
         by: root(),
         scope: Scope::Global,
@@ -408,11 +410,11 @@ fn act(world: &mut World, act: SessionAction) {
     }));
 }
 
-fn ended(world: &mut World) {
+fn terminate_session(world: &mut World) {
     act(world, SessionAction::Terminate);
 }
 
-fn paused(world: &mut World) {
+fn pause_session(world: &mut World) {
     act(world, SessionAction::Pause);
 }
 
@@ -429,16 +431,16 @@ fn suspend(world: &mut World, account: &str) {
 #[test]
 fn approval_requests_and_random_denials_never_trip() {
     for policy in [TripPolicy::Behavior, TripPolicy::EveryDenial, TripPolicy::Never] {
-        let mut world = World::under(Guard {
+        let mut world = World::with_guard(Guard {
             hitl: HitlRule::Always,
             trip_policy: policy,
             ..Guard::default()
         });
-        let call = world.plain(1);
+        let call = world.default_call(1);
         assert_eq!(world.call(call), Ok(Reason::HitlAllCalls));
         assert!(!world.tripped());
 
-        let mut world = World::under(Guard {
+        let mut world = World::with_guard(Guard {
             budget: Some(NanoUsd::new(1_000)),
             probabilistic: Some(decision::PerBillion::ONE),
             max_repeat_calls: None,
@@ -447,12 +449,12 @@ fn approval_requests_and_random_denials_never_trip() {
         });
         let max = PreExec {
             estimate: Some(NanoUsd::new(999)),
-            ..world.plain(1)
+            ..world.default_call(1)
         };
         assert_eq!(world.call(max), Ok(Reason::WithinThresholds));
         let free = PreExec {
             estimate: Some(NanoUsd::ZERO),
-            ..world.plain(2)
+            ..world.default_call(2)
         };
         assert_eq!(world.call(free), Ok(Reason::Probabilistic));
         assert!(!world.tripped());
@@ -461,33 +463,33 @@ fn approval_requests_and_random_denials_never_trip() {
 
 #[test]
 fn call_numbers_are_accepted_only_within_the_window() {
-    let (highest, behind, beyond) = (500_000_u64, 4_096, 1_000_000);
+    let (highest, max_behind, max_ahead) = (500_000_u64, 4_096, 1_000_000);
     let rows = [
         (highest + 1, true),
-        (highest + beyond, true),
-        (highest + beyond + 1, false),
+        (highest + max_ahead, true),
+        (highest + max_ahead + 1, false),
         (u64::MAX, false),
         (highest - 1, true),
-        (highest - behind, true),
-        (highest - behind - 1, false),
+        (highest - max_behind, true),
+        (highest - max_behind - 1, false),
         (1, false),
     ];
-    for (number, taken) in rows {
-        let mut world = World::under(Guard {
+    for (number, is_accepted) in rows {
+        let mut world = World::with_guard(Guard {
             max_repeat_calls: None,
             ..Guard::default()
         });
-        let first = world.plain(highest);
+        let first = world.default_call(highest);
         assert_eq!(world.call(first), Ok(Reason::WithinThresholds));
-        let call = world.plain(number);
-        let answered = world.call(call);
-        assert_eq!(answered.is_ok(), taken, "{number}: {answered:?}");
+        let call = world.default_call(number);
+        let result = world.call(call);
+        assert_eq!(result.is_ok(), is_accepted, "{number}: {result:?}");
     }
 }
 
 #[test]
 fn window_tracks_256_tools_and_denies_additional_ones() {
-    let mut world = World::under(Guard {
+    let mut world = World::with_guard(Guard {
         max_repeat_calls: None,
         window: Some(Window {
             duration: DurationNs::from_secs(60),
@@ -499,7 +501,7 @@ fn window_tracks_256_tools_and_denies_additional_ones() {
         let tool = ToolName::parse(&format!("tool {number}")).unwrap();
         let call = PreExec {
             tool,
-            ..world.plain(number)
+            ..world.default_call(number)
         };
         let expected = if number <= 256 {
             Reason::WithinThresholds
@@ -510,7 +512,7 @@ fn window_tracks_256_tools_and_denies_additional_ones() {
     }
     let known = PreExec {
         tool: ToolName::parse("tool 1").unwrap(),
-        ..world.plain(300)
+        ..world.default_call(300)
     };
     assert_eq!(world.call(known), Ok(Reason::WithinThresholds));
 }
@@ -519,6 +521,9 @@ fn window_tracks_256_tools_and_denies_additional_ones() {
 fn principal_acts_only_as_listed_agents_of_its_organization() {
     let exact = |name: &str| AgentPattern::Exact(AgentId::parse(name).unwrap());
     let prefix = |text: &str| AgentPattern::Prefix(text.to_owned());
+    // Each row has the principal's organization and agent patterns, the organization and agent that
+    // it
+    // tries to act as, and whether that is permitted.
     let rows = [
         (Some("acme"), vec![exact("bot-1")], "acme", "bot-1", true),
         (Some("acme"), vec![exact("bot-1")], "acme", "bot-10", false),
@@ -532,10 +537,10 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
         (None, vec![], "acme", "bot-1", false),
         (None, vec![prefix("")], "acme", "bot-1", false),
     ];
-    for (own, agents, organization, agent, may_act) in rows {
+    for (principal_org, agents, organization, agent, may_act) in rows {
         let principal = Principal {
             name: "someone".into(),
-            organization: own.map(|own| OrganizationId::parse(own).unwrap()),
+            organization: principal_org.map(|principal_org| OrganizationId::parse(principal_org).unwrap()),
             agents,
             credential: None,
             signature: None,
@@ -549,10 +554,10 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
             may_act,
             "{principal:?} {agent}"
         );
-        let reaches = own.is_none_or(|own| own == organization.as_str());
+        let may_access = principal_org.is_none_or(|principal_org| principal_org == organization.as_str());
         assert_eq!(
             principal.may_access(&organization),
-            reaches,
+            may_access,
             "{principal:?} {organization}"
         );
     }
@@ -594,31 +599,31 @@ fn scope_account_and_guard_names_round_trip() {
 
 #[test]
 fn reset_clears_only_the_counter_that_tripped() {
-    let mut world = World::under(Guard {
+    let mut world = World::with_guard(Guard {
         budget: None,
         budget_scope: BudgetScope::Session,
         max_repeat_calls: Some(1),
         max_total_calls: Some(2),
         ..Guard::default()
     });
-    let first = world.plain(1);
+    let first = world.default_call(1);
     assert_eq!(world.call(first), Ok(Reason::WithinThresholds));
-    let second = world.plain(2);
+    let second = world.default_call(2);
     assert_eq!(world.call(second), Ok(Reason::MaxRepeatExceeded));
     act(&mut world, SessionAction::ResetCircuit);
-    let third = world.plain(3);
+    let third = world.default_call(3);
     assert_eq!(world.call(third), Ok(Reason::WithinThresholds));
     // The reset did not clear the total, which is now two calls.
     let fourth = PreExec {
         digest: Some(Digest::sha256(b"b")),
-        ..world.plain(4)
+        ..world.default_call(4)
     };
     assert_eq!(world.call(fourth), Ok(Reason::GlobalLimit));
 }
 
 #[test]
 fn guard_with_a_negative_cost_or_nonpositive_budget_is_rejected() {
-    let mut world = World::under(Guard::default());
+    let mut world = World::with_guard(Guard::default());
     for guard in [
         Guard {
             default_cost: NanoUsd::new(-1),
@@ -650,20 +655,20 @@ fn guard_with_a_negative_cost_or_nonpositive_budget_is_rejected() {
 #[test]
 fn default_session_limits_apply_if_the_guard_sets_none() {
     for (key, max) in [("org/acme/agent/bot-1", 1_000), ("org/acme", 100_000)] {
-        for (open, opens) in [(max - 1, true), (max, false)] {
-            let mut world = World::under(Guard::default());
+        for (open, is_accepted) in [(max - 1, true), (max, false)] {
+            let mut world = World::with_guard(Guard::default());
             let key = Key::ScopeState(key.parse().unwrap());
-            let Some(Row::ScopeState(tally)) = world.rows.get_mut(&key) else {
+            let Some(Row::ScopeState(scope_state)) = world.rows.get_mut(&key) else {
                 panic!("{key:?}")
             };
             // Set the counter directly instead of registering that many sessions.
-            tally.open = open;
+            scope_state.open = open;
             let reply = run(&mut world.rows, &[], 9, &batch(9, 1, vec![register()]))
                 .replies
                 .remove(0);
             assert_eq!(
                 matches!(reply, Reply::Registered(_)),
-                opens,
+                is_accepted,
                 "{key:?} {open}: {reply:?}"
             );
         }

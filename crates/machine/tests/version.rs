@@ -38,10 +38,10 @@ impl World {
     }
 
     fn send(&mut self, version: u32, commands: Vec<Command>) -> Result<Vec<Reply>, Fault> {
-        self.send_for(version, commands, Vec::new())
+        self.send_with_nodes(version, commands, Vec::new())
     }
 
-    fn send_for(
+    fn send_with_nodes(
         &mut self,
         version: u32,
         commands: Vec<Command>,
@@ -178,8 +178,8 @@ fn invalid_version_activations_are_rejected() {
 fn activation_needs_the_exact_members_and_applies_immediately() {
     const NEXT: u32 = OLDEST + 1;
     let mut world = World::initialized();
-    for some in [&MEMBERS[..2], &[3, 5, 8, 9], &[8, 5, 3], &[]] {
-        let replies = world.send(OLDEST, vec![activate(NEXT, some)]).unwrap();
+    for wrong_members in [&MEMBERS[..2], &[3, 5, 8, 9], &[8, 5, 3], &[]] {
+        let replies = world.send(OLDEST, vec![activate(NEXT, wrong_members)]).unwrap();
         assert!(
             matches!(replies[0], Reply::Refused(Refusal::Precondition(_))),
             "{replies:?}"
@@ -233,7 +233,7 @@ fn audit_entries_record_the_authenticating_node() {
     let mut world = World::initialized();
     let nodes = vec![Some("n2".to_owned()), None];
     let commands = vec![members("a"), members("b"), members("c")];
-    world.send_for(OLDEST, commands, nodes).unwrap();
+    world.send_with_nodes(OLDEST, commands, nodes).unwrap();
     let names: Vec<_> = world
         .entries
         .iter()
@@ -270,11 +270,11 @@ fn seal_with_an_invalid_signature_is_rejected() {
 
 #[test]
 fn state_digest_is_independent_of_batch_grouping() {
-    let states = |together: bool| {
+    let states = |in_one_overlay: bool| {
         let mut world = World::initialized();
         let digest = |world: &World| world.rows.chain().unwrap().unwrap().state;
         let before = digest(&world);
-        if together {
+        if in_one_overlay {
             // Apply two batches to one overlay, as the store does for a group of log entries.
             let mut overlay = Overlay::over(&world.rows);
             for (index, change) in [(2, "a"), (3, "b")] {
@@ -341,15 +341,15 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
             panic!("{replies:?}");
         };
         let halt = reply.halt.as_ref().unwrap();
-        let stood = halt.was_engaged_before(reply.position.halt_epoch);
-        assert_eq!((stood, halt.history.len()), (before, changes), "{id}");
+        let was_engaged = halt.was_engaged_before(reply.position.halt_epoch);
+        assert_eq!((was_engaged, halt.history.len()), (before, changes), "{id}");
     }
-    let kept = |row: &Row| match row {
+    let is_stored_without_halt = |row: &Row| match row {
         Row::IdempotencyRecord(recorded) => matches!(&recorded.reply, StoredReply::Reply(reply)
             if matches!(&**reply, Reply::Halt(reply) if reply.halt.is_none())),
         _ => false,
     };
-    assert_eq!(world.rows.values().filter(|row| kept(row)).count(), 3);
+    assert_eq!(world.rows.values().filter(|row| is_stored_without_halt(row)).count(), 3);
 }
 
 /// Guard digests are stored in audit entries and tickets, so they must never change.
@@ -401,7 +401,9 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
     };
     let mut world = World::default();
     world.send(VERSION, vec![init(), put("ceiling", 1)]).unwrap();
-    // With the default guard, these fill two batches. The ceiling is recorded in a third.
+    // Together with the default guard, these 127 guards fill two batches when the restored cluster
+    // records
+    // its guards. The ceiling guard is then recorded in a third batch.
     world
         .send(
             VERSION,

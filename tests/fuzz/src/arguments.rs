@@ -1,4 +1,6 @@
-//! Fuzz targets for call parameters: canonicalization, the inspectors and rule expressions.
+//! Fuzz targets for call parameters: canonicalization, rule expressions and the inspectors. An
+//! inspector analyzes one kind of argument, such as a shell command or an SQL statement, and
+//! reports its findings as signals.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -55,14 +57,14 @@ fn valid_utf8(bytes: &[u8]) -> String {
     bytes.utf8_chunks().map(|chunk| chunk.valid()).collect()
 }
 
-/// Checks that input that the inspector considers harmless is no longer considered harmless after a
-/// harmful suffix is appended.
+/// Checks that appending a harmful suffix to harmless input makes the inspector stop reporting it
+/// as harmless.
 pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
     let (text, dialects) = (valid_utf8(bytes), &INSPECTIONS[&kind]);
     let inspect = &dialects[bytes.len() % dialects.len()];
-    let is_proven = |text: &str| signals([inspect], &argument(text)).has(Signals::PROOFS);
-    if is_proven(&text) {
-        let longer = match kind {
+    let is_harmless = |text: &str| signals([inspect], &argument(text)).has(Signals::PROOFS);
+    if is_harmless(&text) {
+        let with_suffix = match kind {
             Kind::Shell => text + "\n\nrm x",
             Kind::Sql => text + "\n;DROP TABLE t",
             Kind::Path => text + &"/..".repeat(bytes.len() + 3),
@@ -70,7 +72,7 @@ pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
             // A suffix cannot change the host of a URL.
             Kind::Url => return Some(()),
         };
-        assert!(!is_proven(&longer), "{longer:?} as {}", inspect.dialect);
+        assert!(!is_harmless(&with_suffix), "{with_suffix:?} as {}", inspect.dialect);
     }
     Some(())
 }
@@ -92,12 +94,12 @@ pub fn text(bytes: &[u8]) -> Option<()> {
 pub fn json(bytes: &[u8]) -> Option<()> {
     let canonical = params::canonical_params(bytes).ok()?;
     serde_json::from_slice::<serde_json::Value>(bytes).unwrap();
-    let [read, again] = [bytes, canonical.as_bytes()].map(params::inspect);
-    assert_eq!((read.digest, read.opaque), (again.digest, again.opaque));
-    read.numbers();
+    let [original, reparsed] = [bytes, canonical.as_bytes()].map(params::inspect);
+    assert_eq!((original.digest, original.opaque), (reparsed.digest, reparsed.opaque));
+    original.numbers();
     signals(
         INSPECTIONS.values().flat_map(|dialects| dialects.iter().take(2)),
-        &read.value.unwrap(),
+        &original.value.unwrap(),
     );
     Some(())
 }

@@ -20,8 +20,8 @@ use wire::proto::shackle::v1::PreExecRequest;
 
 use crate::export::Line;
 
-/// Asserts that a value survives encoding and decoding. Otherwise, a node would diverge from its
-/// peers after a restart.
+/// Asserts that a value is unchanged after encoding and decoding. If it changed, a node would
+/// diverge from its peers after a restart.
 fn assert_round_trips<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug>(value: T) {
     assert_eq!(
         minicbor::decode::<T>(&machine::row::bytes(&value)).unwrap(),
@@ -140,13 +140,13 @@ pub fn config(bytes: &[u8]) -> Option<()> {
     config.default_guard().ok().map(assert_round_trips)
 }
 
-/// Parses a certificate or a list of URI names. Checks that an identity has exactly one spelling,
-/// because revocation matches on it.
+/// Parses a certificate or a list of URI names. Checks that each identity is accepted only in its
+/// canonical form, because revocation compares identities as strings.
 pub fn spiffe(bytes: &[u8]) -> Option<()> {
     _ = Identity::from_certificate("d", bytes);
     let mut uris = str::from_utf8(bytes).ok()?.split(' ');
-    let spelled = format!("spiffe://d/{}", Identity::from_uris("d", uris.clone()).ok()?);
-    assert!(uris.any(|uri| uri == spelled), "{spelled}");
+    let canonical_uri = format!("spiffe://d/{}", Identity::from_uris("d", uris.clone()).ok()?);
+    assert!(uris.any(|uri| uri == canonical_uri), "{canonical_uri}");
     Some(())
 }
 
@@ -169,14 +169,14 @@ pub fn checkpoint(bytes: &[u8]) -> Option<()> {
 /// Parses a signed command and its certificates. The trusted keys have signed exactly one
 /// statement, so no other statement may verify.
 pub fn signed_command(bytes: &[u8]) -> Option<()> {
-    static KNOWN: LazyLock<(TrustStore, Proof)> = LazyLock::new(|| {
+    static FIXTURE: LazyLock<(TrustStore, Proof)> = LazyLock::new(|| {
         let authorities = include_str!("../../../crates/audit/src/signed_command/golden/authorities.txt");
         let proof = include_str!("../../../crates/audit/src/signed_command/golden/ed25519.txt");
         let authorities = TrustStore::from_command(&AdminCommand::parse(authorities).unwrap());
         (authorities.unwrap(), Proof::parse(proof).unwrap())
     });
     _ = audit::signed_command::revocation_keys(bytes);
-    let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*KNOWN);
+    let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*FIXTURE);
     if let Some(set) = AdminCommand::parse(text)
         .as_ref()
         .and_then(TrustStore::from_command)

@@ -1,6 +1,6 @@
-//! A reference implementation of the ten SP/1.0 rules, for differential fuzzing. It follows the
-//! tables in sections 7 and 8.3 of docs/internals/specification.md and shares no code with
-//! `decide`.
+//! A reference implementation of the ten decision rules of the SP/1.0 protocol, for differential
+//! fuzzing. It follows the tables in sections 7 and 8.3 of docs/internals/specification.md and
+//! shares no code with `decide`.
 
 use decision::Verdict::{Allow, Deny, Hitl};
 use decision::{
@@ -20,45 +20,45 @@ pub fn matches_reference(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-type Answer = (Verdict, &'static str);
+type VerdictAndReason = (Verdict, &'static str);
 
-fn first_match(table: &[(bool, Verdict, &'static str)]) -> Answer {
+fn first_match(table: &[(bool, Verdict, &'static str)]) -> VerdictAndReason {
     let (_, verdict, reason) = table.iter().find(|(matches, ..)| *matches).unwrap();
     (*verdict, reason)
 }
 
 #[rustfmt::skip]
-fn rules(f: &Facts<'_>) -> Answer {
-    let wide = |amount: NanoUsd| i128::from(amount.nanos());
-    let (initial, left) = f.budget.map_or((0, 0), |budget| (wide(budget.initial), wide(budget.available)));
+fn rules(f: &Facts<'_>) -> VerdictAndReason {
+    let to_i128 = |amount: NanoUsd| i128::from(amount.nanos());
+    let (initial, available) = f.budget.map_or((0, 0), |budget| (to_i128(budget.initial), to_i128(budget.available)));
     let active = f.budget.is_some() && !f.budget_off;
-    let overrun = active && left - wide(f.estimate) < 0;
-    let low = matches!(f.hitl, HitlRule::OnThreshold(ratio)
-        if initial > 0 && left * 1_000_000_000 <= initial * i128::from(ratio.parts()));
+    let overrun = active && available - to_i128(f.estimate) < 0;
+    let below_threshold = matches!(f.hitl, HitlRule::OnThreshold(ratio)
+        if initial > 0 && available * 1_000_000_000 <= initial * i128::from(ratio.parts()));
     let amplified = f.error_amplification && f.last_error_signal && f.repeats > 0;
     let repeated = f.max_repeat.is_some_and(|max| f.repeats + u32::from(amplified) >= max);
-    let over = f.transition.is_some_and(|t| t.terminal.is_some());
+    let is_finished = f.transition.is_some_and(|t| t.terminal.is_some());
     let (kind, reason) = f.transition.map_or((Deny, ""), |t| transition(&t, f));
     first_match(&[
         (f.malformed,                           Deny,  "policy_violation:malformed_input"),
         (f.circuit_tripped,                     Deny,  "circuit_open"),
-        (f.nonce_seen && over,                  Deny,  "policy_violation:duplicate_resume_no_effect"),
+        (f.nonce_seen && is_finished,           Deny,  "policy_violation:duplicate_resume_no_effect"),
         (f.nonce_seen,                          Deny,  "policy_violation:duplicate_nonce"),
         (f.transition.is_some(),                kind,  reason),
-        (active && left <= 0,                   Deny,  "budget_exhausted"),
+        (active && available <= 0,              Deny,  "budget_exhausted"),
         (overrun && f.hitl != HitlRule::OnDeny, Deny,  "budget_overrun"),
         (f.same_tool && repeated,               Deny,  "max_repeat_exceeded"),
         (overrun,                               Hitl,  "budget_overrun"),
         (f.hitl == HitlRule::Always,            Hitl,  "hitl_all_calls"),
-        (low,                                   Hitl,  "budget_threshold"),
+        (below_threshold,                       Hitl,  "budget_threshold"),
         (f.opaque,                              Hitl,  "fail_closed:opaque_context"),
         (true,                                  Allow, "within_thresholds"),
     ])
 }
 
 #[rustfmt::skip]
-fn transition(t: &Transition, f: &Facts<'_>) -> Answer {
-    let is = |word| t.decision.as_str() == word;
+fn transition(t: &Transition, f: &Facts<'_>) -> VerdictAndReason {
+    let is = |name| t.decision.as_str() == name;
     let (nonce, digest) =
         if is("modify") { (t.successor_nonce, t.successor_digest) } else { (t.original_nonce, t.original_digest) };
     let is_original = f.nonce.is_some_and(|nonce| t.original_nonce == Some(nonce));

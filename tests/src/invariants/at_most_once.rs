@@ -1,4 +1,4 @@
-//! I3: A call is allowed at most once.
+//! Checks that a call is allowed at most once (invariant I3 in the specification).
 
 use std::collections::BTreeMap;
 
@@ -62,8 +62,8 @@ pub fn retries_agree(history: &History) -> SimResult<usize> {
             continue;
         };
         let Some(request) = &call.request else { continue };
-        // A request ID can be reused for another call after the first has left the deduplication
-        // window, so the key includes the nonce.
+        // The cluster remembers a request ID only for a limited time, after which another call may
+        // reuse it. The key therefore includes the nonce.
         let key = (call.session.to_string(), request.id.to_string(), call.nonce);
         let sequence = response.position.sequence;
         if *first.entry(key.clone()).or_insert(sequence) != sequence {

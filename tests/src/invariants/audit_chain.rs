@@ -1,4 +1,5 @@
-//! I7 and I16: All nodes have the same audit chain, and an auditor can verify it.
+//! Checks that all nodes have the same audit chain and that an auditor can verify it (invariants I7
+//! and I16 in the specification).
 
 use std::collections::BTreeMap;
 
@@ -48,7 +49,8 @@ impl ChainAgreement {
     }
 }
 
-/// Checks that every verdict can be recomputed from the facts in its entry (I16).
+/// Checks that every verdict can be recomputed from the decision inputs that its audit entry
+/// records (I16).
 pub fn verdicts_follow_from_facts(chain: &[Entry]) -> SimResult {
     let mut replayer = Replayer::default();
     let pushed = chain.iter().try_for_each(|entry| replayer.push(entry));

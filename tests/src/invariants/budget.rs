@@ -1,4 +1,7 @@
-//! I2: Spending never exceeds a budget.
+//! Checks that spending never exceeds a budget (invariant I2 in the specification).
+//!
+//! An allowed call reserves its estimated cost. The reservation is called a hold, and settlement
+//! replaces it with the actual cost.
 
 use std::collections::BTreeMap;
 

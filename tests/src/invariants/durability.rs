@@ -1,4 +1,4 @@
-//! I1: An acknowledged verdict is never lost.
+//! Checks that an acknowledged verdict is never lost (invariant I1 in the specification).
 
 use std::collections::BTreeMap;
 
@@ -23,9 +23,9 @@ pub fn verdicts_are_in_the_chain(history: &History, chain: &[Entry]) -> SimResul
         let entry = by_sequence
             .get(&sequence)
             .ok_or_else(|| format!("I1 is violated: verdict {sequence} is not in the chain"))?;
-        // The retry of a pending call returns the sequence number of the original HITL. If the
-        // cluster assigns the call number, the request contains 0 and the response contains the
-        // number.
+        // Some fields may legitimately differ. A request with a call number or nonce of 0 asks the
+        // cluster to assign one. The retry of a call that is waiting for approval refers to the
+        // original audit entry, but has a different reason.
         let matches = entry.session_id == call.session.as_str()
             && entry.call_number == response.call_number
             && (call.call_number == 0 || entry.call_number == call.call_number)

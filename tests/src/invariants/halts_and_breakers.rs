@@ -1,4 +1,5 @@
-//! I4: The audit chain has no ALLOW while a halt is engaged or a circuit breaker is open.
+//! Checks that the audit chain has no ALLOW while a halt is engaged or a circuit breaker is open
+//! (invariant I4 in the specification).
 
 use std::collections::BTreeSet;
 
@@ -48,8 +49,11 @@ pub fn no_allow_while_tripped(chain: &[Entry]) -> SimResult {
     Ok(())
 }
 
-/// Checks that an organization has no ALLOW in any session after its first trip. This applies if
-/// the organization has one agent, whose latch is never reset. Returns the number of denials.
+/// Checks that an organization has no ALLOW in any session after a circuit breaker first trips.
+/// Returns the number of denials.
+///
+/// The organization must have a single agent, whose breaker blocks all of its sessions and is never
+/// reset.
 pub fn no_allow_once_latched(chain: &[Entry], organization: &str) -> SimResult<usize> {
     let entries = chain.iter().filter(|entry| entry.organization_id == organization);
     let after = entries.skip_while(|entry| entry.kind != Kind::CircuitTripped);

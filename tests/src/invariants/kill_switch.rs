@@ -1,4 +1,5 @@
-//! I5: A halt is in effect from the moment that `Engage` returns.
+//! Checks that a halt is in effect from the moment that `Engage` returns (invariant I5 in the
+//! specification).
 
 use std::time::Duration;
 

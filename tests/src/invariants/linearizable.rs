@@ -1,4 +1,5 @@
-//! I9: The order of the log matches the order that clients observe.
+//! Checks that the order of the log matches the order that clients observe (invariant I9 in the
+//! specification).
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use crate::history::History;
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;
 
-/// The length of a simulation step, by which two correct clocks may differ.
+/// The length of a simulation step. Two correct clocks may differ by this much.
 const STEP: DurationNs = DurationNs::from_millis(2);
 
 /// Checks that every verdict and read is ordered after all verdicts and halts that were returned

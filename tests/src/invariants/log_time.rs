@@ -1,4 +1,5 @@
-//! I10: One wrong clock cannot move log time.
+//! Checks that one wrong clock cannot move log time (invariant I10 in the specification). Log time
+//! is the cluster's time, as stored in the Raft log.
 
 use decision::{DurationNs, Timestamp};
 use store::StateReader;

@@ -1,5 +1,5 @@
-//! I8: All nodes have the same state at the same log index, whether they reached it from the log or
-//! from a snapshot.
+//! Checks that all nodes have the same state at the same log index, whether they reached it from
+//! the log or from a snapshot (invariant I8 in the specification).
 
 use std::collections::BTreeMap;
 

@@ -47,14 +47,15 @@ pub(super) async fn serve_clients(node: Node) -> io::Result<()> {
             };
             if let Ok(reply) = node.propose(command, priority, PROPOSE_TIMEOUT).await {
                 store_pending_params(&node, &reply).await;
-                // If the client has disconnected, it retries.
+                // Ignore errors. A client that has disconnected will retry.
                 let _gone = send(&mut stream, &machine::row::bytes(&reply)).await;
             }
         });
     }
 }
 
-/// Replicates parameters for a call that has just become pending, as the real server does.
+/// Replicates the parameters of a call that has just started to wait for approval, as the real
+/// server does.
 async fn store_pending_params(node: &Node, reply: &Reply) {
     let Reply::Verdict(VerdictReply {
         approval_id: Some(approval),

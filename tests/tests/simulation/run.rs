@@ -44,7 +44,7 @@ pub struct Run {
     rng: StdRng,
     chain: ChainAgreement,
     state: StateAgreement,
-    /// The highest term that is known to have been durable, by Raft ID.
+    /// The highest term that each node is known to have persisted, keyed by Raft ID.
     terms: BTreeMap<u64, u64>,
 }
 
@@ -223,7 +223,7 @@ impl Run {
     }
 }
 
-/// Returns whether a node can commit through both queues and perform a read.
+/// Returns whether a node can commit both a normal and an urgent command, and can perform a read.
 async fn is_serving(node: &Node) -> bool {
     let commits = async |priority| {
         node.propose(Command::FireTimers, priority, REQUEST_TIMEOUT)

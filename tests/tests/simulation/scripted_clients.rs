@@ -148,8 +148,8 @@ pub async fn busy_agent(mut client: Client) -> SimResult {
     }
 }
 
-/// An agent that trips a breaker that latches at agent scope, and then tries to evade the latch by
-/// opening new sessions.
+/// An agent that trips its circuit breaker and then tries to evade it by opening new sessions. Its
+/// guard makes the breaker apply to all of the agent's sessions until it is reset.
 pub async fn latched_agent(mut client: Client) -> SimResult {
     let (organization, agent) = (
         OrganizationId::parse(LATCHED_ORGANIZATION)?,

@@ -126,14 +126,14 @@ fn specified_limits_match_the_code() {
     let mut code = BTreeMap::new();
     for name in directories(&root().join("crates")).unwrap() {
         let files = rust_files_under(&root().join("crates").join(&name).join("src")).unwrap();
-        let shipped = files.iter().filter(|file| {
+        let non_test_files = files.iter().filter(|file| {
             !file
                 .with_extension("")
                 .iter()
                 .skip(root().iter().count())
                 .any(|part| part == "tests")
         });
-        let texts = shipped.map(|file| strip_comments(&fs::read_to_string(file).unwrap()));
+        let texts = non_test_files.map(|file| strip_comments(&fs::read_to_string(file).unwrap()));
         code.insert(name, texts.collect::<Vec<_>>().join("\n"));
     }
     let mut problems = Vec::new();

@@ -11,12 +11,12 @@ fn limits_are_read_with_their_units() {
     );
     let code = "pub const A: usize = 64 << 10;\nstruct B { c: u32 }\nB {\nc: 8 * 1_024,\n}\n\
                 const D: Duration = Duration::from_secs(24 * 3600);\n/// Doc.\nid!(\nToolName, \"tool_name\", 128, \"\")";
-    let of = |name| defined_values(code, name);
-    assert_eq!(of("A"), BTreeSet::from([65_536]));
-    assert_eq!(of("c"), BTreeSet::from([8_192]));
-    assert_eq!(of("D"), BTreeSet::from([86_400_000]));
-    assert_eq!(of("ToolName"), BTreeSet::from([128]));
-    assert_eq!(of("E"), BTreeSet::new());
+    let values_of = |name| defined_values(code, name);
+    assert_eq!(values_of("A"), BTreeSet::from([65_536]));
+    assert_eq!(values_of("c"), BTreeSet::from([8_192]));
+    assert_eq!(values_of("D"), BTreeSet::from([86_400_000]));
+    assert_eq!(values_of("ToolName"), BTreeSet::from([128]));
+    assert_eq!(values_of("E"), BTreeSet::new());
 }
 
 /// Returns the lines of a section, including its subsections but not its heading.
@@ -108,8 +108,8 @@ pub(crate) fn parse_amounts(text: &str) -> Vec<u64> {
     found
 }
 
-/// Returns the values that the code assigns to a constant, a field or the maximum length of an
-/// identifier type with this name.
+/// Returns the values that the code defines for `name`, which may be a constant, a field or an
+/// identifier type. The value of an identifier type is its maximum length.
 pub(crate) fn defined_values(code: &str, name: &str) -> BTreeSet<u64> {
     let mut found = BTreeSet::new();
     for line in code.lines().map(str::trim) {
@@ -120,13 +120,13 @@ pub(crate) fn defined_values(code: &str, name: &str) -> BTreeSet<u64> {
         let row = line.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start();
         let field = row.strip_prefix(name).and_then(|rest| rest.strip_prefix(": "));
         let field = field.map(|rest| rest.split_once(" = ").map_or(rest, |(_, value)| value));
-        let type_of_names = line
+        let identifier_type = line
             .strip_prefix(name)
             .and_then(|rest| rest.strip_prefix(", \"")?.split_once("\", "));
         let value = constant
             .map(|(_, value)| value)
             .or(field)
-            .or(type_of_names.map(|(_, rest)| rest));
+            .or(identifier_type.map(|(_, rest)| rest));
         let value = value.and_then(|text| text.split([';', ',']).next());
         found.extend(value.and_then(evaluate));
     }
@@ -146,7 +146,7 @@ pub(crate) fn evaluate(text: &str) -> Option<u64> {
     };
     let number = |text: &str| text.trim().replace('_', "").parse::<u64>().ok();
     let value = match text.split_once("<<") {
-        Some((number_, bits)) => number(number_)?.checked_shl(number(bits)?.try_into().ok()?)?,
+        Some((base, bits)) => number(base)?.checked_shl(number(bits)?.try_into().ok()?)?,
         None => text.split('*').map(number).product::<Option<u64>>()?,
     };
     value.checked_mul(scale)

@@ -34,8 +34,9 @@ enum Flood {
     /// Starts handshakes at a fixed rate, or as fast as possible. Each stays open until there are
     /// `open` newer ones.
     Rate { per_second: u32, open: usize },
-    /// Keeps `concurrency` handshakes in flight that present a forged certificate chain. The leaf
-    /// is followed by `cyclic` CA certificates with the same name, and by `unrelated` others.
+    /// Keeps `concurrency` handshakes in flight that present a forged certificate chain. After the
+    /// leaf, the chain has `cyclic` CA certificates that all have the leaf's name, and `unrelated`
+    /// CA certificates with another name.
     Chains {
         concurrency: usize,
         cyclic: usize,
@@ -43,7 +44,7 @@ enum Flood {
     },
 }
 
-/// Each round engages about a dozen halts.
+/// The number of measurement rounds. Each round engages about a dozen halts.
 const ROUNDS: usize = 3;
 /// The allowed memory growth from the first round to the last.
 const GROWTH_MIB: u64 = 16;
@@ -71,8 +72,8 @@ flood_tests! {
     chains_short: Flood::Chains { concurrency: 300, cyclic: 4, unrelated: 0 };
 }
 
-/// If P-384 were accepted, an attacker would choose it. That would make the `client_hellos` attack
-/// delay other clients 2.4 times as much.
+/// The node must reject the P-384 key exchange. An attacker would otherwise choose it for its CPU
+/// cost, which makes the `client_hellos` attack delay other clients 2.4 times as much.
 #[tokio::test]
 async fn expensive_key_exchange_is_rejected() {
     const ALERT: u8 = 21;

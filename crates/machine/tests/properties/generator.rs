@@ -19,7 +19,7 @@ use machine::{AccountId, Command, GuardScope, Scope};
 use super::lookup::{approval_at, decide_approval, facts, halted_scope, hold_at, seal, used};
 use super::names::{
     ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, allocation, digest, guard_at,
-    guards, person, request, root, set_meter,
+    guards, user, request, root, set_meter,
 };
 use super::step::{Call, Report, SESSIONS, Step};
 
@@ -30,11 +30,11 @@ pub type Rows = BTreeMap<Key, Row>;
 #[derive(Default)]
 pub struct Generator {
     sessions: Vec<(SessionId, usize)>,
-    sent: Vec<Command>,
+    recent_commands: Vec<Command>,
 }
 
 /// The number of recent commands that are kept for resending.
-const SENT_MAX: usize = 64;
+const MAX_RECENT_COMMANDS: usize = 64;
 
 impl Generator {
     /// Returns the commands that initialize a cluster with the given default guard, budgets for two
@@ -94,16 +94,16 @@ impl Generator {
 
     /// Records a command that was sent, and the session that it opened, if any.
     pub fn learn(&mut self, rows: &Rows, command: &Command, reply: &Reply) {
-        self.sent.push(command.clone());
-        if self.sent.len() > SENT_MAX {
-            self.sent.remove(0);
+        self.recent_commands.push(command.clone());
+        if self.recent_commands.len() > MAX_RECENT_COMMANDS {
+            self.recent_commands.remove(0);
         }
         if let Reply::Registered(registered) = reply {
-            self.learn_session(rows, registered.session.clone());
+            self.record_session(rows, registered.session.clone());
         }
     }
 
-    fn learn_session(&mut self, rows: &Rows, id: SessionId) {
+    fn record_session(&mut self, rows: &Rows, id: SessionId) {
         if self.sessions.iter().any(|(known, _)| *known == id) {
             return;
         }
@@ -119,8 +119,7 @@ impl Generator {
         }
     }
 
-    /// Returns the slot for a new session. There are `SESSIONS` slots, and an ended session's slot
-    /// is reused.
+    /// Returns the slot for a new session, or `None` if all `SESSIONS` slots contain open sessions.
     fn free_slot(&self, rows: &Rows) -> Option<usize> {
         let ended = |(id, _): &(SessionId, usize)| {
             rows.session(id)
@@ -154,21 +153,21 @@ impl Generator {
     fn command(&self, rows: &Rows, chain: &[Entry], step: &Step) -> Option<Command> {
         Some(match step {
             Step::Wait(_) => return None,
-            Step::Due => Command::FireTimers,
-            Step::Resend(back) => {
-                let index = self.sent.len().checked_sub(back + 1)?;
-                self.sent.get(index)?.clone()
+            Step::FireTimers => Command::FireTimers,
+            Step::Resend(age) => {
+                let index = self.recent_commands.len().checked_sub(age + 1)?;
+                self.recent_commands.get(index)?.clone()
             }
             Step::Register { .. } => Command::Register(self.register(rows, step)?),
             Step::Call(call) => Command::PreExec(self.pre_exec(rows, call)?),
-            Step::Follow {
+            Step::FollowApproval {
                 approval,
                 successor,
                 changed,
                 request,
             } => {
                 let (id, approval) = approval_at(rows, *approval)?;
-                Command::PreExec(self.follow(rows, id, &approval, *successor, *changed, *request)?)
+                Command::PreExec(self.approval_follow_up(rows, id, &approval, *successor, *changed, *request)?)
             }
             Step::Report(report) => Command::PostExec(self.post_exec(rows, report)?),
             Step::Heartbeat(index) => Command::RecordHeartbeats(RecordHeartbeats {
@@ -181,7 +180,7 @@ impl Generator {
                     session,
                 })
             }
-            Step::Budget { .. } | Step::Grant { .. } | Step::Adjust { .. } => self.money(rows, step)?,
+            Step::Budget { .. } | Step::Grant { .. } | Step::Adjust { .. } => self.budget_command(rows, step)?,
             Step::Meter {
                 account,
                 meter,
@@ -212,7 +211,7 @@ impl Generator {
                 })
             }
             Step::Engage { .. } | Step::Release { .. } => self.halt(rows, step)?,
-            Step::Act {
+            Step::ControlSession {
                 session,
                 act,
                 request,
@@ -242,11 +241,11 @@ impl Generator {
                 public: Signer::from_seed(&[*seed; 32]).public(),
             }),
             Step::Seal { entries, wrong } => Command::Seal(seal(rows, chain, *entries, *wrong)?),
-            Step::Members => Command::RecordMembership(RecordMembership {
+            Step::RecordMembership => Command::RecordMembership(RecordMembership {
                 by: root(),
                 change: "add-learner 5".into(),
             }),
-            Step::Refused => Command::RecordAuthFailure(RecordAuthFailure {
+            Step::RecordAuthFailure => Command::RecordAuthFailure(RecordAuthFailure {
                 by: agent_principal(0),
                 rpc: "Engage".into(),
                 reason: "an agent engages nothing".into(),
@@ -344,9 +343,10 @@ impl Generator {
         Some(pre_exec)
     }
 
-    /// Returns the original call of an approval, or its successor. If `changed` is set, the call
-    /// has different arguments.
-    fn follow(
+    /// Returns the call that an approval request is for. If `successor` is set, returns the
+    /// replacement call
+    /// that the approver created instead. If `changed` is set, the call has different arguments.
+    fn approval_follow_up(
         &self,
         rows: &Rows,
         id: ApprovalId,
@@ -427,7 +427,7 @@ impl Generator {
         })
     }
 
-    fn money(&self, rows: &Rows, step: &Step) -> Option<Command> {
+    fn budget_command(&self, rows: &Rows, step: &Step) -> Option<Command> {
         let (by, justification) = (root(), String::new());
         Some(match step {
             Step::Budget {
@@ -437,16 +437,16 @@ impl Generator {
             } => {
                 let account = self.account(*account)?;
                 let used = used(rows, &account);
-                let more = i64::from(*limit) * 3;
+                let headroom = i64::from(*limit) * 3;
                 let limit = match (limit, &account) {
                     (0, _) => Limit::Suspended,
                     (1, _) => Limit::Unlimited,
                     // Set the limit near the amount in use. An organization gets more, so that its
                     // budget lasts through the test.
                     (_, AccountId::Organization(_)) => {
-                        Limit::Amount(used.saturating_add(NanoUsd::new(more * 50)))
+                        Limit::Amount(used.saturating_add(NanoUsd::new(headroom * 50)))
                     }
-                    _ => Limit::Amount(used.saturating_add(NanoUsd::new(more - 6))),
+                    _ => Limit::Amount(used.saturating_add(NanoUsd::new(headroom - 6))),
                 };
                 let request = admin_request(*request, &format!("{account} {limit:?}"));
                 Command::SetBudget(SetBudget {
@@ -509,7 +509,7 @@ impl Generator {
                 let scope = self.scope(*scope)?;
                 let payload = format!("engage {scope} {mode:?} {ttl:?} {two_person}");
                 Command::Engage(Engage {
-                    by: person(*by),
+                    by: user(*by),
                     request: admin_request(*request, &payload),
                     scope,
                     reason: "stop".into(),
@@ -522,7 +522,7 @@ impl Generator {
             Step::Release { by, scope, request } => {
                 let scope = halted_scope(rows, *scope).or_else(|| self.scope(*scope))?;
                 Command::Release(Release {
-                    by: person(*by),
+                    by: user(*by),
                     request: admin_request(*request, &format!("release {scope}")),
                     scope,
                     justification: "go".into(),

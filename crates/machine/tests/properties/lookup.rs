@@ -9,7 +9,7 @@ use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, Entries as _, GuardPath, Scope};
 
 use super::generator::Rows;
-use super::names::{admin_request, arguments, digest, person};
+use super::names::{admin_request, arguments, digest, user};
 use super::step::{DecisionKind, Step};
 
 /// Evaluates the policy rules on the session's guard path. Returns `None` if there are no rules.
@@ -102,7 +102,7 @@ pub fn decide_approval(rows: &Rows, step: &Step) -> Option<Command> {
             };
             let payload = format!("{id} {decision:?} {stale}");
             Command::Decide(Decide {
-                by: person(*by),
+                by: user(*by),
                 approval: id,
                 decision,
                 info_digest: if *stale {

@@ -66,9 +66,9 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
 }
 
 /// The number of users: two admins of acme, one of globex, and two cluster admins.
-pub const PEOPLE: usize = 5;
+pub const USERS: usize = 5;
 
-pub fn person(index: usize) -> Principal {
+pub fn user(index: usize) -> Principal {
     match index {
         0 => principal("org/acme/admin/ann", Some("acme")),
         1 => principal("org/acme/admin/bob", Some("acme")),
@@ -280,28 +280,28 @@ fn rules() -> Vec<policy::Rule> {
         when,
         ..policy::Rule::new(RuleId::parse(id).unwrap(), effect)
     };
-    let a_is = |number: i64| Predicate {
+    let argument_equals = |number: i64| Predicate {
         path: vec!["a".to_owned()],
         test: Test::Equals(Scalar::Number(Decimal::parse(&number.to_string()).unwrap())),
     };
     vec![
-        rule("no-zero", "tool-1", vec![a_is(0)], Effect::Deny { trips: true }),
-        rule("ask-one", "tool-0", vec![a_is(1)], Effect::Ask),
+        rule("no-zero", "tool-1", vec![argument_equals(0)], Effect::Deny { trips: true }),
+        rule("ask-one", "tool-0", vec![argument_equals(1)], Effect::Ask),
         rule("dear", "*", Vec::new(), Effect::Cost(NanoUsd::new(3))),
     ]
 }
 
 pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Command {
     let name = decision::MeterName::parse(&format!("m{index}")).unwrap();
-    let only = |at, text| Vec::from_iter((index == at).then(|| decision::Pattern::parse(text).unwrap()));
+    let pattern_if_index = |at, text| Vec::from_iter((index == at).then(|| decision::Pattern::parse(text).unwrap()));
     let meter = Meter {
         name: name.clone(),
         unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][index],
         period: [Period::Hour, Period::Hour, Period::Day, Period::Week][index],
         // With this offset, the first hourly period ends one minute after log time starts.
         offset_minutes: -1,
-        tools: only(2, "*-1"),
-        models: only(3, "model-*"),
+        tools: pattern_if_index(2, "*-1"),
+        models: pattern_if_index(3, "model-*"),
         amount,
         alerts: vec![50, 100],
     };
@@ -318,6 +318,7 @@ pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Comm
     })
 }
 
+/// Returns a command that allocates budget to a guard or, if `amount` is `None`, returns it.
 pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
     let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
     let (by, justification) = (root(), String::new());
@@ -340,17 +341,18 @@ pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
     }
 }
 
-/// Adds label rules to a guard. `tool-0` adds the label `untrusted`. Once its count reaches two,
-/// some calls are denied, which adds the label `blocked`.
+/// Adds label rules to a guard. Each call to `tool-0` adds the label `untrusted` to the session.
+/// Once
+/// the label has been added twice, a rule denies some calls and adds the label `blocked`.
 fn with_labels(guard: Guard) -> Guard {
-    let word = |word| Keyword::parse(word).unwrap();
+    let keyword = |keyword| Keyword::parse(keyword).unwrap();
     let reads = ToolFact {
-        tool_type: Some(word("web")),
-        adds_labels: vec![word("untrusted")],
+        tool_type: Some(keyword("web")),
+        adds_labels: vec![keyword("untrusted")],
         ..ToolFact::new(ToolPattern::parse("tool-0").unwrap())
     };
     let test = LabelTest {
-        label: word("untrusted"),
+        label: keyword("untrusted"),
         at_least: 2,
     };
     let tainted = policy::Rule {
@@ -359,7 +361,7 @@ fn with_labels(guard: Guard) -> Guard {
             labels: vec![test],
             ..StateCondition::default()
         }),
-        labels: Some(vec![word("blocked")]),
+        labels: Some(vec![keyword("blocked")]),
         points: Some(7),
         ..policy::Rule::new(RuleId::parse("tainted").unwrap(), Effect::Deny { trips: false })
     };

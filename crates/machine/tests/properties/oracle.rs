@@ -36,10 +36,11 @@ pub struct Oracle {
     forbidden: BTreeSet<(String, u64)>,
     approvals: BTreeMap<String, ApprovalModel>,
     redeemed: BTreeSet<CallKey>,
-    /// The amount charged for each call, and its hold, which lists the accounts to charge.
+    /// The amount charged for each call.
     charged: BTreeMap<CallKey, NanoUsd>,
-    paths: BTreeMap<CallKey, Hold>,
-    /// The accounts that have been allocations at any time.
+    /// Each call's hold, which lists the accounts to charge.
+    holds: BTreeMap<CallKey, Hold>,
+    /// The accounts that have ever received a budget allocation from another account.
     allocated: BTreeSet<AccountId>,
     /// The meter periods that have been closed.
     closed: BTreeSet<(String, String)>,
@@ -54,7 +55,8 @@ struct ApprovalModel {
     arguments: Vec<u8>,
     tool: String,
     state: ApprovalState,
-    by_pause: bool,
+    /// Whether approval was required only because the kill switch was engaged in pause mode.
+    required_by_pause: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +76,7 @@ impl Oracle {
         labels_only_grow(before, rows, applied)?;
         let guards_unchanged = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
         for entry in &applied.entries {
-            self.follow(entry)?;
+            self.check_chain_link(entry)?;
             let scopes = scopes(rows, entry, guards_unchanged);
             self.check_entry(rows, entry, &scopes)
                 .map_err(|message| format!("entry {} ({}): {message}", entry.sequence, entry.kind))?;
@@ -86,10 +88,10 @@ impl Oracle {
                 self.check_allow_reply(before, &halts, applied, verdict)?;
             }
         }
-        self.check_money(rows)
+        self.check_spending(rows)
     }
 
-    fn follow(&mut self, entry: &Entry) -> Checked {
+    fn check_chain_link(&mut self, entry: &Entry) -> Checked {
         let head = self.head.take().unwrap_or_else(|| ChainHead::empty("chain"));
         let follows = follows(&head, entry);
         self.head = Some(audit::link(&head, entry.clone()).head);
@@ -126,13 +128,14 @@ impl Oracle {
                 let is_paused = self.active_halt(scopes, HaltMode::Pause).is_some();
                 self.cancel(&entry.session_id, is_paused);
             }
-            // If an undecided approval that only a pause required expires, its call is decided
-            // again.
+            // The call waited for approval only because of a pause, and no decision was made. Such
+            // a call is
+            // evaluated again after the approval request expires, so it may still be allowed.
             Kind::ApprovalExpired
                 if self
                     .approvals
                     .get(&entry.approval_id)
-                    .is_some_and(|model| model.by_pause && model.state == ApprovalState::Undecided) => {}
+                    .is_some_and(|model| model.required_by_pause && model.state == ApprovalState::Undecided) => {}
             Kind::ApprovalExpired => self.finish(&entry.approval_id),
             Kind::ApprovalDecided => match entry.reason.as_str() {
                 "approve" => self.decide(&entry.approval_id, ApprovalState::Approve),
@@ -154,10 +157,10 @@ impl Oracle {
                     .insert(entry.detail.split(' ').next().unwrap().parse().unwrap()),
             ),
             Kind::PeriodClosed => {
-                let words = Vec::from_iter(entry.detail.split(' ').map(str::to_owned));
+                let fields = Vec::from_iter(entry.detail.split(' ').map(str::to_owned));
                 ensure(
                     self.closed
-                        .insert((words[0].clone(), words[words.len() - 1].clone())),
+                        .insert((fields[0].clone(), fields[fields.len() - 1].clone())),
                     || "a meter period was closed twice".into(),
                 )?;
             }
@@ -180,7 +183,7 @@ impl Oracle {
                         arguments: entry.tool_params_hash.clone(),
                         tool: entry.tool_name.clone(),
                         state: ApprovalState::Undecided,
-                        by_pause: entry.reason.starts_with("run_halted:"),
+                        required_by_pause: entry.reason.starts_with("run_halted:"),
                     });
                 return Ok(());
             }
@@ -263,11 +266,12 @@ impl Oracle {
         }
     }
 
-    /// Cancels a session's open approvals, except those that were withdrawn when their pause was
-    /// released.
+    /// Cancels a session's open approval requests. Undecided requests that were caused by a pause
+    /// are
+    /// skipped if the pause has ended, because ending the pause already withdrew them.
     fn cancel(&mut self, session: &str, is_paused: bool) {
         let withdrawn =
-            |model: &ApprovalModel| model.by_pause && model.state == ApprovalState::Undecided && !is_paused;
+            |model: &ApprovalModel| model.required_by_pause && model.state == ApprovalState::Undecided && !is_paused;
         let open = |(_, model): &(&String, &ApprovalModel)| {
             model.session == session && model.state != ApprovalState::Finished && !withdrawn(model)
         };
@@ -282,14 +286,15 @@ impl Oracle {
         }
     }
 
-    /// Returns the mode of a halt in `scopes` that is at least as strong as `least`. If `least` is
+    /// Returns the mode of a halt in `scopes` that is at least as strong as `min_mode`. If
+    /// `min_mode` is
     /// `Drain`, only a drain matches.
-    fn active_halt(&self, scopes: &[String], least: HaltMode) -> Option<HaltMode> {
+    fn active_halt(&self, scopes: &[String], min_mode: HaltMode) -> Option<HaltMode> {
         let mut modes = scopes.iter().filter_map(|scope| self.halts.get(scope));
-        if least == HaltMode::Drain {
+        if min_mode == HaltMode::Drain {
             return modes.find(|mode| **mode == HaltMode::Drain).copied();
         }
-        modes.find(|mode| **mode >= least).copied()
+        modes.find(|mode| **mode >= min_mode).copied()
     }
 
     /// Checks an ALLOW reply, whether new or replayed. The session must not have been tripped,
@@ -324,7 +329,7 @@ impl Oracle {
             let lifts = applied.entries.iter().filter(lifted);
             let mut lifted = lifts.map(|entry| Detail::from_entry(entry).unwrap());
             was_engaged
-                && !lifted.any(|detail| matches!(detail, Detail::Lifted { scope: of, .. } if of == *scope))
+                && !lifted.any(|detail| matches!(detail, Detail::Lifted { scope: lifted_scope, .. } if lifted_scope == *scope))
         };
         let scope = scopes(before, &entry, guards_unchanged)
             .into_iter()
@@ -364,17 +369,17 @@ impl Oracle {
 
     /// Checks that each account's spending equals the charges in the audit log plus its
     /// adjustments.
-    fn check_money(&mut self, rows: &Rows) -> Checked {
+    fn check_spending(&mut self, rows: &Rows) -> Checked {
         for (key, row) in rows {
             if let (Key::Hold(id, number), Row::Hold(hold)) = (key, row) {
                 let call = (id.as_str().to_owned(), *number);
-                self.paths.insert(call, hold.clone());
+                self.holds.insert(call, hold.clone());
             }
         }
         let mut spent = BTreeMap::<&AccountId, i128>::new();
         for (call, charged) in &self.charged {
             // If a call was allowed and settled in one batch, the oracle never saw its hold.
-            let Some(path) = self.paths.get(call) else {
+            let Some(path) = self.holds.get(call) else {
                 return Ok(());
             };
             for account in &path.accounts {
@@ -411,8 +416,11 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that every account and meter could cover the hold of an allowed call. The exceptions
-    /// are the session's own account if the call was approved, and accounts in observe mode.
+    /// Checks that every account and meter had enough left to cover the hold of an allowed call.
+    ///
+    /// Two kinds of account may be overdrawn: the session's own account if a user approved the
+    /// call, and
+    /// accounts whose guard is in observe mode.
     pub fn check_hold_covered(
         &self,
         before: &Rows,
@@ -431,7 +439,7 @@ impl Oracle {
             session(before, &call.session).ok_or("the allowed call has no session")?,
         )
         .unwrap();
-        let own = own_account(&guard_path, before, &call.session);
+        let own = budget_account(&guard_path, before, &call.session);
         let approved = matches!(verdict.reason, Reason::Approved | Reason::ModifiedSuccessor);
         let observed = guard_path.enforced().is_some();
         for id in &hold.accounts {
@@ -439,20 +447,20 @@ impl Oracle {
                 return Err(format!("the hold refers to account {id}, which does not exist"));
             };
             let is_own = Some(id) == own.as_ref();
-            let excepted = is_own && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
+            let is_exempt_account = is_own && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
             let covered =
                 Account::available(account).is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
-            ensure(covered || excepted, || {
+            ensure(covered || is_exempt_account, || {
                 format!("account {id} could not cover the hold of {}", hold.amount)
             })?;
         }
-        for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.charges) {
-            let is_lifted = approved && matches!(id, AccountId::Session(_))
+        for (id, charges_to_meters) in hold.metered.iter().flat_map(|metered| &metered.charges) {
+            let is_exempt = approved && matches!(id, AccountId::Session(_))
                 || observed && !matches!(id, AccountId::Organization(_));
             for state in rows.account(id).unwrap().unwrap().meters() {
-                let counts = draws.iter().any(|draw| draw.meter == state.id && draw.counts);
+                let counts = charges_to_meters.iter().any(|charge| charge.meter == state.id && charge.counts);
                 let covered = state.usage.available(&state.meter) >= 0;
-                ensure(covered || !counts || is_lifted, || {
+                ensure(covered || !counts || is_exempt, || {
                     format!("a meter of account {id} could not cover the hold: {state:?}")
                 })?;
             }
@@ -461,7 +469,8 @@ impl Oracle {
     }
 }
 
-fn own_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option<AccountId> {
+/// Returns the account that the guard's `budget_scope` selects as the session's own account.
+fn budget_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option<AccountId> {
     let session = session(rows, id)?;
     let organization = session.organization.clone();
     Some(match guard_path.effective().budget_scope {
@@ -499,17 +508,17 @@ fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
 fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
     for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all()))
     {
-        let (Key::Session(id), Row::Session(was), Some(Row::Session(is))) = (key, row, rows.get(key)) else {
+        let (Key::Session(id), Row::Session(old_session), Some(Row::Session(new_session))) = (key, row, rows.get(key)) else {
             continue;
         };
         let clears = |entry: &Entry| entry.kind == Kind::LabelsCleared && entry.session_id == id.as_str();
-        let now = is.labels.clone().unwrap_or_default();
-        let kept = was
+        let new_labels = new_session.labels.clone().unwrap_or_default();
+        let labels_kept = old_session
             .labels
             .iter()
-            .flat_map(|was| &was.0)
-            .all(|(label, count)| now.count(label) >= *count);
-        ensure(kept || applied.entries.iter().any(clears), || {
+            .flat_map(|old_session| &old_session.0)
+            .all(|(label, count)| new_labels.count(label) >= *count);
+        ensure(labels_kept || applied.entries.iter().any(clears), || {
             format!("{id} lost labels")
         })?;
     }

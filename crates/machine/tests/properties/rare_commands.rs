@@ -8,14 +8,14 @@ use machine::command::{
     RevokeCredential, SetRevocation, TouchConsoleSession,
 };
 
-use super::names::{GUARDS, guards, person, request, root};
+use super::names::{GUARDS, guards, user, request, root};
 
 /// Derives a command from `number`. The commands share a few IDs so that they interact.
 pub fn rare_command(number: u32) -> Command {
     let hash = Digest::sha256(&number.to_be_bytes());
     let random = |byte: usize, bound: usize| usize::from(hash.as_bytes()[byte]) % bound;
-    let named = |byte| CredentialId::parse(&random(byte, 3).to_string().repeat(32)).unwrap();
-    let (id, other, secret, text) = (named(0), named(1), Digest::sha256(&[]), "so".to_owned());
+    let credential_id = |byte| CredentialId::parse(&random(byte, 3).to_string().repeat(32)).unwrap();
+    let (id, other, secret, text) = (credential_id(0), credential_id(1), Digest::sha256(&[]), "so".to_owned());
     let (by, request) = (root(), request(&format!("seldom-{number}"), ""));
     match random(2, 9) {
         0 => Command::IssueCredential(IssueCredential {
@@ -37,7 +37,7 @@ pub fn rare_command(number: u32) -> Command {
         }),
         2 => Command::SetRevocation(SetRevocation {
             by,
-            revocation_key: person(1).name,
+            revocation_key: user(1).name,
             revoke: random(3, 2) == 0,
             reason: text,
             request,
@@ -48,7 +48,7 @@ pub fn rare_command(number: u32) -> Command {
         3 => Command::OpenConsole(OpenConsole {
             by: Principal {
                 credential: (random(3, 2) == 0).then_some(other),
-                ..person(1)
+                ..user(1)
             },
             id,
             secret,
@@ -59,7 +59,7 @@ pub fn rare_command(number: u32) -> Command {
         4 => Command::TouchConsoleSession(TouchConsoleSession { id }),
         5 => Command::EndConsole(EndConsole {
             by,
-            user: person(1),
+            user: user(1),
             only: None,
             reason: text,
         }),

@@ -5,7 +5,7 @@ use machine::command::SessionAction;
 use machine::row::HaltMode;
 use proptest::prelude::*;
 
-use super::names::{ACCOUNTS, GUARD_SCOPES, GUARDS, PEOPLE, SCOPES};
+use super::names::{ACCOUNTS, GUARD_SCOPES, GUARDS, USERS, SCOPES};
 
 /// An abstract command that refers to sessions, approvals and other objects by index. A step is
 /// skipped if its object does not exist.
@@ -25,8 +25,11 @@ pub enum Step {
         key: Option<u8>,
     },
     Call(Call),
-    /// Sends the original call of an approval, or its successor.
-    Follow {
+    /// Follows up on an approval request by resending its original call. If `successor` is set,
+    /// sends
+    /// the replacement call that the approver created instead. If `changed` is set, alters the
+    /// arguments.
+    FollowApproval {
         approval: usize,
         successor: bool,
         changed: bool,
@@ -35,7 +38,8 @@ pub enum Step {
     Report(Report),
     Heartbeat(usize),
     End(usize),
-    Due,
+    /// Fires the timers that are due.
+    FireTimers,
     Budget {
         account: usize,
         limit: u8,
@@ -59,8 +63,9 @@ pub enum Step {
         amount: i64,
         request: u16,
     },
-    /// Allocates budget to `team` from the organization, or to `left` from the organization or from
-    /// `team`. If `amount` is `None`, the allocation is returned.
+    /// Allocates budget to the guard `team` or to its child guard `left`. `kind` selects the source
+    /// and
+    /// the recipient. If `amount` is `None`, the allocation is returned to its source.
     Allocation {
         kind: usize,
         amount: Option<i64>,
@@ -86,7 +91,7 @@ pub enum Step {
         request: u16,
     },
     ClearLabels(usize, u16),
-    Act {
+    ControlSession {
         session: usize,
         act: SessionAction,
         request: u16,
@@ -105,13 +110,16 @@ pub enum Step {
         wrong: bool,
         request: u16,
     },
+    /// Registers the audit signing key that is derived from this seed.
     Key(u8),
     Seal {
         entries: u64,
         wrong: bool,
     },
-    Members,
-    Refused,
+    /// Records a membership change in the audit log.
+    RecordMembership,
+    /// Records an authorization failure in the audit log.
+    RecordAuthFailure,
     Init,
 }
 
@@ -164,26 +172,26 @@ pub struct Report {
 pub fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => waits().prop_map(Step::Wait),
-        8 => registers(),
+        8 => register_steps(),
         12 => prop_oneof![2 => 0..5_usize, 1 => 0..30_usize].prop_map(Step::Resend),
         24 => calls().prop_map(Step::Call),
-        6 => follows(),
+        6 => follow_steps(),
         9 => reports().prop_map(Step::Report),
         1 => session().prop_map(Step::Heartbeat),
         1 => session().prop_map(Step::End),
-        4 => Just(Step::Due),
-        9 => money(),
+        4 => Just(Step::FireTimers),
+        9 => budget_steps(),
         2 => (0..GUARD_SCOPES.len(), 0..GUARDS, flag(0.1), request())
             .prop_map(|(scope, guard, stale, request)| Step::Guard { scope, guard, stale, request }),
-        2 => engages(),
-        6 => (0..PEOPLE, 0..SCOPES.len() + SESSIONS, request())
+        2 => engage_steps(),
+        6 => (0..USERS, 0..SCOPES.len() + SESSIONS, request())
             .prop_map(|(by, scope, request)| Step::Release { by, scope, request }),
-        5 => (session(), act(), request()).prop_map(|(session, act, request)| Step::Act { session, act, request }),
+        5 => (session(), act(), request()).prop_map(|(session, act, request)| Step::ControlSession { session, act, request }),
         1 => (session(), request()).prop_map(|(session, request)| Step::ClearLabels(session, request)),
-        6 => decides(),
+        6 => decide_steps(),
         5 => (session(), 0..4_usize, flag(0.1), request())
             .prop_map(|(session, call, wrong, request)| Step::Redeem { session, call, wrong, request }),
-        2 => rare(),
+        2 => rare_steps(),
     ]
 }
 
@@ -194,8 +202,8 @@ fn session() -> impl Strategy<Value = usize> {
     0..SESSIONS
 }
 
-fn flag(odds: f64) -> impl Strategy<Value = bool> {
-    proptest::bool::weighted(odds)
+fn flag(probability: f64) -> impl Strategy<Value = bool> {
+    proptest::bool::weighted(probability)
 }
 
 /// Generates the request ID of an admin command. Most IDs are new, but some repeat.
@@ -213,7 +221,7 @@ fn waits() -> impl Strategy<Value = u64> {
     ]
 }
 
-fn registers() -> impl Strategy<Value = Step> {
+fn register_steps() -> impl Strategy<Value = Step> {
     let resume = proptest::option::weighted(0.25, session());
     let request = proptest::option::of(0..4_u8);
     let guard = proptest::option::weighted(0.4, 0..3_usize);
@@ -252,7 +260,7 @@ fn cost() -> impl Strategy<Value = Option<i64>> {
     proptest::option::weighted(0.8, prop_oneof![40 => 0..6_i64, 1 => Just(i64::MAX)])
 }
 
-fn money() -> impl Strategy<Value = Step> {
+fn budget_steps() -> impl Strategy<Value = Step> {
     let account = || 0..ACCOUNTS.len() + SESSIONS;
     prop_oneof![
         1 => (account(), 0..4_usize, 0..40_i64, request())
@@ -274,11 +282,11 @@ fn money() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn engages() -> impl Strategy<Value = Step> {
+fn engage_steps() -> impl Strategy<Value = Step> {
     let mode = prop_oneof![Just(HaltMode::Halt), Just(HaltMode::Pause), Just(HaltMode::Drain)];
     let ttl = proptest::option::weighted(0.4, prop_oneof![Just(30_u64), Just(7_200)]);
     let scope = 0..SCOPES.len() + SESSIONS;
-    (0..PEOPLE, scope, mode, ttl, flag(0.3), request()).prop_map(
+    (0..USERS, scope, mode, ttl, flag(0.3), request()).prop_map(
         |(by, scope, mode, ttl, two_person, request)| Step::Engage {
             by,
             scope,
@@ -290,7 +298,7 @@ fn engages() -> impl Strategy<Value = Step> {
     )
 }
 
-fn decides() -> impl Strategy<Value = Step> {
+fn decide_steps() -> impl Strategy<Value = Step> {
     let decision = prop_oneof![
         4 => Just(DecisionKind::Approve),
         1 => Just(DecisionKind::Reject),
@@ -298,7 +306,7 @@ fn decides() -> impl Strategy<Value = Step> {
         1 => Just(DecisionKind::Defer),
         1 => Just(DecisionKind::Escalate),
     ];
-    (0..PEOPLE, 0..4_usize, decision, flag(0.1), request()).prop_map(
+    (0..USERS, 0..4_usize, decision, flag(0.1), request()).prop_map(
         |(by, approval, decision, stale, request)| Step::Decide {
             by,
             approval,
@@ -309,10 +317,10 @@ fn decides() -> impl Strategy<Value = Step> {
     )
 }
 
-fn follows() -> impl Strategy<Value = Step> {
+fn follow_steps() -> impl Strategy<Value = Step> {
     let request = proptest::option::of(0..12_u8);
     (0..4_usize, any::<bool>(), flag(0.1), request).prop_map(|(approval, successor, changed, request)| {
-        Step::Follow {
+        Step::FollowApproval {
             approval,
             successor,
             changed,
@@ -323,12 +331,12 @@ fn follows() -> impl Strategy<Value = Step> {
 
 /// Generates key registrations, seals, a repeated `Init`, and commands that only write an audit
 /// entry.
-fn rare() -> impl Strategy<Value = Step> {
+fn rare_steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         1 => (0..3_u8).prop_map(Step::Key),
         4 => (1..40_u64, flag(0.2)).prop_map(|(entries, wrong)| Step::Seal { entries, wrong }),
-        1 => Just(Step::Members),
-        1 => Just(Step::Refused),
+        1 => Just(Step::RecordMembership),
+        1 => Just(Step::RecordAuthFailure),
         1 => Just(Step::Init),
     ]
 }

@@ -9,7 +9,7 @@ use machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invaria
 
 use super::generator::{Generator, Rows};
 use super::log::{batch, run};
-use super::names::{person, request, root};
+use super::names::{user, request, root};
 use super::oracle::{Checked, Oracle, ensure};
 use super::step::Step;
 
@@ -70,7 +70,7 @@ impl World {
         let halts: Vec<_> = self.rows.iter().filter_map(engaged).collect();
         for (scope, by) in halts
             .iter()
-            .flat_map(|scope| [(scope, root()), (scope, person(3))])
+            .flat_map(|scope| [(scope, root()), (scope, user(3))])
         {
             self.commit(vec![Command::Release(Release {
                 request: request(&format!("release-{scope}-{}", by.name.len()), ""),
@@ -121,8 +121,8 @@ impl World {
     pub fn replayed(&self) -> (Rows, Vec<Entry>) {
         let (mut rows, mut entries) = (Rows::new(), Vec::new());
         for (index, batch) in self.log.iter().enumerate() {
-            let made = run(&mut rows, &entries, index, batch).entries;
-            entries.extend(made);
+            let new_entries = run(&mut rows, &entries, index, batch).entries;
+            entries.extend(new_entries);
         }
         (rows, entries)
     }
@@ -141,8 +141,8 @@ impl World {
     }
 
     fn check(&mut self, before: &Rows, batch: &Batch, applied: &Applied) -> Checked {
-        let broken = invariants::violations(&self.rows);
-        ensure(broken.is_empty(), || broken.join("; "))?;
+        let violations = invariants::violations(&self.rows);
+        ensure(violations.is_empty(), || violations.join("; "))?;
         ensure(applied.replies.len() == batch.commands.len(), || {
             "the number of replies differs from the number of commands".into()
         })?;
@@ -157,9 +157,9 @@ impl World {
     fn check_single_command(&self, before: &Rows, command: &Command, reply: &Reply) -> Checked {
         match (command, reply) {
             (_, Reply::Refused(Refusal::NotInitialized)) => Ok(()),
-            (_, Reply::Refused(_) | Reply::Reevaluate(_)) => self.check_untouched(before, command),
+            (_, Reply::Refused(_) | Reply::Reevaluate(_)) => self.check_state_unchanged(before, command),
             (Command::PreExec(_), Reply::Verdict(verdict)) if verdict.replayed => {
-                self.check_untouched(before, command)
+                self.check_state_unchanged(before, command)
             }
             (Command::PreExec(call), Reply::Verdict(verdict)) => {
                 self.oracle.check_hold_covered(before, &self.rows, call, verdict)
@@ -170,11 +170,11 @@ impl World {
 
     /// Checks that a replayed reply or a rejection changed nothing except log time and the audit
     /// chain.
-    fn check_untouched(&self, before: &Rows, command: &Command) -> Checked {
+    fn check_state_unchanged(&self, before: &Rows, command: &Command) -> Checked {
         let without_clock_and_chain = |rows: &Rows| -> Rows {
-            let own = |key: &Key| !matches!(key, Key::Cluster | Key::Chain);
+            let is_compared = |key: &Key| !matches!(key, Key::Cluster | Key::Chain);
             rows.iter()
-                .filter(|(key, _)| own(key))
+                .filter(|(key, _)| is_compared(key))
                 .map(|(key, row)| (key.clone(), row.clone()))
                 .collect()
         };

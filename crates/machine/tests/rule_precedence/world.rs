@@ -27,7 +27,7 @@ pub const CALL_NUMBER: u64 = 10;
 
 impl World {
     /// Creates the fixture, with enough money in every account.
-    pub fn under(default_guard: Guard) -> Self {
+    pub fn with_default_guard(default_guard: Guard) -> Self {
         let mut world = Self {
             rows: BTreeMap::new(),
             index: 0,
@@ -59,7 +59,7 @@ impl World {
             panic!("{registered:?}")
         };
         world.session = registered.session;
-        world.fund(&world.own(), Limit::Amount(NanoUsd::new(1_000)));
+        world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(1_000)));
         for (number, arguments) in [(1, "a"), (2, "b"), (3, "a")] {
             let call = PreExec {
                 call_number: number,
@@ -85,12 +85,12 @@ impl World {
 
     pub fn call(&mut self, call: PreExec) -> VerdictReply {
         match self.apply(Command::PreExec(call)) {
-            Reply::Verdict(answer) => answer,
+            Reply::Verdict(reply) => reply,
             other => panic!("{other:?}"),
         }
     }
 
-    /// Returns the call under test, before any cause changes it. It repeats the arguments A.
+    /// Returns the call under test, before any rule setup changes it. It repeats the arguments A.
     pub fn base_call(&self) -> PreExec {
         PreExec {
             by: bot(),
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    pub fn own(&self) -> String {
+    pub fn session_account(&self) -> String {
         format!("session/{}", self.session)
     }
 
@@ -158,7 +158,7 @@ impl World {
         let request = self.request();
         self.apply(Command::AdjustSpend(AdjustSpend {
             by: root(),
-            account: self.own().parse().unwrap(),
+            account: self.session_account().parse().unwrap(),
             amount: NanoUsd::new(amount),
             request,
             justification: String::new(),
@@ -248,8 +248,9 @@ impl World {
     }
 }
 
-/// Returns the guard `g` before any cause tightens it. Its counters are enabled, but its limits are
-/// too high to deny a call.
+/// Returns the guard `g` before any rule setup tightens it. Its counters are enabled, but its
+/// limits
+/// are too high to deny a call.
 pub fn lenient_guard() -> Guard {
     Guard {
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],

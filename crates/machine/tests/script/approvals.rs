@@ -13,25 +13,26 @@ use super::Script;
 use super::parse::{ScriptError, flag, number, request, required};
 
 impl Script {
-    /// Builds the policy rule results that a node would attach to a call, from arguments such as
-    /// `rules=current deny=no-b/trips ask=big
-    /// cost_rule=0.5`. They apply to the innermost guard, except for `root_denies`, which applies
-    /// to the outermost.
+    /// Builds the policy rule results that a node would attach to a call.
+    ///
+    /// Example arguments: `rules=current deny=no-b/trips ask=big cost_rule=0.5`. They apply to the
+    /// innermost guard of the session. `root_denies` is like `deny`, but applies to the outermost
+    /// guard.
     pub fn rule_facts(
         &self,
         args: &mut ArgumentConsumer<'_>,
         session: &SessionId,
     ) -> Result<Option<RuleFacts>, ScriptError> {
-        let Some(known) = args.take_key("rules") else {
+        let Some(rules_version) = args.take_key("rules") else {
             return Ok(None);
         };
         let Some(Row::Session(row)) = self.rows.get(&Key::Session(session.clone())) else {
             return Err("`rules` requires an existing session".into());
         };
         let guard_path = machine::GuardPath::for_session(&self.rows, row)?;
-        let policy_digest = match known {
+        let policy_digest = match rules_version {
             "current" => guard_path.digest(),
-            _ => Digest::sha256(known.as_bytes()),
+            _ => Digest::sha256(rules_version.as_bytes()),
         };
         let mut matched = vec![Matched::default(); guard_path.guards().len()];
         let denied = |rule: &str| -> Result<Denied, ScriptError> {
@@ -43,13 +44,13 @@ impl Script {
         };
         let outermost = matched.first_mut().ok_or("the guard path is empty")?;
         outermost.denied = args.take_key("root_denies").map(denied).transpose()?;
-        let found = matched.last_mut().ok_or("the guard path is empty")?;
+        let innermost = matched.last_mut().ok_or("the guard path is empty")?;
         if let Some(rule) = args.take_key("deny") {
-            found.denied = Some(denied(rule)?);
+            innermost.denied = Some(denied(rule)?);
         }
-        found.approval_rule = args.take_key("ask").map(RuleId::parse).transpose()?;
-        found.cost = args.take_key("cost_rule").map(str::parse).transpose()?;
-        found.params_needed = flag(args, "needs")?;
+        innermost.approval_rule = args.take_key("ask").map(RuleId::parse).transpose()?;
+        innermost.cost = args.take_key("cost_rule").map(str::parse).transpose()?;
+        innermost.params_needed = flag(args, "needs")?;
         Ok(Some(RuleFacts {
             policy_digest,
             matched,
@@ -61,7 +62,7 @@ impl Script {
     /// current info digest, unless the line specifies `info=`.
     pub fn decide(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let approval = self.approval(args.next_pos().unwrap_or("1"))?;
-        let shown = match self.rows.get(&Key::Approval(approval.clone())) {
+        let current_digest = match self.rows.get(&Key::Approval(approval.clone())) {
             Some(Row::Approval(row)) => row.info_digest,
             _ => Digest::sha256(b"nothing"),
         };
@@ -98,7 +99,7 @@ impl Script {
             decision,
             info_digest: args
                 .take_key("info")
-                .map_or(shown, |text| Digest::sha256(text.as_bytes())),
+                .map_or(current_digest, |text| Digest::sha256(text.as_bytes())),
             note: args.take_key("note").unwrap_or("").to_owned(),
             request: required(request(args)?, &format!("{name}{}", self.index)),
         }))
@@ -115,8 +116,12 @@ impl Script {
     }
 }
 
-/// Parses a console command: `link l1`, `open b1 with=l1`, `used b1`, `leave with=b1` or
-/// `leave of=acme by=globex`.
+/// Parses a console command:
+///
+/// - `link l1` creates a sign-in link.
+/// - `open b1 with=l1` uses the link to open a console session.
+/// - `used b1` records activity in the session.
+/// - `leave with=b1` ends the session. Without `with`, it ends all of the user's sessions.
 pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
     let operator = |organization: &str| -> Result<Principal, ScriptError> {
         Ok(Principal {
@@ -127,10 +132,10 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             signature: None,
         })
     };
-    let of = args.take_key("of").unwrap_or("acme");
+    let user_organization = args.take_key("of").unwrap_or("acme");
     let by = Principal {
         credential: args.take_key("with").map(CredentialId::parse).transpose()?,
-        ..operator(args.take_key("by").unwrap_or(of))?
+        ..operator(args.take_key("by").unwrap_or(user_organization))?
     };
     let mut id = || -> Result<CredentialId, ScriptError> {
         Ok(CredentialId::parse(
@@ -142,7 +147,7 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
         "leave" => Command::EndConsole(EndConsole {
             only: by.credential.clone(),
             by,
-            user: operator(of)?,
+            user: operator(user_organization)?,
             reason: "left".to_owned(),
         }),
         _ => Command::OpenConsole(OpenConsole {

@@ -21,10 +21,11 @@ impl Script {
         name: &str,
         args: &mut ArgumentConsumer<'_>,
     ) -> Result<Command, ScriptError> {
-        let labels: BTreeSet<Keyword> = words(args.take_key("labels").unwrap_or_default())?;
-        let own_request = format!("{name}{}", self.index);
+        let labels: BTreeSet<Keyword> = parse_keywords(args.take_key("labels").unwrap_or_default())?;
+        let default_request_id = format!("{name}{}", self.index);
         Ok(match name {
-            // A call whose policy rules are evaluated as a node would. Its only argument is `text`.
+            // Sends a call after evaluating the policy rules, as a node would. The tool's only
+            // parameter is `text`.
             "judged" => {
                 let times = args.take_key("times").map_or(Ok(1), str::parse)?;
                 let text = args.take_key("text").unwrap_or_default().repeat(times);
@@ -34,7 +35,7 @@ impl Script {
                     .rows
                     .session(&call.session)?
                     .ok_or("the session does not exist")?;
-                let looked_at = (
+                let metadata_and_params = (
                     &BTreeMap::new(),
                     (call.params == Params::Clear).then_some(&params),
                 );
@@ -42,11 +43,12 @@ impl Script {
                     &GuardPath::for_session(&self.rows, &session)?,
                     &session,
                     &call,
-                    looked_at,
+                    metadata_and_params,
                     &mut Default::default(),
                 );
                 Command::PreExec(call)
             }
+            // Reports a call's outcome and adds labels to the session.
             "saw" => Command::PostExec(PostExec {
                 labels: Some(labels),
                 ..self.post_exec(args)?
@@ -56,11 +58,11 @@ impl Script {
                 session: self.session(args.next_pos().unwrap_or("1"))?,
                 labels,
                 justification: "looked at".to_owned(),
-                request: required(request(args)?, &own_request),
+                request: required(request(args)?, &default_request_id),
             }),
             // `bundle SCOPE "SCOPE<PARENT" signed=1`. Every guard gets the settings on the line.
             _ => {
-                let (by, request) = (operator(args)?, required(request(args)?, &own_request));
+                let (by, request) = (operator(args)?, required(request(args)?, &default_request_id));
                 let signer = args.take_key("signed").map(signer).transpose()?;
                 let guard = guard(args)?;
                 let mut guards = Vec::new();
@@ -105,9 +107,9 @@ pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), ScriptEr
         "notes" => guard.rules.push(rule(name, Effect::Note, parts)?),
         "matrix" => guard.types.get_or_insert_default().push(DecisionType {
             name: Keyword::parse(name)?,
-            operations: words(rest)?,
+            operations: parse_keywords(rest)?,
         }),
-        "types" => guard.allowed_types = Some(words(value)?),
+        "types" => guard.allowed_types = Some(parse_keywords(value)?),
         "label_hold" => guard.label_hold = Some(parse_duration(value)?),
         "policy_key" => guard.policy_keys = Some(vec![signer(value)?.public()]),
         other => return Err(unknown(other)),
@@ -121,7 +123,7 @@ fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Resu
         match key {
             "type" => row.tool_type = Some(Keyword::parse(value)?),
             "operation" => row.operation = Some(Keyword::parse(value)?),
-            "adds_labels" => row.adds_labels = words(value)?,
+            "adds_labels" => row.adds_labels = parse_keywords(value)?,
             "sinks" => row.sinks.push(Sink::from_name(value).unwrap()),
             "target" => row.target.push(value.to_owned()),
             kind => row.inspect.push(Inspect {
@@ -147,7 +149,7 @@ fn rule<'p>(
             "tools" => rule.tools.push(ToolPattern::parse(value)?),
             "signals" => rule.signals = Some(vec![Pattern::parse(value)?]),
             "expr" => rule.expr = Some(Expr::parse(value)?),
-            "labels" => rule.labels = Some(words(value)?),
+            "labels" => rule.labels = Some(parse_keywords(value)?),
             "points" => rule.points = Some(value.parse()?),
             "level" => rule.level = Some(value.parse()?),
             "sinks" => rule
@@ -169,7 +171,7 @@ fn rule<'p>(
     Ok(rule)
 }
 
-fn words<T: FromIterator<Keyword>>(list: &str) -> Result<T, ScriptError> {
+fn parse_keywords<T: FromIterator<Keyword>>(list: &str) -> Result<T, ScriptError> {
     Ok(list
         .split_terminator(',')
         .map(Keyword::parse)

@@ -17,7 +17,7 @@ pub fn format_reply(reply: &Reply) -> String {
             "{} guard version {}",
             registered.session, registered.guard.version
         ),
-        Reply::Verdict(answer) => verdict(answer),
+        Reply::Verdict(reply) => verdict(reply),
         Reply::Settled(settled) => format!(
             "settled charged {} remaining {}{}",
             settled.charged,
@@ -66,36 +66,36 @@ pub fn format_reply(reply: &Reply) -> String {
     }
 }
 
-pub fn verdict(answer: &VerdictReply) -> String {
-    let mut text = format!("{} {}", answer.verdict, answer.reason);
-    for also in &answer.also {
+pub fn verdict(reply: &VerdictReply) -> String {
+    let mut text = format!("{} {}", reply.verdict, reply.reason);
+    for also in &reply.also {
         text.push_str(&format!(" +{also}"));
     }
     text.push_str(&format!(
         " | left {} repeats {}",
-        amount(answer.remaining),
-        answer.repeats
+        amount(reply.remaining),
+        reply.repeats
     ));
-    if let Some(id) = &answer.approval_id {
+    if let Some(id) = &reply.approval_id {
         text.push_str(&format!(" {id}"));
     }
-    if let Some(scope) = &answer.blocked_by {
+    if let Some(scope) = &reply.blocked_by {
         text.push_str(&format!(" blocked by {scope}"));
     }
-    if let Some(wait) = answer.retry_after {
+    if let Some(wait) = reply.retry_after {
         text.push_str(&format!(" again in {}", seconds(Timestamp::ZERO.plus(wait))));
     }
-    if answer.authorization.is_some() {
+    if reply.authorization.is_some() {
         text.push_str(" ticket");
     }
-    for warning in &answer.warnings {
+    for warning in &reply.warnings {
         text.push_str(&format!(" near {}", warning.as_str()));
     }
-    if let Some(because) = &answer.findings {
-        text.push_str(&format!(" | {because}"));
+    if let Some(findings) = &reply.findings {
+        text.push_str(&format!(" | {findings}"));
     }
-    if answer.replayed {
-        text.push_str(&format!(" replayed from #{}", answer.position.sequence));
+    if reply.replayed {
+        text.push_str(&format!(" replayed from #{}", reply.position.sequence));
     }
     text
 }

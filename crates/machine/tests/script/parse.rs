@@ -213,14 +213,14 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                 });
             }
             "model" => {
-                let mut words = value.split('/');
-                let mut word = || words.next().ok_or("expected MODEL/INPUT/OUTPUT");
+                let mut parts = value.split('/');
+                let mut part = || parts.next().ok_or("expected MODEL/INPUT/OUTPUT");
                 guard.prices.models.push(ModelPrice {
-                    model: Pattern::parse(word()?)?,
+                    model: Pattern::parse(part()?)?,
                     price: TokenPrice {
-                        input: word()?.parse()?,
-                        output: word()?.parse()?,
-                        cached_input: word().ok().map(str::parse).transpose()?,
+                        input: part()?.parse()?,
+                        output: part()?.parse()?,
+                        cached_input: part().ok().map(str::parse).transpose()?,
                     },
                 });
             }
@@ -299,10 +299,10 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
 }
 
 fn patterns(list: &str) -> Result<Vec<ToolPattern>, ScriptError> {
-    let words = list.split(',').filter(|word| !word.is_empty());
-    Ok(words.map(ToolPattern::parse).collect::<Result<_, _>>()?)
+    let parts = list.split(',').filter(|part| !part.is_empty());
+    Ok(parts.map(ToolPattern::parse).collect::<Result<_, _>>()?)
 }
 
-pub fn unknown(word: impl Display) -> ScriptError {
-    format!("unknown setting or value: {word}").into()
+pub fn unknown(text: impl Display) -> ScriptError {
+    format!("unknown setting or value: {text}").into()
 }
