@@ -4,6 +4,9 @@
 //! which contains only their digest. They are copied directly to every reachable node instead, and
 //! deleted when they are no longer needed. Code that displays them must first compare them with the
 //! digest.
+//!
+//! An approver can also edit the parameters. The edited call is called a successor, and its
+//! parameters are replicated in the same way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,12 +26,13 @@ use crate::status::MemberStatus;
 use crate::transport::connection::TrafficClass;
 use crate::transport::peers::Peers;
 
-/// How long a HITL response waits for one other node to store the parameters.
+/// How long the response to a call that needs approval is delayed so that one other node can store
+/// the parameters.
 const SECOND_COPY_TIMEOUT: Duration = Duration::from_millis(100);
 /// The timeout of a request that stores parameters on a peer or fetches them from one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often orphaned parameters are collected. They cannot be deleted on arrival, because they may
-/// arrive before the log entry that creates their approval.
+/// How often the node deletes parameters that belong to no approval request. Such parameters cannot
+/// be rejected on arrival, because they may arrive before the log entry that creates the request.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Stores the parameters of pending calls on all nodes and fetches them from any node.
@@ -193,8 +197,11 @@ impl ParamsReplicator {
         }
     }
 
-    /// Deletes parameters that are no longer needed, and those that had no approval in two
-    /// consecutive sweeps. Such an approval was never committed or has long been deleted.
+    /// Deletes parameters that are no longer needed.
+    ///
+    /// Parameters without an approval request are added to `orphans`, and are deleted if the next
+    /// sweep still finds no request. In that case, the request was never committed or was deleted
+    /// long ago.
     fn sweep(&self, orphans: &mut BTreeSet<(ApprovalId, ParamsKind)>) {
         let previous = std::mem::take(orphans);
         self.store.retain(|approval, kind| {

@@ -1,11 +1,14 @@
 //! Fair sharing of a limited resource, such as connections, in-flight calls, queue capacity or
 //! request buffers.
 //!
-//! The pool uses dynamic thresholds, like the shared buffer of a network switch. An identity may
-//! use at most as much as remains free, and an organization twice as much. A single identity can
-//! therefore take half of a pool, and a single organization two thirds. Each share shrinks as more
-//! tenants compete, which leaves capacity for new clients. Fixed shares would waste capacity that a
-//! large fleet of agents with one certificate needs.
+//! The limit of each client depends on how much of the pool is still free. An identity may use at
+//! most as much as remains free, and an organization twice as much. In an otherwise empty pool, one
+//! identity can therefore take half of the capacity, and one organization two thirds. The limits
+//! shrink as more clients compete, so some capacity is always left for a new client. Network
+//! switches share their buffers in the same way (dynamic thresholds).
+//!
+//! Fixed limits would be too low for a large fleet of agents that shares one identity, even while
+//! most of the pool is unused.
 
 use std::collections::HashMap;
 use std::sync::Arc;

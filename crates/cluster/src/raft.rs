@@ -59,9 +59,12 @@ impl Default for Options {
 impl Options {
     /// Returns openraft's minimum and maximum election timeouts.
     ///
-    /// An openraft follower waits for the leader lease and then for a random timeout. The lease
-    /// equals the maximum timeout, so each is half of `election_max`. The minimum timeout is the
-    /// remainder of `election_min` after the lease.
+    /// Before it starts an election, an openraft follower first waits for the leader lease, which
+    /// equals the maximum timeout. It then waits for a random time between the minimum and the
+    /// maximum timeout. The total must be between `election_min` and `election_max`, which gives:
+    ///
+    /// - maximum timeout = `election_max / 2`
+    /// - minimum timeout = `election_min` - maximum timeout
     fn timeouts(&self) -> (Duration, Duration) {
         let longest = self.election_max / 2;
         (self.election_min.saturating_sub(longest), longest)
@@ -85,12 +88,13 @@ impl Options {
             max_in_snapshot_log_to_keep: self.retained_entries,
             install_snapshot_timeout: 600_000,
             enable_pre_vote: Some(true),
-            // `store` refuses to start a follower that has detectably lost its log, but it cannot
-            // detect that the entire data directory was rolled back. If that were fatal for the
-            // leader, it would also be fatal for every later leader.
+            // Tolerate a follower whose log has become shorter. `store` detects a lost log at
+            // startup, but not a data directory that was rolled back as a whole. Without this
+            // setting, such a follower would crash the leader, and then each new leader in turn.
             allow_log_reversion: Some(true),
-            // A restarted leader must win a new election. The state is persisted after the log, so
-            // a restored leader could serve a state that lacks entries that it had acknowledged.
+            // A restarted leader must win a new election. The state is written to disk later than
+            // the log, so a leader that simply resumed its role could serve a state that lacks
+            // acknowledged writes.
             enable_leader_restore: Some(false),
             ..openraft::Config::default()
         };

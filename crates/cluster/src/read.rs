@@ -33,7 +33,8 @@ const READ_INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct ReadIndex {
     /// The read must see all entries up to this index.
     pub index: u64,
-    /// The leader's current log time. On an idle cluster, the last entry's time would be too old.
+    /// The leader's current log time, which is the cluster's clock (see `time`). The timestamp of
+    /// the last entry cannot be used instead, because it may be very old on an idle cluster.
     pub now: Timestamp,
 }
 

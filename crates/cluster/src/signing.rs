@@ -1,8 +1,10 @@
 //! The key with which this node signs the audit log.
 //!
-//! Each node has its own key and registers the public half in the replicated key ring. An auditor
-//! who trusts the keys that have signed the log so far also trusts a new key, provided that a
-//! trusted key has sealed the entry that registers it.
+//! The leader signs ranges of audit entries, which is called sealing them. Each node has its own
+//! key and registers the public half in the key ring, which is the replicated list of signing keys.
+//!
+//! Auditors initially trust only the key of the node that created the cluster. They trust any other
+//! key once a trusted key has sealed the audit entry that registers it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,10 +51,11 @@ impl SigningKey {
         self.signer.subscribe()
     }
 
-    /// Returns a voter that must seal the registration of this node's key before auditors trust it.
+    /// Returns the Raft ID of a voter that can make this node's key trusted, by becoming the leader
+    /// and sealing the key's registration.
     ///
-    /// A key is trusted if it bootstrapped the cluster or its registration has been sealed. Returns
-    /// `None` if this node's key is already trusted, or if no other voter has a trusted key.
+    /// Returns `None` if this node's key is already trusted, or if no other voter has a trusted
+    /// key.
     pub(crate) fn required_endorser(&self) -> Option<u64> {
         let reader = &self.replica.reader;
         let (keys, chain) = (reader.keys().ok()?, reader.chain().ok()??);

@@ -1,7 +1,8 @@
 //! Runs a node's background tasks.
 //!
 //! A node must not keep serving requests after it has lost a task, such as the one that expires
-//! holds. A panic in a supervised task is therefore fatal for the node. Tasks are never restarted.
+//! budget reservations. A panic in a supervised task is therefore fatal for the node. Tasks are
+//! never restarted.
 
 use std::panic::AssertUnwindSafe;
 

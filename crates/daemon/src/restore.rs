@@ -55,8 +55,8 @@ pub async fn restore(
     SystemEntropy.fill(&mut random);
     let chain_id = audit::crypto::signer::chain_id(&random, &public);
     let member = config.member();
-    // No certificate can have this name. It is cluster-wide, so organization admins cannot undo
-    // these revocations.
+    // The audit log attributes the restore to this name, which no certificate can have. The name
+    // belongs to no organization, so organization admins cannot undo these revocations.
     let by = Principal::cluster_wide(format!("cluster/restore/node-{}", member.name));
     let revocations = revoked.iter().enumerate().map(|(number, key)| {
         let request = proto::IdentitiesRevokeRequest {

@@ -59,8 +59,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between attempts to rejoin or bootstrap the cluster.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// A connection limit that is sufficient for most deployments. Reducing the default limit to at
-/// least this value is not a warning.
+/// A connection limit that is sufficient for most deployments. If the default limit must be reduced
+/// but stays at or above this value, the node logs an informational message instead of a warning.
 const CONNECTIONS_SUFFICIENT: usize = 256;
 /// The HTTP/2 flow control window of one request in bytes. Larger messages need several windows.
 const STREAM_WINDOW: u32 = 64 << 10;
@@ -203,16 +203,16 @@ impl Running {
             bind("listen.peer", config.listen.peer)?,
             bind("listen.http", config.listen.http)?,
         ];
-        let json = match config.listen.https {
+        let https_listener = match config.listen.https {
             Some(address) => Some(bind("listen.https", address)?),
             None => None,
         };
-        let local = bind_socket(config.listen.socket.as_deref()).await?;
+        let unix_listener = bind_socket(config.listen.socket.as_deref()).await?;
         let addresses = Addresses {
-            grpc: bound(&clients, config.listen.grpc),
-            https: json.as_ref().and_then(|json| json.local_addr().ok()),
-            peer: bound(&peers, config.listen.peer),
-            http: bound(&http, config.listen.http),
+            grpc: bound_address(&clients, config.listen.grpc),
+            https: https_listener.as_ref().and_then(|https_listener| https_listener.local_addr().ok()),
+            peer: bound_address(&peers, config.listen.peer),
+            http: bound_address(&http, config.listen.http),
         };
         let node = Node::start(Setup {
             member: config.member(),
@@ -249,7 +249,7 @@ impl Running {
         };
         running.serve_peers(peers, &tls, closing_rx);
         let http_routes = running.serve_clients(clients, &tls)?;
-        running.serve_http_api(http_routes, json, local, &tls);
+        running.serve_http_api(http_routes, https_listener, unix_listener, &tls);
         running.serve_probes(http);
         running.spawn_tasks(tls);
         tracing::info!(
@@ -629,7 +629,7 @@ async fn bind_socket(path: Option<&Path>) -> Result<Option<UnixListener>, RunErr
         .map_err(|source| RunError::Bind { listener, source })
 }
 
-fn bound(listener: &TcpListener, configured: SocketAddr) -> SocketAddr {
+fn bound_address(listener: &TcpListener, configured: SocketAddr) -> SocketAddr {
     listener.local_addr().unwrap_or(configured)
 }
 

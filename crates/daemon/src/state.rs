@@ -51,8 +51,9 @@ pub struct ServerState {
     pub emergency: Arc<EmergencyStop>,
     /// The notification channels. Only the leader sends to them.
     pub channels: Vec<Arc<Channel>>,
-    /// Set once the state machine has returned a call for policy rule evaluation. From then on, rules
-    /// are evaluated before each proposal. A cluster without rules never pays for the lookup.
+    /// Whether this node has seen a call to which policy rules apply. Until then, it proposes calls
+    /// without looking up any rules, which saves time in a cluster that has none. The flag is set
+    /// when the state machine first asks for a call's rules to be evaluated.
     pub rules_in_use: AtomicBool,
     /// The identities that are known to own a session. The owner of a session never changes.
     session_owners: BoundedSet<(Arc<str>, SessionId)>,
@@ -188,14 +189,14 @@ impl std::fmt::Debug for ServerState {
 /// signs with the key that it derives from the browser's token.
 fn sign_for_browser(node: &Node, ctx: &RequestContext, mut command: Command) -> Command {
     if let PresentedCredential::Console(_, key) = &ctx.caller.credential
-        && let Some(order) = machine::signed_command::from_command(&command)
+        && let Some(admin_command) = machine::signed_command::from_command(&command)
         && let Some(by) = command.by_mut()
     {
         let statement = Statement {
             cluster: node.cluster_id(),
             by: by.name.clone(),
             at: SystemClock::default().now(),
-            command: order,
+            command: admin_command,
         };
         by.signature = Some(Box::new(Signature::from_browser_key(key, &statement)));
     }

@@ -52,8 +52,9 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 pub struct Tls {
     section: TlsSection,
     node_id: u32,
-    current: watch::Sender<Arc<Material>>,
-    /// The revocation keys that the cluster has revoked. They also apply to peer certificates.
+    current: watch::Sender<Arc<TlsMaterial>>,
+    /// The cluster's revocation list, which also applies to peer certificates. Each element is a
+    /// revocation key: an identity path, a certificate serial number or a public key hash.
     revoked: Mutex<Arc<BTreeSet<String>>>,
     /// The revocation keys of the certificate that each peer last presented.
     peer_keys: Arc<Mutex<PeerKeys>>,
@@ -64,7 +65,7 @@ pub struct Tls {
 type PeerKeys = BTreeMap<String, Vec<String>>;
 
 /// The TLS configuration built from one version of the files.
-struct Material {
+struct TlsMaterial {
     server: Arc<ServerConfig>,
     /// The configuration of the HTTPS port, on which client certificates are optional.
     https: Arc<ServerConfig>,
@@ -102,7 +103,7 @@ impl Tls {
     /// Fails if a file is missing or malformed, if the key does not match the certificate, or if
     /// the certificate does not identify this node.
     pub fn load(section: &TlsSection, node_id: u32) -> Result<Self, TlsError> {
-        let material = Material::read(section, node_id)?;
+        let material = TlsMaterial::read(section, node_id)?;
         Ok(Self {
             section: section.clone(),
             node_id,
@@ -131,7 +132,8 @@ impl Tls {
     pub fn set_revoked(&self, keys: &Arc<BTreeSet<String>>) {
         let mut revoked = self.revoked.lock();
         let peer_keys = self.peer_keys.lock();
-        // Tenants can also revoke identities. That must not force the peers to reconnect.
+        // Reconnect to the peers only if one of them was revoked. Otherwise, any tenant could force
+        // reconnections by revoking its own identities.
         let affects_peer = keys
             .difference(&revoked)
             .any(|key| peer_keys.values().flatten().any(|own| own == key));
@@ -198,7 +200,7 @@ impl Tls {
             if latest == loaded {
                 continue;
             }
-            match Material::read(&self.section, self.node_id) {
+            match TlsMaterial::read(&self.section, self.node_id) {
                 Ok(material) => {
                     self.current.send_replace(Arc::new(material));
                     self.generation.fetch_add(1, Ordering::AcqRel);
@@ -254,7 +256,7 @@ impl Tls {
     }
 }
 
-impl Material {
+impl TlsMaterial {
     fn read(section: &TlsSection, node_id: u32) -> Result<Self, TlsError> {
         let TlsSection {
             ca,
@@ -368,7 +370,7 @@ fn serials(list: &[u8]) -> Vec<String> {
     revoked.unwrap_or_default()
 }
 
-impl std::fmt::Debug for Material {
+impl std::fmt::Debug for TlsMaterial {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Material")
             .field("not_after", &self.not_after)
@@ -504,15 +506,15 @@ impl ServerCertVerifier for PeerVerifier {
             self.provider.signature_verification_algorithms.all,
         )?;
         let identity = Identity::from_certificate(&self.trust_domain, end_entity);
-        let mut marks = revocation_keys(end_entity);
-        marks.extend(identity.as_ref().ok().map(ToString::to_string));
-        if marks.iter().any(|mark| self.revoked.contains(mark)) {
+        let mut keys = revocation_keys(end_entity);
+        keys.extend(identity.as_ref().ok().map(ToString::to_string));
+        if keys.iter().any(|key| self.revoked.contains(key)) {
             return Err(CertificateError::Revoked.into());
         }
         match identity {
             Ok(Identity::Node(id)) if id.to_string() == self.peer => {
                 let mut peer_keys = self.peer_keys.lock();
-                peer_keys.insert(self.peer.clone(), marks);
+                peer_keys.insert(self.peer.clone(), keys);
                 Ok(ServerCertVerified::assertion())
             }
             Ok(_) | Err(_) => Err(CertificateError::NotValidForName.into()),

@@ -1,9 +1,13 @@
 //! Rejects writes before a disk fills up.
 //!
-//! Each node measures its own disk and reports the resulting pressure level in `Hello`. A write is
-//! admitted if both this node and a majority of the voters have space for it. One full node
-//! therefore does not stop the others, and the disks that a quorum needs never fill up. A leader
-//! with less space than the majority transfers leadership (see `monitor`).
+//! Each node measures its own disk and derives a pressure level from the free space. The level
+//! determines which writes the node accepts: all writes (`Everything`), all except agent calls
+//! (`NoCalls`), or only admin commands (`AdminOnly`). Nodes report their levels to each other in
+//! the `Hello` status RPC.
+//!
+//! A write is admitted if both this node and a majority of the voters have space for it. One full
+//! node therefore does not stop the others, and the disks that a quorum needs never fill up. A
+//! leader with less space than the majority transfers leadership (see `monitor`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -82,8 +86,9 @@ impl DiskAdmission {
         while self.replica.is_running() && self.local.is_bounded() {
             let local = self.local.clone();
             local.refresh();
-            // Writing the reserve file can be slow. A failure only leaves less space for
-            // emergencies.
+            // The reserve file sets disk space aside for emergencies. Writing it can be slow, so it
+            // runs on a blocking thread. A failure is ignored, because it only means that less
+            // space is set aside.
             let _done = tokio::task::spawn_blocking(move || local.create_reserve()).await;
             let status = self.replica.status();
             let levels: Vec<_> = status
@@ -170,9 +175,11 @@ pub(crate) fn from_wire(pressure: peer::DiskPressure) -> DiskPressure {
     }
 }
 
-/// Returns the highest pressure level within the majority that has the most space. `levels` has one
-/// element per voter. Returns `None` if no majority has reported, which is a connectivity problem
-/// and not a disk problem.
+/// Returns the lowest pressure level that a majority of the voters is at or below.
+///
+/// `levels` has one element per voter, which is `None` if the voter has not reported its level.
+/// Returns `None` if no majority has reported, which is a connectivity problem and not a disk
+/// problem.
 fn quorum_pressure(levels: &[Option<DiskPressure>]) -> Option<DiskPressure> {
     let mut reported: Vec<DiskPressure> = levels.iter().copied().flatten().collect();
     reported.sort();

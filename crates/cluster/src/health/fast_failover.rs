@@ -133,11 +133,12 @@ impl FastFailover {
         true
     }
 
-    /// Starts an election once a majority has observed the exit of `old_leader`. `status` and
-    /// `vote` are from the time when that node was the leader.
+    /// Starts an election once a majority has observed the exit of `old_leader`. The caller must
+    /// have read `status` and `vote` while that node was still the leader.
     ///
-    /// The election is started as if the old leader had transferred leadership to this node, so the
-    /// voters do not wait for its lease to expire.
+    /// Voters normally reject votes for some time after the leader's last heartbeat (the leader
+    /// lease). To avoid that delay, this node starts the election as if the old leader had
+    /// transferred leadership to it.
     async fn take_over(&self, status: &Status, old_leader: u64, vote: Vote) {
         let (started, local_id) = (Instant::now(), self.replica.raft_id());
         // A changed vote means that an election is already in progress.

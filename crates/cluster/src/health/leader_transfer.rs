@@ -62,8 +62,9 @@ impl LeaderTransfer {
         let mut updates = self.replica.watch_status();
         let elected = updates.wait_for(|now| now.term > status.term && now.leader.is_some());
         match tokio::time::timeout(timeout, elected).await {
-            // The target lost the election, or returned leadership because its signing key is not
-            // trusted yet. The caller should retry.
+            // This node is the leader again. Either the target lost the election, or it transferred
+            // leadership back because its audit signing key is not trusted yet (see
+            // `SigningKey::required_endorser`). The caller should retry.
             Ok(Ok(now)) if now.is_leader() => Err(Unavailable::NoLeader.into()),
             Ok(Ok(now)) => Ok(now.leader.as_ref().map_or(0, |(leader, _)| *leader)),
             Ok(Err(_closed)) => Err(Unavailable::Stopped("the status watcher exited".to_owned()).into()),

@@ -1,11 +1,15 @@
 //! The two loops that monitor a node's health.
 //!
-//! The peer loop polls the other nodes for their clocks, disk pressure and state digests. A node
-//! whose clock is skewed, or whose disk is fuller than the quorum's, gives up leadership and starts
-//! no elections, unless the cluster would otherwise have no leader. A node whose data does not
-//! match the cluster's goes out of service and never starts an election.
+//! The peer loop polls the other nodes for their clocks, their free disk space and a digest (hash)
+//! of their state. It reacts in two ways:
 //!
-//! The leadership loop detects a leader that is isolated or cannot commit its entries.
+//! - A node whose clock is skewed, or whose disk is fuller than the quorum's, gives up leadership.
+//!   It starts no elections unless the cluster would otherwise have no leader.
+//! - A node whose data does not match the cluster's goes out of service, which means that it
+//!   rejects requests and never starts an election.
+//!
+//! The leadership loop detects a leader that cannot reach a quorum (is isolated) or cannot commit
+//! its entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +37,11 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a leadership transfer, and also the minimum interval between attempts.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A leader that was isolated for longer than this transfers leadership when it reconnects. It
-/// could not record session heartbeats during the isolation, and only a new term restarts the
-/// sessions' liveness timeout. The value is a third of that timeout.
+/// A leader that was isolated for longer than this transfers leadership when it reconnects.
+///
+/// An isolated leader cannot record the heartbeats of agents, so their sessions could time out
+/// although the agents are alive. The transfer starts a new Raft term, which restarts the timeout
+/// of every session. The value is a third of that timeout.
 const MAX_ISOLATION: Duration = Duration::from_secs(30);
 /// After this many election timeouts without a leader, a node starts elections even if its clock is
 /// skewed or its disk is full.
@@ -55,7 +61,7 @@ pub(crate) struct Monitor {
 
 /// The results of polling every peer once.
 #[derive(Debug, Default)]
-struct Round {
+struct PollResults {
     /// This node is the leader, or the leader of its cluster has responded.
     has_leader: bool,
     /// The leader has responded and does not list this node as a member.
@@ -117,7 +123,7 @@ impl Monitor {
     /// Learners are included so that their clocks are known when they are promoted. Configured
     /// nodes are included because a node that was given another cluster's data has no other way to
     /// reach its real peers.
-    async fn poll_peers(&self) -> Round {
+    async fn poll_peers(&self) -> PollResults {
         let mut others = self.replica.other_members();
         self.clock.clocks.retain_members(&others);
         for configured in &self.configured {
@@ -136,9 +142,9 @@ impl Monitor {
             (other, sent, self.peers.hello(&other.member, POLL_TIMEOUT).await)
         });
         let responses = futures::future::join_all(requests).await;
-        let mut round = Round {
+        let mut round = PollResults {
             has_leader: self.replica.leadership.is_leader(),
-            ..Round::default()
+            ..PollResults::default()
         };
         for (other, sent, response) in responses {
             let Ok(hello) = response else { continue };
@@ -150,25 +156,26 @@ impl Monitor {
             }
             self.add_response(&mut round, other, &hello);
         }
-        // A sole voter is always its own leader, even if it was given another cluster's data. Its
-        // leadership is therefore ignored if most peers are in another cluster. At least two must
-        // be, because a single peer could be the misconfigured one.
+        // The only voter of a cluster is always its leader, even if it was started with another
+        // cluster's data directory. Having a leader therefore does not prove that its data is
+        // correct. Treat such a node as leaderless if most of its peers belong to another cluster.
+        // This requires at least two peers, because a single peer could be the misconfigured one.
         let status = self.replica.status();
         let is_sole_voter = status
             .voters()
             .all(|voter| voter.raft_id == self.replica.raft_id());
-        let was_misplaced = matches!(
+        let had_other_cluster_data = matches!(
             self.health.out_of_service(),
             Some(OutOfService::OtherCluster { .. })
         );
         let is_outnumbered = round.other_cluster > 1 && round.other_cluster > others.len() / 2;
-        if is_sole_voter && (was_misplaced || is_outnumbered) {
+        if is_sole_voter && (had_other_cluster_data || is_outnumbered) {
             round.has_leader = false;
         }
         round
     }
 
-    fn add_response(&self, round: &mut Round, other: &MemberStatus, hello: &peer::HelloResponse) {
+    fn add_response(&self, round: &mut PollResults, other: &MemberStatus, hello: &peer::HelloResponse) {
         let cluster_id = self.replica.identity.cluster_id();
         if hello.cluster_id.is_empty() || cluster_id.is_empty() {
             return;
@@ -211,10 +218,11 @@ impl Monitor {
     }
 
     /// Returns the reason why this node must be out of service after a round, if there is one.
-    fn evaluate(&self, round: Round) -> Option<OutOfService> {
+    fn evaluate(&self, round: PollResults) -> Option<OutOfService> {
         let status = self.replica.status();
-        // These two states persist until a leader of this node's cluster lists it as a member, so
-        // that they do not depend on which peers happen to respond in a round.
+        // `OtherCluster` and `Removed` are cleared only when a leader of this node's cluster lists
+        // this node as a member. Otherwise, the state would change depending on which peers
+        // happened to respond.
         let current = self.health.out_of_service();
         if !round.has_leader
             && matches!(

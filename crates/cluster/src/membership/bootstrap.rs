@@ -58,8 +58,8 @@ pub(crate) struct Bootstrapper {
 impl Bootstrapper {
     /// Implements [`Node::bootstrap`](crate::Node::bootstrap).
     ///
-    /// The members are contacted twice: first to check that all of them are reachable and
-    /// unclaimed, and then to give them the cluster ID.
+    /// The members are contacted twice: first to check that all of them are reachable and belong to
+    /// no other cluster, and then to give them the cluster ID.
     pub async fn bootstrap(&self, config: BootstrapConfig, timeout: Duration) -> Result<(), MemberError> {
         let deadline = Instant::now() + timeout;
         let (raft, local) = (&self.replica.raft, self.replica.member());
@@ -121,9 +121,9 @@ impl Bootstrapper {
         contacts.retain(|member| member.name != identity.member.name);
         loop {
             let status = self.replica.status();
-            let is_old_self =
+            let is_previous_raft_id =
                 |known: &MemberStatus| known.member.name == identity.member.name && known.raft_id != raft_id;
-            if status.member(raft_id).is_some() && !status.members.iter().any(is_old_self) {
+            if status.member(raft_id).is_some() && !status.members.iter().any(is_previous_raft_id) {
                 return Ok(Rejoined::Member);
             }
             if let Some(reason) = self.replica.status().stopped {
@@ -183,8 +183,9 @@ impl Bootstrapper {
         }
     }
 
-    /// Generates a cluster ID that is bound to this node's signing key, so that auditors can
-    /// identify the first trusted key.
+    /// Generates a cluster ID that is derived from random bytes and this node's public signing key.
+    /// An auditor who knows the cluster ID can therefore recognize the first key that may sign the
+    /// audit log.
     fn new_cluster_id(&self) -> String {
         let mut bytes = [0; 8];
         self.entropy.fill(&mut bytes);

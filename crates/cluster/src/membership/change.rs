@@ -1,8 +1,12 @@
 //! Membership changes and state machine version activation, which run on the leader.
 //!
 //! Only one change runs at a time. Each change is recorded in the audit log before Raft performs
-//! it, so the log shows the principal behind a change even if the change is interrupted. If a
-//! leader fails in the middle of joint consensus, the next leader completes the change.
+//! it, so the log shows who requested a change even if the change is interrupted. The `by`
+//! parameter of each method identifies that requester.
+//!
+//! Raft changes the voters in two steps. In between, the cluster is in joint consensus, in which a
+//! commit needs a majority of both the old and the new voters. If the leader fails in that state,
+//! the next leader completes the change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -277,7 +281,8 @@ impl Membership {
         Err(Rejection::IncompleteAuditLog { complete, voters }.into())
     }
 
-    /// Handles the `Join` request of a wiped node, which has a member's name but a new Raft ID.
+    /// Handles the `Join` request of a node whose data directory was wiped. Such a node has the
+    /// name of an existing member but a new Raft ID.
     ///
     /// A follower redirects the node to the leader. The leader responds immediately and replaces
     /// the old Raft ID in a background task.
@@ -310,8 +315,9 @@ impl Membership {
         }
         self.check_can_join(raft_id, &member, last_log_index, machine_version)?;
         old_ids.remove(&raft_id);
-        // Without an old ID, the node is a learner that an operator added, and it remains a
-        // learner. If another change is in progress, the node repeats its request later.
+        // If there is no old Raft ID, an operator has already added the node as a learner, and
+        // there is nothing to replace. If another change holds the lock, do nothing, because the
+        // node repeats its request.
         if !old_ids.is_empty()
             && let Ok(lock) = self.change_lock.clone().try_lock_owned()
         {

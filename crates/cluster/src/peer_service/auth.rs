@@ -17,7 +17,8 @@ use wire::proto::haltgate::peer::v1 as peer;
 use crate::replica::Replica;
 use crate::transport::peers::Peers;
 
-/// How long a member may take to confirm an unknown leader. The leader's message waits meanwhile.
+/// The timeout for asking the known members whether an unknown sender is their leader. The sender's
+/// message is not processed until they respond.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a confirmation is cached. This allows time for the new membership to arrive in the log,
 /// possibly after a snapshot.
@@ -90,9 +91,10 @@ impl PeerAuthorizer {
         })
     }
 
-    /// Accepts only a sender whose Raft ID and name are in this node's membership. This is not too
-    /// strict for forwarded commands and reads, because they go to the leader, which always has the
-    /// current membership.
+    /// Accepts only a sender whose Raft ID and name are in this node's membership.
+    ///
+    /// A new member can still forward commands and reads, because it sends them to the leader,
+    /// which always has the current membership.
     pub fn check_member(
         &self,
         identity: Option<&PeerIdentity>,

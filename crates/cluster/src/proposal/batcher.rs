@@ -47,11 +47,13 @@ const LINGER_MIN_COMMANDS: usize = 8;
 /// The capacity of the call queue in commands. The leader decides about this many in 250 ms, after
 /// which agents time out. A full queue rejects calls immediately.
 const CALL_QUEUE_COMMANDS: usize = 1_024;
-/// The capacity of the call queue in bytes, as a number of full entries.
+/// The capacity of the call queue in bytes, expressed as a multiple of the maximum size of a log
+/// entry.
 const CALL_QUEUE_ENTRIES: usize = 32;
 /// The capacity of the urgent queue in commands.
 const URGENT_QUEUE_COMMANDS: usize = 256;
-/// The capacity of the urgent queue in bytes, as a number of full entries.
+/// The capacity of the urgent queue in bytes, expressed as a multiple of the maximum size of a log
+/// entry.
 const URGENT_QUEUE_ENTRIES: usize = 16;
 /// Larger commands, such as a guard of several hundred kilobytes, use the call queue regardless of
 /// their priority, so that they cannot delay the kill switch.
@@ -139,8 +141,9 @@ impl Batcher {
             true => usize::MAX >> 16,
             false => options.entry_bytes,
         };
-        // An empty queue must accept the largest valid command. Otherwise, a command that is always
-        // retried, such as a seal, would be rejected forever.
+        // An empty queue must accept the largest valid command. Otherwise, a large command that is
+        // retried until it succeeds, such as the signatures of a range of audit entries, would be
+        // rejected forever.
         let capacity = |entries: usize| entries.saturating_mul(max_entry_bytes).max(options.command_bytes);
         let (calls, call_receiver) = queue(capacity(CALL_QUEUE_ENTRIES), CALL_QUEUE_COMMANDS);
         let (urgent, urgent_receiver) = queue(capacity(URGENT_QUEUE_ENTRIES), URGENT_QUEUE_COMMANDS);
@@ -164,9 +167,10 @@ impl Batcher {
 
     /// Proposes entries until the queues are closed.
     ///
-    /// Each log entry has a fixed overhead of several calls. New calls therefore do not wake this
-    /// task while an entry is in flight or during the linger delay after it. Only urgent commands,
-    /// and commands that did not fit into the previous entry, are proposed immediately.
+    /// Each log entry has a fixed processing cost, so it is more efficient to put many calls into
+    /// one entry. This task therefore lets new calls accumulate while an entry is in flight and
+    /// during the linger delay (see `LINGER_FACTOR`). Urgent commands, and commands that did not
+    /// fit into the previous entry, do not wait.
     pub async fn run(mut self) {
         let mut in_flight = FuturesUnordered::new();
         let mut linger_until = None;
@@ -264,8 +268,9 @@ impl Batcher {
     }
 }
 
-/// Returns how long calls should accumulate after an entry. Returns `None` if the entry was small
-/// or full, or if the delay is below the timer's resolution of 1 ms.
+/// Returns the linger delay after an entry that had `commands` commands and took `applied_in` to
+/// apply. Returns `None` if the entry was small or full, or if the delay is below the timer's
+/// resolution of 1 ms.
 fn linger(commands: usize, applied_in: Duration) -> Option<Duration> {
     let delay = applied_in.saturating_mul(LINGER_FACTOR).min(MAX_LINGER);
     let is_partial = (LINGER_MIN_COMMANDS..MAX_BATCH_COMMANDS).contains(&commands);

@@ -1,7 +1,7 @@
 //! Forwards calls from a follower to the leader in batches, over one bidirectional stream.
 //!
-//! A separate gRPC request for each call would cost both nodes more than deciding the call. Each
-//! call on the stream has a sequence number, so the leader can respond in any order.
+//! A separate gRPC request for each call would use more CPU time than deciding the call. Each call
+//! on the stream has a sequence number, so the leader can respond in any order.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -85,8 +85,8 @@ impl Queue {
 }
 
 impl QueueReceiver {
-    /// Returns whether no received command is waiting. Commands that are still in the channel do
-    /// not count.
+    /// Returns whether the round-robin queue is empty. Commands that have not been moved out of the
+    /// `incoming` channel yet are ignored.
     pub fn is_empty(&self) -> bool {
         self.ready.is_empty()
     }

@@ -297,11 +297,14 @@ impl Submitter {
     }
 }
 
-/// Returns whether a command can safely be sent again after its reply was lost.
+/// Returns whether a command can safely be sent again after its reply was lost. Two kinds of
+/// commands cannot:
 ///
-/// A call without a request ID cannot. Its first attempt has used the nonce, so the second would be
-/// denied as a duplicate and the first attempt's hold would never be settled. A registration
-/// without a request ID or session key cannot either, because it would leave an orphaned session.
+/// - A call without a request ID. The first attempt may have consumed the call's nonce and reserved
+///   budget. The retry would then be denied as a duplicate, and the agent would never release that
+///   reservation.
+/// - A registration without a request ID or session key. The retry would open a second session and
+///   leave the first one orphaned.
 fn is_idempotent(command: &Command) -> bool {
     match command {
         Command::PreExec(call) => call.request.is_some() || injected_bug!(DecidedTwice),
@@ -313,14 +316,15 @@ fn is_idempotent(command: &Command) -> bool {
 /// Rejects commands that a correct node never forwards.
 fn check_forwardable(command: &Command, from: &str) -> Result<(), Refusal> {
     let error = match command {
-        // The key ring has a fixed capacity and never forgets a key, so a node may only use its own
-        // share.
+        // The cluster stores a limited number of signing keys per node and never deletes one. A
+        // node must not use up the limit of another node.
         Command::RegisterKey(key) if key.node != from => InvalidError::ForeignSigningKey {
             from: from.to_owned(),
             owner: key.node.clone(),
         },
-        // The first set of CAs cannot be verified against an earlier one, so the leader itself must
-        // have seen the client's certificate.
+        // The first set of command-signing CAs cannot be verified against an earlier set. The
+        // leader therefore accepts this command only from a client that it has authenticated
+        // itself.
         Command::SetAuthorities(_) => InvalidError::ForwardedTrustStore,
         _ => return Ok(()),
     };

@@ -1,8 +1,11 @@
 //! Moves sealed audit entries into the local archive and backfills entries that are missing.
 //!
-//! Archiving keeps snapshots small, because a snapshot contains only the most recent entries. A
-//! node that was initialized from a snapshot therefore lacks the older entries. It fetches them
-//! from its peers in the background, newest first, and serves requests in the meantime.
+//! A seal contains the signatures of a range of consecutive audit entries. Once a range is sealed,
+//! it can be moved out of the replicated state, which keeps snapshots small.
+//!
+//! A node that was initialized from a snapshot therefore lacks the older entries. It fetches each
+//! missing range (a `Gap`) from its peers in the background, newest first, and serves requests in
+//! the meantime.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,9 @@
 //! Background tasks that propose the cluster's own commands.
 //!
-//! The leader fires expired timers and seals the audit log. Every node registers its signing key.
+//! - The leader fires the state machine's expired timers, such as the expiry of an approval
+//!   request.
+//! - The leader seals the audit log, which means that it signs each range of new entries.
+//! - Every node registers its public signing key (see `signing`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +24,9 @@ use crate::time::cluster_clock::ClusterClock;
 
 /// How often the tasks check for work. This is a tenth of the shortest timer duration.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// If many timers expire at once, the leader pauses after each batch for this multiple of the
-/// batch's duration. That leaves time for other commands, and it lets a lagging follower catch up,
-/// because the follower does the same work without the pauses.
+/// Throttles the processing of a backlog of expired timers. After each batch, the leader pauses for
+/// the time that the batch took, multiplied by this factor. The pause leaves time for other
+/// commands and lets a lagging follower catch up.
 const TIMER_PAUSE_FACTOR: u32 = 3;
 /// The pause between seals if there is no backlog, so that each seal covers many entries.
 const SEAL_INTERVAL: Duration = Duration::from_millis(50);
@@ -127,8 +130,8 @@ fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal>
     }
     let keys = reader.keys().ok()?;
     let key = keys.signing(signer.key_id(), chain.head.sequence).ok()?;
-    // A seal is invalid if it ends before its key was registered, so a key's first seal must extend
-    // to its registration.
+    // The first seal that a key signs must include the entry that registered the key. Enlarge the
+    // batch if that is necessary to reach this entry.
     let until_registration = key.registered_at.saturating_sub(chain.sealed_to);
     let max = usize::try_from(until_registration.min(SEAL_ENTRIES_MAX))
         .ok()?

@@ -1,7 +1,8 @@
 //! Decides when to build a snapshot, which allows the Raft log to be purged.
 //!
 //! A snapshot is due when the log has grown by enough entries or bytes, or has become too old. The
-//! nodes coordinate through `Hello` so that only one of them builds a snapshot at a time.
+//! nodes report their progress to each other in the `Hello` status RPC, so that only one of them
+//! builds a snapshot at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -150,7 +151,8 @@ impl SnapshotScheduler {
     }
 
     /// Returns whether the log has used half of its size or age limit since the last snapshot. The
-    /// threshold is half because the log extends back to the snapshot before that one.
+    /// log is purged only up to the previous snapshot, so it covers two snapshot intervals, and
+    /// each may use half of the limit.
     fn is_log_long(&self) -> bool {
         let options = &self.replica.options;
         self.store.log_growth() >= options.log_bytes / 2 || self.store.age() >= options.log_age / 2
@@ -158,8 +160,9 @@ impl SnapshotScheduler {
 
     /// Tries to become the only node that is building a snapshot.
     ///
-    /// A node announces each step before it polls its peers. If two nodes want to build, the lower
-    /// Raft ID goes first. If two nodes claim the slot at the same time, both give up.
+    /// The node sets its state to `Wanted` and polls its peers. It gives up if a peer is building a
+    /// snapshot, or wants to and has a lower Raft ID. It then sets its state to `Building` and
+    /// polls again. If two nodes reach that step at the same time, at least one of them gives up.
     async fn try_claim_slot(&self) -> bool {
         *self.state.lock() = SnapshotState::Wanted;
         let has_precedence = |raft_id, hello: &peer::HelloResponse| {

@@ -1,7 +1,9 @@
-//! Computes log time from the voters' clocks.
+//! Computes log time, the timestamp that the leader writes into each log entry, from the voters'
+//! clocks.
 //!
 //! The leader clamps its own clock to a narrow range above the median of the voters' clocks. One
-//! faulty clock can therefore neither expire all holds at once nor freeze the rate windows.
+//! faulty clock can therefore neither make all timers expire at once nor stop rate limits from
+//! refilling.
 
 use decision::{DurationNs, Timestamp};
 use tokio::time::Instant;
@@ -13,7 +15,7 @@ const MAX_AHEAD: DurationNs = DurationNs::from_secs(1);
 /// that bound does not cause an election.
 const MAX_SKEW_NANOS: i64 = 2_000_000_000;
 
-/// Slows log time down while it is ahead of the clocks.
+/// Slows log time down while it is ahead of the clocks, which NTP calls slewing.
 ///
 /// Log time never moves backward, and stopping it would keep every timer from expiring. It
 /// therefore advances at 90% of the rate of the leader's monotonic clock until the clocks catch up.

@@ -14,9 +14,9 @@ use crate::status::MemberStatus;
 use crate::time::log_time::{Median, Reading, Slew};
 use crate::time::source::{Clock, nanos};
 
-/// How long a sample is used. A voter that is briefly offline, for example during an upgrade, can
-/// then still break a tie between the other two. A clock that drifts by 100 µs per second is off by
-/// only 60 ms after this time.
+/// How long a sample remains valid. If one of three voters is briefly offline and the other two
+/// clocks disagree, its last sample still shows which of them is correct. A clock that drifts by
+/// 100 µs per second is off by only 60 ms after this time.
 const SAMPLE_TTL: Duration = Duration::from_secs(600);
 
 /// The local clock and the samples of the peers' clocks.

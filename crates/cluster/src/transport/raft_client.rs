@@ -1,7 +1,7 @@
 //! Implements openraft's network traits with the peer gRPC protocol.
 //!
-//! Append messages are sent one at a time on a long-lived stream, because a separate request for
-//! each would cost both nodes more than the entry itself.
+//! `AppendEntries` messages are sent one at a time on a long-lived stream. A separate gRPC request
+//! for each message would use more CPU time than processing the entries in it.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -53,7 +53,8 @@ impl RequestContext {
         }
     }
 
-    /// Releases the in-flight permit and resets `arrived` once the response has been computed.
+    /// Marks the response as computed. This releases the in-flight permit and sets `arrived` to the
+    /// current time, so that `arrived` then measures how long the response has waited to be sent.
     pub fn completed(self) -> Self {
         Self {
             arrived: Instant::now(),
@@ -224,21 +225,21 @@ impl Admission {
         RpcError::new(Code::PermissionDenied, reason)
     }
 
-    /// Denies access to another organization's resource and returns `absent`, the error for a
-    /// resource that does not exist. This prevents cross-tenant enumeration. The audit log records
-    /// the real reason.
+    /// Denies access to another organization's resource, but returns the error `not_found`, as if
+    /// the resource did not exist. A caller therefore cannot discover the IDs of other tenants. The
+    /// audit log records the real reason.
     pub fn deny_as_not_found(
         &self,
         ctx: &RequestContext,
         resource: &str,
-        absent: impl Into<RpcError>,
+        not_found: impl Into<RpcError>,
     ) -> RpcError {
         self.deny(
             ctx,
             "organization",
             format!("this identity may not access {resource}"),
         );
-        absent.into()
+        not_found.into()
     }
 
     /// Checks that the caller may act as the agent that owns the session.

@@ -33,21 +33,21 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
         cluster,
         nodes,
     } = allowed_roles(rpc);
-    let inside = |own: &OrganizationId| match target {
+    let is_in_organization = |caller_organization: &OrganizationId| match target {
         Target::Cluster => false,
-        Target::Organization(target) => target == own,
+        Target::Organization(target) => target == caller_organization,
         Target::InState => true,
     };
     match identity {
-        Identity::Agent(own, _)
+        Identity::Agent(caller_organization, _)
         | Identity::Sidecar {
-            organization: own, ..
-        } => agents && inside(own),
+            organization: caller_organization, ..
+        } => agents && is_in_organization(caller_organization),
         Identity::User {
-            organization: Some(own),
+            organization: Some(caller_organization),
             role,
             ..
-        } => organization.contains(role) && inside(own),
+        } => organization.contains(role) && is_in_organization(caller_organization),
         Identity::User {
             organization: None,
             role,
@@ -101,7 +101,7 @@ const AGENTS: AllowedRoles = AllowedRoles {
     agents: true,
     ..DENY_ALL
 };
-/// Operations that every operator may perform, such as engaging a halt.
+/// Routine operations, such as engaging a halt (the kill switch).
 const OPERATE: AllowedRoles = AllowedRoles {
     organization: &[Operator, Admin],
     cluster: &[Operator, Admin],
@@ -147,8 +147,8 @@ const CLUSTER_ADMIN: AllowedRoles = AllowedRoles {
     cluster: &[Admin],
     ..DENY_ALL
 };
-/// A node may also initialize the cluster that its own configuration describes, as it does with
-/// `cluster.bootstrap`.
+/// Creating a cluster. A node certificate is also accepted, but the handler allows it only on the
+/// node to which the certificate belongs.
 const CLUSTER_INIT: AllowedRoles = AllowedRoles {
     cluster: &[Admin],
     nodes: true,

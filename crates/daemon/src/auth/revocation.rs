@@ -25,8 +25,11 @@ pub struct RevocationChecker {
     revoked: Mutex<Revoked>,
 }
 
-/// The cached revocation list. Every revocation increments the halt epoch, which invalidates the
-/// cache.
+/// The cached revocation list. It contains revocation keys, each of which is an identity path, a
+/// certificate serial number or a public key hash.
+///
+/// Every revocation increments the halt epoch, the cluster's counter of kill switch changes. The
+/// cache is reloaded when that counter changes.
 #[derive(Default)]
 struct Revoked {
     halt_epoch: Option<u64>,

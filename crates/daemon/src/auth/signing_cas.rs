@@ -1,8 +1,9 @@
 //! Reads the command-signing CAs from this node's configuration (docs/internals/specification.md,
 //! section 23).
 //!
-//! The configuration is used only to bootstrap or restore a cluster. Afterward, the replicated
-//! trust store is authoritative.
+//! Users sign sensitive admin commands with their certificates, and these CAs determine whose
+//! signatures are accepted. The configuration is used only to bootstrap or restore a cluster.
+//! Afterward, the cluster uses the list in its replicated state, the trust store.
 
 use std::collections::BTreeSet;
 
@@ -24,9 +25,10 @@ pub fn initial(config: &Config) -> Result<TrustStore, ConfigError> {
     checked.map_err(|error| ConfigError::invalid("tls.ca or cluster.signing_exempt", error.to_string()))
 }
 
-/// Returns whether `tls.ca` and the replicated trust store contain different CAs. If they do, the
-/// users of an added CA can connect but can only stop agents, or signatures from a removed CA are
-/// still accepted.
+/// Returns whether `tls.ca` and the replicated trust store contain different CAs.
+///
+/// If a CA is only in `tls.ca`, its users can connect and stop agents, but their signatures are
+/// rejected. If a CA is only in the trust store, signatures of its users are still accepted.
 pub fn differs_from(config: &Config, replicated: &TrustStore) -> bool {
     read_certificates(&config.tls.ca).is_ok_and(|known| {
         BTreeSet::from_iter(known.iter().map(|der| &der[..]))

@@ -37,8 +37,10 @@ impl GrpcService {
         }
     }
 
-    /// Returns the permit that a response holds until it has been sent: the in-flight permit of a
-    /// unary call, or `streams` units of the stream quota.
+    /// Returns the permit that a response holds until it has been sent.
+    ///
+    /// For a unary call, `streams` is 0, and the result is the request's in-flight permit. For a
+    /// streaming call, this acquires `streams` units from the quota of open streams.
     fn permit(&self, ctx: &RequestContext, streams: usize) -> Result<Option<Arc<Permit>>, RpcError> {
         if streams == 0 {
             return Ok(ctx.permit.clone());

@@ -39,8 +39,8 @@ const EXTEND_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// Fails if a file named in `[console.oidc]` cannot be used.
-pub fn routes(http: &Arc<HttpState>, cluster: RpcClient) -> Result<Router, ConfigError> {
-    let pages = console::router(cluster)
+pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Result<Router, ConfigError> {
+    let pages = console::router(rpc_client)
         .layer(from_fn_with_state(Arc::clone(http), authenticate_user))
         .merge(oidc::routes(http)?);
     Ok(pages.layer(from_fn(console::security_headers)))
@@ -58,8 +58,8 @@ async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request,
             parts.extensions.insert(Arc::new(user));
             let queue = http.queues.for_caller(&caller);
             let request = http.limit_body(Request::from_parts(parts, body), caller);
-            // Switch runtimes so that a user who is stopping agents does not wait behind their
-            // calls.
+            // Run the request on the main runtime instead of the agent runtime, so that a user who
+            // is stopping agents does not wait behind their calls.
             let response = http.user_runtime.spawn(queue.run(next.run(request)));
             response.await.unwrap_or_else(|_panicked| {
                 console::sign_in_page(
@@ -106,11 +106,11 @@ impl HttpState {
         if login == Login::Browser && link.is_none() && is_interactive(request) {
             self.extend_session(&caller);
         }
-        let may = |rpc: &&Rpc| permits(identity, **rpc, Target::InState);
+        let is_permitted = |rpc: &&Rpc| permits(identity, **rpc, Target::InState);
         let user = AuthenticatedUser {
             name: identity.to_string(),
             organization: identity.organization().map(|own| own.as_str().to_owned()),
-            allowed_rpcs: Rpc::ALL.iter().filter(may).copied().collect(),
+            allowed_rpcs: Rpc::ALL.iter().filter(is_permitted).copied().collect(),
             login,
             signed_in_ago: self.signed_in_ago(&caller),
         };
@@ -152,8 +152,8 @@ impl HttpState {
         })))
     }
 
-    /// Returns the time since the user signed in. This uses the system clock, because log time does
-    /// not advance while the cluster is idle.
+    /// Returns the time since the user signed in. This uses the system clock, because the timestamp
+    /// of the last log entry does not advance while the cluster is idle.
     fn signed_in_ago(&self, caller: &Caller) -> Duration {
         let PresentedCredential::Console(id, _) = &caller.credential else {
             return Duration::ZERO;
@@ -174,8 +174,8 @@ impl HttpState {
         let Some((expires_at, Some(console))) = row.map(|row| (row.expires_at, row.console)) else {
             return;
         };
-        // Log time determines the actual expiry. The system clock only decides whether to propose
-        // an extension.
+        // The session expires according to the cluster's clock. This node's system clock is used
+        // only to decide whether an extension is due.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = Timestamp::from_nanos(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
         if expires_at >= console.until
@@ -183,10 +183,10 @@ impl HttpState {
         {
             return;
         }
-        let (node, used) = (self.state.node.clone(), TouchConsoleSession { id: id.clone() });
+        let (node, touch) = (self.state.node.clone(), TouchConsoleSession { id: id.clone() });
         tokio::spawn(async move {
             let result = node
-                .propose(Command::TouchConsoleSession(used), Priority::Call, EXTEND_TIMEOUT)
+                .propose(Command::TouchConsoleSession(touch), Priority::Call, EXTEND_TIMEOUT)
                 .await;
             if let Err(reason) = result {
                 tracing::debug!(%reason, "cannot extend a console session");

@@ -167,7 +167,8 @@ pub fn routes(http: &Arc<HttpState>) -> Result<Router, ConfigError> {
 
 async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Response {
     let http = Arc::clone(&provider.http);
-    // Switch runtimes so that a slow provider does not use the resources of agents.
+    // Run the login on the main runtime instead of the agent runtime, so that a slow identity
+    // provider cannot delay agents.
     let task = http.user_runtime.spawn(async move {
         let (parts, _) = request.into_parts();
         provider.handle(&parts).await
@@ -362,8 +363,8 @@ impl Provider {
         })?;
         match secret {
             Some(secret) => {
-                let both = format!("{}:{}", encoded(id), encoded(&secret));
-                let credentials = format!("Basic {}", Base64::encode_string(both.as_bytes()));
+                let id_and_secret = format!("{}:{}", encoded(id), encoded(&secret));
+                let credentials = format!("Basic {}", Base64::encode_string(id_and_secret.as_bytes()));
                 builder = builder.header(header::AUTHORIZATION, credentials);
             }
             None => {

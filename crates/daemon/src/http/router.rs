@@ -33,13 +33,13 @@ use crate::telemetry::metrics::Metrics;
 pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
     let http = Arc::new(HttpState::new(Arc::clone(state)));
     let metrics = Arc::new(state.metrics.clone());
-    let cluster = RpcClient::new(rpcs, state.config.limits.pre_exec_bytes, metrics);
+    let rpc_client = RpcClient::new(rpcs, state.config.limits.pre_exec_bytes, metrics);
     let console_routes = match state.config.console.enabled {
-        true => console_auth::routes(&http, cluster.clone())?,
+        true => console_auth::routes(&http, rpc_client.clone())?,
         false => Router::new(),
     };
-    let slack_routes = slack::routes(&http, cluster.clone());
-    let api_routes = gateway::router(cluster)
+    let slack_routes = slack::routes(&http, rpc_client.clone());
+    let api_routes = gateway::router(rpc_client)
         .layer(from_fn_with_state(http, authenticate))
         .layer(from_fn(gateway::fail_closed));
     let all = api_routes.merge(console_routes).merge(slack_routes);

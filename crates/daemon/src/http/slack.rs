@@ -53,19 +53,19 @@ pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
 }
 
 /// Returns the route for Slack interactions, if any channel allows decisions.
-pub fn routes(http: &Arc<HttpState>, cluster: RpcClient) -> Router {
-    let decides = |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
-    match http.state.channels.iter().any(decides) {
+pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Router {
+    let allows_decisions = |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
+    match http.state.channels.iter().any(allows_decisions) {
         true => Router::new()
             .route("/slack", post(handle_click))
-            .with_state((Arc::clone(http), cluster)),
+            .with_state((Arc::clone(http), rpc_client)),
         false => Router::new(),
     }
 }
 
 /// Handles a button click. Slack waits only three seconds for the response, so the decision runs in
 /// the background and reports its result in Slack.
-async fn handle_click(State((http, cluster)): State<SlackState>, request: Request) -> Response {
+async fn handle_click(State((http, rpc_client)): State<SlackState>, request: Request) -> Response {
     let Some(connection) = request.extensions().get::<Arc<Caller>>().cloned() else {
         return Problem(RpcError::new(Code::Internal, NO_CALLER)).into_response();
     };
@@ -90,7 +90,7 @@ async fn handle_click(State((http, cluster)): State<SlackState>, request: Reques
     };
     let runtime = http.user_runtime.clone();
     runtime.spawn(async move {
-        let decided = decide(&cluster, &connection, parts, &action).await;
+        let decided = decide(&rpc_client, &connection, parts, &action).await;
         let text = match &decided {
             Ok(text) => text,
             Err(failure) => &failure.message,
@@ -103,7 +103,7 @@ async fn handle_click(State((http, cluster)): State<SlackState>, request: Reques
 }
 
 async fn decide(
-    cluster: &RpcClient,
+    rpc_client: &RpcClient,
     connection: &Caller,
     mut parts: Parts,
     action: &ButtonAction,
@@ -143,11 +143,11 @@ async fn decide(
         note: "decided with a button in Slack".to_owned(),
         ..admin::ApprovalsDecideRequest::default()
     };
-    let before = last_decision(cluster, &meta, &action.approval).await;
-    cluster.call(&meta, request).await?;
+    let before = last_decision(rpc_client, &meta, &action.approval).await;
+    rpc_client.call(&meta, request).await?;
     // The RPC also succeeds if the same decision was already made. Compare the states so that the
     // message names the right user.
-    let after = last_decision(cluster, &meta, &action.approval).await;
+    let after = last_decision(rpc_client, &meta, &action.approval).await;
     match &after {
         Some((by, _)) if by != user || after == before => {
             let reason = format!("approval {} was already decided by {by}", action.approval);
@@ -158,10 +158,10 @@ async fn decide(
 }
 
 /// Returns the user who last decided an approval request, and the time of that decision.
-async fn last_decision(cluster: &RpcClient, meta: &RequestMeta, approval: &str) -> Option<(String, i64)> {
+async fn last_decision(rpc_client: &RpcClient, meta: &RequestMeta, approval: &str) -> Option<(String, i64)> {
     let request = admin::ApprovalsGetRequest {
         approval_id: approval.to_owned(),
     };
-    let found = cluster.call(meta, request).await.ok()?.approval?;
+    let found = rpc_client.call(meta, request).await.ok()?.approval?;
     Some((found.decided_by, found.decided_at_ns))
 }

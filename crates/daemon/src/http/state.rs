@@ -19,8 +19,9 @@ use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
 use crate::limits::token_bucket::{RateLimiter, retry_after_ms};
 use crate::state::ServerState;
 
-/// The unknown credentials per second that one network may present. Each one causes a request to the
-/// leader, so this limits both brute-force attacks and amplification.
+/// The number of requests per second with unknown credentials that one client network may send.
+/// Each of them causes a lookup on the leader, so the limit protects the leader as well as slowing
+/// brute-force attacks.
 const UNKNOWN_CREDENTIALS_PER_SECOND: u32 = 10;
 /// The timeout for looking up a credential in the cluster.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

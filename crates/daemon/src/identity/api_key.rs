@@ -129,8 +129,8 @@ fn random_base62(count: usize) -> String {
         SystemEntropy.fill(&mut random);
         // Rejection sampling avoids modulo bias: 248 is the largest multiple of 62 in a byte.
         let unbiased = random.iter().filter(|byte| **byte < 248);
-        let letter = |byte: &u8| BASE62.get(usize::from(byte % 62)).copied().map(char::from);
-        text.extend(unbiased.filter_map(letter).take(count - text.len()));
+        let to_char = |byte: &u8| BASE62.get(usize::from(byte % 62)).copied().map(char::from);
+        text.extend(unbiased.filter_map(to_char).take(count - text.len()));
     }
     text
 }

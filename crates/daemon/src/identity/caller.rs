@@ -35,13 +35,14 @@ pub enum PresentedCredential {
         not_after: i64,
         /// The certificate chain, leaf first.
         chain: Vec<CertificateDer<'static>>,
-        /// The TLS generation (`Tls::generation`) in which the chain was last verified.
+        /// The value of `Tls::generation` when the chain was last verified. That counter changes
+        /// when the CAs are reloaded, and the chain must then be verified again.
         verified_at: AtomicU64,
     },
     /// An API key. The state machine checks it again when it applies each command.
     ApiKey(CredentialId),
-    /// A console session or login link, which is checked like an API key, and the command-signing
-    /// key derived from its token.
+    /// A console session or login link, which is checked like an API key. The `Signer` is derived
+    /// from the console token and signs the user's admin commands.
     Console(CredentialId, Box<Signer>),
 }
 

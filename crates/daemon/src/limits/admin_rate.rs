@@ -1,9 +1,11 @@
-//! Rate limits for the admin requests of tenant users.
+//! Rate limits for the admin requests of tenant users, who are the users that belong to an
+//! organization.
 //!
 //! Every node decodes, verifies and stores each admin command, so one tenant could otherwise slow
-//! down the whole cluster. The limits are far above normal use. Cluster-wide roles are exempt, and
-//! commands that stop agents have separate limits so that other traffic cannot block the kill
-//! switch.
+//! down the whole cluster. The limits are far above normal use, and cluster-wide roles are exempt.
+//!
+//! Stop commands, such as engaging a halt or terminating a session, have separate limits so that
+//! other traffic cannot block the kill switch.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,12 +19,12 @@ use crate::limits::token_bucket::{RateLimiter, rate_limited, retry_after_ms};
 /// The request bytes per second that one user may send to this node. An organization may send twice
 /// as many, so one user cannot block the others.
 const USER_BYTES_PER_SECOND: u32 = 128 << 10;
-/// Messages up to this size are exempt from the byte limit. A halt or an unmodified approval
-/// therefore always gets through.
+/// Messages up to this size are exempt from the byte limit. The byte limit therefore never rejects
+/// a halt, or an approval that does not edit the call's parameters.
 const EXEMPT_MESSAGE_BYTES: usize = 2 << 10;
 /// The most that one message is charged, regardless of its declared length. Larger commands are
 /// never accepted.
-const COUNTED_BYTES_MAX: usize = 1 << 20;
+const MAX_CHARGED_BYTES: usize = 1 << 20;
 /// The admin commands per second that one user may send, excluding stop commands.
 const COMMANDS_PER_SECOND: u32 = 100;
 /// The stop commands per second that one user may send. Halts are counted separately from the other
@@ -73,18 +75,20 @@ impl AdminRateLimiter {
         if !wait.is_zero() {
             return Err(retry_later(wait, "large messages"));
         }
-        let bytes = bytes.min(COUNTED_BYTES_MAX);
+        let bytes = bytes.min(MAX_CHARGED_BYTES);
         self.users.spend(Arc::clone(user), bytes, now);
         self.organizations.spend(organization.clone(), bytes, now);
         Ok(())
     }
 
-    /// Charges one admin command and returns how long it must wait. A signed command also writes
-    /// the signer's certificates to the log, so every [`EXEMPT_MESSAGE_BYTES`] bytes of
-    /// certificates count as one more command.
+    /// Charges one admin command to the user's rate limit and returns how long the command must
+    /// wait.
     ///
-    /// Only stop commands wait, and for at most a quarter of `timeout`. The remainder is needed to
-    /// commit the command and for the nodes to confirm it.
+    /// A signed command also writes the signer's certificates to the log. Their size, divided by
+    /// [`EXEMPT_MESSAGE_BYTES`], is charged as additional commands.
+    ///
+    /// A stop command that exceeds the limit may wait for up to a quarter of `timeout`, which
+    /// leaves time to commit it. Any other command that exceeds the limit is rejected.
     pub fn check_command(
         &self,
         user: Arc<str>,
@@ -100,10 +104,10 @@ impl AdminRateLimiter {
             self.commands.spend(user, extra, now);
             return Ok(Duration::ZERO);
         }
-        let (key, longest) = ((user, rpc == Rpc::HaltsEngage), STOP_WAIT_MAX.min(timeout / 4));
+        let (key, max_wait) = ((user, rpc == Rpc::HaltsEngage), STOP_WAIT_MAX.min(timeout / 4));
         let wait = self.stops.debt(key.clone(), now);
-        if wait > longest {
-            return Err(retry_later(wait.saturating_sub(longest), "stop commands"));
+        if wait > max_wait {
+            return Err(retry_later(wait.saturating_sub(max_wait), "stop commands"));
         }
         self.stops.spend(key, extra.saturating_add(1), now);
         Ok(wait)

@@ -2,7 +2,8 @@
 //!
 //! Tokio polls ready tasks in arrival order, so a caller with a thousand ready tasks would be
 //! served a thousand times before the next caller. This module gives each caller its own queue,
-//! which may occupy all worker threads but one. Other callers on the same port then wait for a few
+//! which is a semaphore that a task must acquire each time it is polled. The semaphore has one slot
+//! fewer than there are worker threads. Other callers on the same port therefore wait for a few
 //! polls instead of the whole backlog.
 //!
 //! This is not a rate limit. A fleet of agents that shares one certificate is served as fast as
@@ -64,9 +65,12 @@ impl FairQueues {
         }
     }
 
-    /// Returns the queue of a caller. Nodes and cluster-wide users never wait. Tenant users have
-    /// individual queues and no organization queue, so a halt does not wait for another user's
-    /// expensive requests.
+    /// Returns the queue of a caller.
+    ///
+    /// - Nodes and cluster-wide users never wait.
+    /// - A user of an organization waits only in that user's own queue, so a halt does not wait for
+    ///   another user's expensive requests.
+    /// - An agent waits in both its own queue and its organization's queue.
     pub fn for_caller(&self, caller: &Caller) -> FairQueue {
         match &caller.identity {
             Ok(identity) if identity.organization().is_none() => FairQueue::default(),
@@ -137,8 +141,9 @@ pub fn spawn(work: impl Future<Output: Send> + Send + 'static) {
 
 /// An executor that runs the HTTP/2 requests of a connection in that connection's queue.
 ///
-/// INVARIANT: each poll of a request grants the connection task a bypass. That task writes the
-/// response, and an ALLOW must not wait in the queue after its final kill switch check.
+/// INVARIANT: after each poll of a request, the connection's task may be polled once without
+/// waiting in the queue. That task writes the response. If it had to wait, a halt could be engaged
+/// between the final kill switch check and the moment an ALLOW is sent.
 #[derive(Debug, Clone, Copy)]
 pub struct FairExecutor;
 

@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 
 /// The number of consecutive overloaded windows after which shedding starts.
 const OVERLOADED_WINDOWS_MIN: u32 = 5;
-/// The number of in-flight calls that is always allowed. On three nodes, this many calls fill one
-/// log entry, and a smaller entry would not be synced any faster.
+/// The in-flight limit never drops below this value. On a three-node cluster, this many calls per
+/// node fill one log entry. A lower limit would not reduce latency, because a smaller entry takes
+/// just as long to write to disk.
 const IN_FLIGHT_FLOOR: usize = 96;
 
 type Queues = HashMap<Option<OrganizationId>, Queue>;
@@ -68,8 +69,8 @@ impl LoadShedder {
         Self { window, queues }
     }
 
-    /// Admits a call, or returns `None` if it must be shed. An identity with fewer calls in flight
-    /// than the average of its organization is always admitted.
+    /// Admits a call, or returns `None` if it must be shed. An identity is always admitted if it
+    /// has fewer calls in flight than the average identity in its organization.
     pub fn enter(
         &self,
         organization: Option<&OrganizationId>,

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use wire::{Code, RpcError};
 
-/// The number of keys in each of the two generations, which amounts to a few megabytes. An evicted
-/// key starts again with a full bucket.
+/// The maximum number of keys in each of the two maps of a [`Generations`], which amounts to a few
+/// megabytes. An evicted key starts again with a full bucket.
 const KEYS_MAX: usize = 65_536;
 
 /// One token bucket per key. A bucket holds one second's worth of tokens and refills continuously.
@@ -170,8 +170,8 @@ pub fn rate_limited(subject: &str, wait: Duration) -> RpcError {
 
 /// Converts a wait to milliseconds, rounding up so that a retry is never early.
 pub fn retry_after_ms(wait: Duration) -> u64 {
-    let whole = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-    whole.saturating_add(1)
+    let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    millis.saturating_add(1)
 }
 
 /// Returns the time that a negative balance needs to refill to zero.

@@ -18,14 +18,14 @@ use crate::identity::quota_key;
 use crate::limits::fair_scheduler::{FairQueue, FairQueues};
 
 /// The maximum number of concurrent handshakes on one port, unless its connection limit is lower.
-/// One network may use as many as remain free.
+/// One source network can use up to half of them (see `QuotaPool`).
 pub const HANDSHAKES_MAX: usize = 512;
 /// The time that a client has to send its ClientHello before it can be evicted. Real clients send
 /// it immediately after connecting.
 const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
 /// The time that a client has to reply to the ServerHello before it can be evicted. It allows for
-/// an intercontinental round trip; otherwise a fleet that connects all at once would complete no
-/// handshake.
+/// an intercontinental round trip. With a shorter time, many clients that connect at once would
+/// evict each other, and no handshake would complete.
 ///
 /// A client that is waiting for the ServerHello does not count as stalled. Otherwise a slow node
 /// would evict every client before responding.
@@ -63,12 +63,12 @@ pub struct HandshakePermit {
 }
 
 impl HandshakePermit {
-    /// Runs `compute`, which processes a complete ClientHello, and then the future that it returns,
-    /// which completes the handshake.
+    /// Runs the two phases of a handshake. The first is `compute`, which processes the ClientHello.
+    /// The second is the future that `compute` returns, which completes the handshake.
     ///
-    /// The two phases use separate queues. In a single queue, disconnected clients would hold their
-    /// permits behind all pending ClientHellos, and an operator's handshake could wait long enough
-    /// to count as stalled.
+    /// The phases use separate queues so that the second phase never waits behind a flood of new
+    /// ClientHellos. Otherwise, disconnected clients would keep their permits for a long time, and
+    /// a legitimate handshake could be delayed until it counts as stalled.
     pub async fn respond<F: Future>(&self, compute: impl FnOnce() -> F) -> F::Output {
         let [hello_queue, finish_queue] = self.queues.clone();
         self.progress.hello_received.store(true, Ordering::Relaxed);
@@ -127,11 +127,11 @@ impl Handshakes {
             return self.pending.pop_front();
         }
         let now = Instant::now();
-        let is_silent = |other: &PendingHandshake| {
+        let lacks_client_hello = |other: &PendingHandshake| {
             other.started + CLIENT_HELLO_GRACE <= now
                 && !other.progress.hello_received.load(Ordering::Relaxed)
         };
-        let is_late = |other: &PendingHandshake| {
+        let lacks_client_finished = |other: &PendingHandshake| {
             other
                 .progress
                 .responded
@@ -142,7 +142,7 @@ impl Handshakes {
             let mut all = self.pending.iter();
             all.position(|other| has_stalled(other) && other.network == *network)
         };
-        let index = oldest(&is_silent).or_else(|| oldest(&is_late))?;
+        let index = oldest(&lacks_client_hello).or_else(|| oldest(&lacks_client_finished))?;
         self.pending.remove(index)
     }
 }

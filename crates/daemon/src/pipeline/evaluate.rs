@@ -1,8 +1,10 @@
 //! Evaluates policy rules and runs commands speculatively.
 //!
 //! Tool parameters never enter the Raft log. The node that receives a call therefore evaluates the
-//! rules that depend on them, and proposes only the resulting facts. Dry runs and drills apply
-//! commands to an in-memory overlay that is then discarded.
+//! rules that depend on them, and proposes only the results (`RuleFacts`).
+//!
+//! Dry runs and kill switch self-tests run commands speculatively. They apply the commands to an
+//! overlay, which keeps all changes in memory and is then discarded.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +26,10 @@ use crate::state::cluster_access::log_index;
 use crate::state::proposal::{PreExecOutcome, Proposal, parse_reply};
 use crate::telemetry::metrics::Metrics;
 
-/// Decides a call against the current state without changing it. The verdict is always DENY, and
-/// its reason contains the reason that a real call would get.
+/// Decides a call against the current state without changing it.
+///
+/// The verdict is always DENY, so that a dry run can never authorize a call. The reason is
+/// `Reason::DryRun`, which wraps the reason that a real call would get.
 pub async fn dry_run(
     state: &ServerState,
     ctx: &RequestContext,
@@ -69,7 +73,8 @@ pub fn expect_verdict(outcome: PreExecOutcome) -> Result<VerdictReply, RpcError>
     })
 }
 
-/// Evaluates the policy rules of a parsed request and counts inspector panics in the metrics.
+/// Evaluates the policy rules of a parsed request. If an inspector (an analyzer of tool arguments)
+/// panics, this counts the panic in the metrics.
 pub fn evaluate_rules<R: Rows>(
     metrics: &Metrics,
     rows: &R,
@@ -81,8 +86,8 @@ pub fn evaluate_rules<R: Rows>(
     facts
 }
 
-/// Evaluates the policy rules on the session's guard path against the call's parameters. Returns
-/// `None` if there are no rules or the session does not exist.
+/// Evaluates the policy rules of all guards that apply to the session against the call's
+/// parameters. Returns `None` if there are no rules or the session does not exist.
 pub fn evaluate_call<R: Rows>(
     rows: &R,
     call: &PreExec,
@@ -125,8 +130,9 @@ pub fn apply_speculatively<R: Rows, P: Proposal>(
         clock: None,
         commands: vec![proposal.command()],
     };
-    // Use the current leader's term, because a new term would start a grace period.
-    let term = cluster.leader_term.map_or(0, |led| led.term);
+    // Use the current Raft term. The state machine would treat any other term as a leader change
+    // and extend its timeouts.
+    let term = cluster.leader_term.map_or(0, |leader_term| leader_term.term);
     let applied = machine::apply(overlay, Position { term, index }, &batch)?;
     Ok(parse_reply::<P>(applied.replies.into_iter().next()))
 }

@@ -71,8 +71,8 @@ impl Offline {
         })
     }
 
-    /// Decides the next call and returns the response and the inspectors' signals. An allowed call
-    /// is immediately reported as successful.
+    /// Decides the next call. Returns the response and the signals, which are the risks that were
+    /// found in the call's arguments. An allowed call is immediately reported as successful.
     pub fn decide(
         &mut self,
         call: proto::PreExecRequest,
@@ -87,11 +87,11 @@ impl Offline {
         };
         let agent::ParsedPreExec {
             mut call,
-            rule_input: looked_at,
+            rule_input: input,
             ..
         } = agent::pre_exec(&message, self.by.clone())?;
         call.rules =
-            evaluate_call(&self.rows, &call, &looked_at, &mut Inspectors::default()).map_err(internal)?;
+            evaluate_call(&self.rows, &call, &input, &mut Inspectors::default()).map_err(internal)?;
         let signals = call
             .rules
             .iter()

@@ -97,16 +97,17 @@ fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFli
 
 /// Evaluates the policy rules and commits the call, retrying if the rules changed in between.
 ///
-/// INVARIANT: stale rules never decide a call. The facts identify the rules from which they were
-/// derived, and the state machine returns the call undecided if those are no longer current.
+/// INVARIANT: stale rules never decide a call. The evaluation results identify the rules from which
+/// they were computed. If those rules are no longer current, the state machine makes no decision
+/// and asks this node to evaluate the call again.
 async fn decide(
     state: &ServerState,
     ctx: &RequestContext,
     request: &ParsedPreExec<'_>,
 ) -> Result<VerdictReply, RpcError> {
     let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
-        // This cached read is not a consistent snapshot. The state machine returns inconsistent
-        // facts as stale.
+        // This cached read is not a consistent snapshot. That is safe, because the state machine
+        // rejects results that do not match the current rules.
         evaluate::evaluate_rules(&state.metrics, &state.node.reader().cached(), request).unwrap_or_default()
     } else {
         None
@@ -189,12 +190,17 @@ pub async fn revalidate(
     }
 }
 
-/// How long after a request's arrival the node trusts its local state for the final halt check. A
-/// halt request waits longer than this for an unresponsive node (`halts::CONFIRM_TIMEOUT_MIN`).
+/// How long after a request's arrival the node trusts its local state for the final halt check. The
+/// handler that engages a halt waits longer than this for unresponsive nodes
+/// (`halts::CONFIRM_TIMEOUT_MIN`), so no such check can pass after the operator has received a
+/// response.
 pub const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
 
-/// Returns whether a halt engaged after `epoch` stops the session. For an older request, the node
-/// may have been paused in the meantime, so it first catches up with the leader.
+/// Returns whether the session is stopped by a halt that was engaged after `epoch`, which is a
+/// value of the cluster's counter of kill switch changes.
+///
+/// If the request is older than [`LOCAL_STATE_MAX_AGE`], this process may have been suspended and
+/// missed a halt, so it first catches up with the leader.
 pub async fn halted_since(
     state: &ServerState,
     ctx: &RequestContext,
@@ -258,7 +264,8 @@ async fn approval_expiry(
     Ok(approval.map_or(0, |approval| wire::agent::nanoseconds(approval.expires_at)))
 }
 
-/// Builds the response and signs the ticket of an ALLOW that has one.
+/// Builds the response. If the ALLOW includes a ticket, which is a single-use authorization to
+/// execute the call, this also signs the ticket.
 fn signed_response(access: &ClusterAccess, reply: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
     let mut response = wire::agent::pre_exec_response(reply);
     if let Some(allowed) = &reply.authorization {

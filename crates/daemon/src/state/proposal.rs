@@ -45,8 +45,12 @@ pub fn parse_reply<P: Proposal>(reply: Option<Reply>) -> Result<P::Output, RpcEr
     }
 }
 
-/// Implements [`Proposal`]. Each row has the form `Type => Command { reply patterns } -> Output,
+/// Implements [`Proposal`]. Each row has the form `Type => Variant { pattern => result } -> Output,
 /// target FUNCTION`.
+///
+/// `Variant` is the `Command` variant that wraps the type. The patterns extract the output from the
+/// expected replies, and the function returns the resource that the caller must be allowed to
+/// access.
 macro_rules! proposals {
     ($($proposal:ident => $command:ident { $($reply:pat => $value:expr),+ } -> $output:ty, target $target:expr;)*) => {
         $(impl Proposal for $proposal {

@@ -32,7 +32,8 @@ const REASON: &str = "drill";
 const DRILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of one call to a node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of nodes that get distinct call numbers.
+/// The maximum number of nodes for which the drill can generate distinct call numbers. Each node
+/// uses every 32nd number, starting from its own offset.
 const NODES_MAX: u64 = 32;
 /// The delay between two calls to the same node.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -66,8 +67,8 @@ async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::Ha
     let probe = probe()?;
     let session = state.propose(ctx, register(&probe)?).await?.session;
     let started = Instant::now();
-    // Act as a member of the probe organization, because releasing a cluster-wide user's halt would
-    // require that user's signature.
+    // Engage the halt as a member of the probe organization. If a cluster-wide user engaged it,
+    // releasing it would require that user's signature, which this node cannot create.
     let by = Principal {
         organization: probe.organization.clone(),
         ..ctx.principal()
@@ -117,8 +118,9 @@ async fn probe_nodes(
             node_id: node_id(&known.member),
             ..Default::default()
         };
-        // Each node gets distinct call numbers and nonces within one call window, so no call looks
-        // like a retry of another.
+        // Each call gets a distinct number and nonce, so that no call looks like a retry of
+        // another. The numbers stay within `CALL_WINDOW`, the range in which a session accepts
+        // calls out of order.
         for number in (0..CALL_WINDOW / NODES_MAX).map(|round| round * NODES_MAX + offset) {
             if started.elapsed() >= DRILL_TIMEOUT {
                 break;
@@ -165,7 +167,8 @@ async fn probe_nodes(
     futures::future::join_all(probes).await.into_iter().collect()
 }
 
-/// Checks on an overlay of the local state that a halted session is denied. No change is stored.
+/// Checks that a call from a halted session is denied. The test runs on a temporary copy of the
+/// local state, so no change is stored.
 pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
     rows.cluster()?.ok_or(SelfTestError::NoCluster)?;
     let mut overlay = Overlay::over(rows);
@@ -195,20 +198,20 @@ fn micros(span: Duration) -> u64 {
 }
 
 /// Converts a failure to parse a hard-coded name, which would be a bug, to an internal error.
-fn constant<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, RpcError> {
+fn parsed_constant<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, RpcError> {
     parsed.map_err(|error| RpcError::new(Code::Internal, error.to_string()))
 }
 
 fn probe() -> Result<Principal, RpcError> {
-    let organization = constant(OrganizationId::parse(PROBE_ORGANIZATION))?;
-    Ok(Principal::agent(&organization, &constant(AgentId::parse(AGENT))?))
+    let organization = parsed_constant(OrganizationId::parse(PROBE_ORGANIZATION))?;
+    Ok(Principal::agent(&organization, &parsed_constant(AgentId::parse(AGENT))?))
 }
 
 fn register(probe: &Principal) -> Result<Register, RpcError> {
     Ok(Register {
         by: probe.clone(),
-        organization: constant(OrganizationId::parse(PROBE_ORGANIZATION))?,
-        agent: constant(AgentId::parse(AGENT))?,
+        organization: parsed_constant(OrganizationId::parse(PROBE_ORGANIZATION))?,
+        agent: parsed_constant(AgentId::parse(AGENT))?,
         resume: None,
         request: None,
         metadata: BTreeMap::new(),
@@ -247,7 +250,7 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         by: probe.clone(),
         session: session.clone(),
         call_number: number,
-        tool: constant(ToolName::parse(AGENT))?,
+        tool: parsed_constant(ToolName::parse(AGENT))?,
         digest: Some(Digest::sha256(&number.to_be_bytes())),
         params: Params::Clear,
         estimate: Some(NanoUsd::ZERO),
@@ -280,7 +283,7 @@ fn request(session: &SessionId, step: &str) -> Result<machine::command::Request,
     let digest = Digest::sha256(format!("{session} {step}").as_bytes());
     let id = hex(digest.as_bytes().get(..16).unwrap_or_default());
     Ok(machine::command::Request {
-        id: constant(RequestId::parse(&id))?,
+        id: parsed_constant(RequestId::parse(&id))?,
         payload: digest,
     })
 }

@@ -23,7 +23,7 @@ use crate::telemetry::metrics::Metrics;
 
 /// The maximum number of approval requests, halts or console sessions that are counted. It bounds
 /// the cost of a scan.
-const COUNTED_MAX: usize = 1_000;
+const MAX_SCANNED_ROWS: usize = 1_000;
 const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often all API keys are scanned for upcoming expiry.
 const KEY_SCAN_INTERVAL: Duration = Duration::from_secs(300);
@@ -51,10 +51,10 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics.raft_applied_index.set(gauge(progress.applied_index));
     metrics.raft_snapshot_index.set(gauge(status.snapshot));
     metrics.raft_purged_index.set(gauge(status.purged));
-    let standing = state.node.health();
+    let health = state.node.health();
     metrics
         .raft_uncommitted_seconds
-        .set(standing.uncommitted_for().as_secs_f64());
+        .set(health.uncommitted_for().as_secs_f64());
     metrics
         .snapshot_failures
         .set(gauge(state.node.snapshots().failures()));
@@ -80,9 +80,9 @@ pub fn refresh_gauges(state: &ServerState) {
             .channel_failing_seconds
             .with_label_values(&[channel.name()]);
         age.set(gauge(failing));
-        for (outcome, more) in channel.take_counts() {
+        for (outcome, attempts) in channel.take_counts() {
             let family = &metrics.channel_deliveries_total;
-            family.with_label_values(&[channel.name(), outcome]).inc_by(more);
+            family.with_label_values(&[channel.name(), outcome]).inc_by(attempts);
         }
     }
     let age = |since: Option<Instant>| since.map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
@@ -154,7 +154,7 @@ fn console_sessions(view: &StateView<'_>) -> Result<usize, Fault> {
     let [first, last] =
         [String::new(), char::MAX.to_string()].map(|user| Key::ConsoleIndex(user, CredentialId::below_all()));
     let mut found = Vec::new();
-    for (key, _) in view.scan(&first, &last, COUNTED_MAX)? {
+    for (key, _) in view.scan(&first, &last, MAX_SCANNED_ROWS)? {
         if let Key::ConsoleIndex(_, id) = key {
             found.extend(query::credential(view, &id)?.and_then(|row| row.console));
         }
@@ -165,11 +165,11 @@ fn console_sessions(view: &StateView<'_>) -> Result<usize, Fault> {
 /// Counts the engaged halts by mode.
 fn collect_halts(cluster: &ClusterAccess, metrics: &Metrics) {
     let first = Page {
-        limit: COUNTED_MAX,
+        limit: MAX_SCANNED_ROWS,
         after: None,
     };
-    let by = Principal::cluster_wide("metrics");
-    let Ok(halts) = cluster.read_local(|view| query::halts(view, &by, first)) else {
+    let principal = Principal::cluster_wide("metrics");
+    let Ok(halts) = cluster.read_local(|view| query::halts(view, &principal, first)) else {
         return;
     };
     for mode in [HaltMode::Drain, HaltMode::Pause, HaltMode::Halt] {
@@ -195,7 +195,7 @@ fn collect_approvals(cluster: &ClusterAccess, metrics: &Metrics) {
 /// Returns the time at which each open approval request was created.
 fn open_approvals(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
     let first = Page {
-        limit: COUNTED_MAX,
+        limit: MAX_SCANNED_ROWS,
         after: None,
     };
     let listed = query::approvals(view, &Principal::cluster_wide("metrics"), false, first)?;
@@ -208,15 +208,15 @@ fn open_approvals(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
 
 /// Counts the API keys that expire soon and must be replaced.
 fn collect_api_keys(cluster: &ClusterAccess, metrics: &Metrics) {
-    let by = Principal::cluster_wide("metrics");
+    let principal = Principal::cluster_wide("metrics");
     let soon = cluster.node.progress().log_time.plus(EXPIRY_WARNING);
     let (mut after, mut expiring) = (None, 0_usize);
     loop {
         let page = Page {
-            limit: COUNTED_MAX,
+            limit: MAX_SCANNED_ROWS,
             after,
         };
-        let Ok(keys) = cluster.read_local(|view| query::credentials(view, &by, page)) else {
+        let Ok(keys) = cluster.read_local(|view| query::credentials(view, &principal, page)) else {
             return;
         };
         let matching = keys.items.iter().filter(|(_, key)| key.expires_at < soon);

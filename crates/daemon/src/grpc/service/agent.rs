@@ -23,8 +23,9 @@ pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
 pub use crate::pipeline::pre_exec::pre_exec;
 
-/// How long a heartbeat that detects drift waits for this node to catch up. It is short because
-/// heartbeats must also work without a quorum.
+/// How long a heartbeat waits for this node to catch up with the leader if the agent's view of its
+/// session differs from this node's (drift). The timeout is short because heartbeats must also work
+/// without a quorum.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(50);
 
 pub async fn register(
@@ -116,7 +117,8 @@ pub async fn heartbeat(
         .check_may_act_on(ctx, &heartbeat.session, &session)?;
     state.node.record_heartbeat(heartbeat.session.clone());
     let ack = wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
-    // The drift may be false: an agent can receive a verdict before this node has applied it.
+    // The agent can receive a verdict before this node has applied it, so the difference may only
+    // mean that this node is behind. Compare again after a linearizable read.
     if ack.drift_detected
         && let Ok(Ok(Some((_, remaining, halt, now)))) = state
             .node

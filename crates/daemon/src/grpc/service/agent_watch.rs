@@ -80,47 +80,48 @@ async fn stream_approval(
 ) {
     let agents = BTreeSet::from([agent]);
     let mut sent = None;
-    let mut keep_alive = KeepAliveGuard::default();
+    let mut keep_alive = HeartbeatTimer::default();
     loop {
         keep_alive.refresh(&state.node, [&session]);
         let found = state
             .cluster
             .read_local(|view| Ok((query::approval_for_waiter(view, &id)?, log_index(view))));
-        let now = match found {
+        let current = match found {
             Ok((Some(row), index)) => {
                 let arguments = approvals::load_params(&state.node, &id, &row).await;
                 Ok(approval::wait_response(&id, &row, arguments, index))
             }
-            // A finished approval is deleted after an hour. An agent that is later than that must
-            // call PreExec again.
+            // An approval request is deleted one hour after it has finished. An agent that returns
+            // after that must call PreExec again.
             Ok((None, _)) => {
                 Err(RpcError::new(Code::NotFound, format!("approval {id} not found")).to_status())
             }
             Err(failure) => Err(failure.to_status()),
         };
-        let ends = match &now {
-            Ok(now) => !matches!(
-                now.status(),
+        let is_last = match &current {
+            Ok(current) => !matches!(
+                current.status(),
                 proto::ApprovalStatus::Pending
                     | proto::ApprovalStatus::Deferred
                     | proto::ApprovalStatus::Escalated
             ),
             Err(_) => true,
         };
-        let status = now.as_ref().map(|now| now.status).ok();
-        let gone = (ends || status != sent) && sender.send(now).await.is_err();
-        if gone || ends {
+        let status = current.as_ref().map(|current| current.status).ok();
+        let is_disconnected = (is_last || status != sent) && sender.send(current).await.is_err();
+        if is_disconnected || is_last {
             return;
         }
         sent = status;
         let is_relevant = |event: &Event| match event {
             Event::Approval { id: changed, .. } => *changed == id,
-            // The approval may have been required by the pause that was just released.
+            // A pause makes calls wait for approval, so releasing one can change the status of this
+            // request.
             Event::Released { scope, .. } => affects(scope, std::slice::from_ref(&session), &agents),
             _ => false,
         };
-        if let Err(end) = wait(&mut subscription, &sender, is_relevant).await {
-            let _ = sender.send(Err(end)).await;
+        if let Err(final_status) = wait(&mut subscription, &sender, is_relevant).await {
+            let _ = sender.send(Err(final_status)).await;
             return;
         }
     }
@@ -177,8 +178,8 @@ async fn stream_control(
     mut subscription: Subscription,
     sender: Sender<proto::WatchControlResponse>,
 ) {
-    let mut sent: Vec<LastSentState> = ids.iter().map(|_| LastSentState::default()).collect();
-    let mut keep_alive = KeepAliveGuard::default();
+    let mut sent: Vec<SessionControlState> = ids.iter().map(|_| SessionControlState::default()).collect();
+    let mut keep_alive = HeartbeatTimer::default();
     let mut ready_sent = false;
     loop {
         keep_alive.refresh(&state.node, &ids);
@@ -187,21 +188,21 @@ async fn stream_control(
                 view.cluster()?.map_or(0, |cluster| cluster.halt_epoch),
                 log_index(view),
             );
-            let now = ids
+            let current = ids
                 .iter()
                 .zip(&sent)
-                .map(|(id, sent)| LastSentState::load(view, id, sent))
+                .map(|(id, sent)| SessionControlState::load(view, id, sent))
                 .collect::<Result<Vec<_>, Fault>>()?;
-            Ok((now, at))
+            Ok((current, at))
         });
-        let (now, (halt_epoch, log_index)) = match snapshot {
+        let (current, (halt_epoch, log_index)) = match snapshot {
             Ok(snapshot) => snapshot,
             Err(failure) => {
                 let _ = sender.send(Err(failure.to_status())).await;
                 return;
             }
         };
-        let mut messages = all_changes(&ids, &sent, &now);
+        let mut messages = all_changes(&ids, &sent, &current);
         if !ready_sent {
             ready_sent = true;
             messages.push(proto::WatchControlResponse {
@@ -219,7 +220,7 @@ async fn stream_control(
                 return;
             }
         }
-        sent = now;
+        sent = current;
         let is_relevant = |event: &Event| match event {
             Event::Engaged { scope, .. } | Event::Released { scope, .. } => affects(scope, &ids, &agents),
             Event::GuardsMoved => true,
@@ -229,8 +230,8 @@ async fn stream_control(
             | Event::Approval { session, .. } => ids.contains(session),
             Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => false,
         };
-        if let Err(end) = wait(&mut subscription, &sender, is_relevant).await {
-            let _ = sender.send(Err(end)).await;
+        if let Err(final_status) = wait(&mut subscription, &sender, is_relevant).await {
+            let _ = sender.send(Err(final_status)).await;
             return;
         }
     }
@@ -252,10 +253,10 @@ fn affects(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, 
 /// Returns the messages that describe the changes of all sessions.
 fn all_changes(
     ids: &[SessionId],
-    sent: &[LastSentState],
-    now: &[LastSentState],
+    sent: &[SessionControlState],
+    current: &[SessionControlState],
 ) -> Vec<proto::WatchControlResponse> {
-    let states = ids.iter().zip(sent).zip(now);
+    let states = ids.iter().zip(sent).zip(current);
     let changes = states.flat_map(|((id, before), after)| {
         let with_session = move |change| proto::WatchControlResponse {
             session_id: id.as_str().to_owned(),
@@ -283,9 +284,9 @@ async fn wait<T>(
 
 /// Records heartbeats for the sessions of an open stream.
 #[derive(Default)]
-struct KeepAliveGuard(Option<Instant>);
+struct HeartbeatTimer(Option<Instant>);
 
-impl KeepAliveGuard {
+impl HeartbeatTimer {
     fn refresh<'s>(&mut self, node: &cluster::Node, sessions: impl IntoIterator<Item = &'s SessionId>) {
         if self.0.is_some_and(|last| last.elapsed() < KEEP_ALIVE_INTERVAL) {
             return;
@@ -297,9 +298,10 @@ impl KeepAliveGuard {
     }
 }
 
-/// The state of a session as it was last sent to the agent.
+/// The part of a session's state that `WatchControl` reports. The stream compares the value that it
+/// last sent with the current one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct LastSentState {
+struct SessionControlState {
     /// The halt that applies: its scope, whether it halts (`true`) or pauses, and the operator's
     /// reason.
     stop: Option<(HaltScope, bool, String)>,
@@ -309,7 +311,7 @@ struct LastSentState {
     approvals: BTreeMap<ApprovalId, ApprovalStatus>,
 }
 
-impl LastSentState {
+impl SessionControlState {
     fn load<R: Rows>(rows: &R, id: &SessionId, sent: &Self) -> Result<Self, Fault> {
         let Some(session) = rows.session(id)? else {
             return Ok(Self {
@@ -329,8 +331,8 @@ impl LastSentState {
         })
     }
 
-    /// Returns the messages that bring the agent from this state to `now`.
-    fn changes(&self, now: &Self) -> Vec<proto::WatchControlResponse> {
+    /// Returns the messages that describe the differences between this state and `current`.
+    fn changes(&self, current: &Self) -> Vec<proto::WatchControlResponse> {
         let mut changes = Vec::new();
         let mut push = |kind: proto::ControlKind, reason: String, note: String| {
             changes.push(proto::WatchControlResponse {
@@ -340,27 +342,27 @@ impl LastSentState {
                 ..Default::default()
             });
         };
-        if let Some((scope, halts, note)) = &now.stop
-            && self.stop != now.stop
+        if let Some((scope, is_halt, note)) = &current.stop
+            && self.stop != current.stop
         {
-            let kind = match halts {
+            let kind = match is_halt {
                 true => proto::ControlKind::Halt,
                 false => proto::ControlKind::Pause,
             };
             let reason = Reason::RunHalted(scope.clone()).code().into_owned();
             push(kind, reason, note.clone());
         }
-        if let Some(reason) = &now.abort
-            && self.abort != now.abort
+        if let Some(reason) = &current.abort
+            && self.abort != current.abort
         {
             let reason = reason.code().into_owned();
             push(proto::ControlKind::Abort, reason, String::new());
         }
         // The session resumes only when nothing stops it any longer.
-        if (now.stop.is_none() && now.abort.is_none()) && (self.stop.is_some() || self.abort.is_some()) {
+        if (current.stop.is_none() && current.abort.is_none()) && (self.stop.is_some() || self.abort.is_some()) {
             push(proto::ControlKind::Resume, String::new(), String::new());
         }
-        for (id, status) in &now.approvals {
+        for (id, status) in &current.approvals {
             if self.approvals.get(id) != Some(status) {
                 changes.push(proto::WatchControlResponse {
                     kind: proto::ControlKind::Approval.into(),
@@ -374,11 +376,12 @@ impl LastSentState {
     }
 }
 
-/// Returns the session's open approval requests, and those that were last sent as unfinished.
+/// Returns the current status of the session's open approval requests. The result also includes
+/// requests that were still open in `sent`, so that the agent is notified when they finish.
 fn approvals<R: Rows>(
     rows: &R,
     session: &Session,
-    sent: &LastSentState,
+    sent: &SessionControlState,
 ) -> Result<BTreeMap<ApprovalId, ApprovalStatus>, Fault> {
     let open = session.waiting.iter().map(|waiting| waiting.approval_id.clone());
     let known = sent
@@ -401,7 +404,7 @@ mod tests {
     use machine::row::ApprovalStatus;
     use wire::proto::shackle::v1::ControlKind;
 
-    use super::{LastSentState, affects};
+    use super::{SessionControlState, affects};
 
     #[test]
     fn halt_wakes_only_affected_streams() {
@@ -430,25 +433,25 @@ mod tests {
         }
     }
 
-    fn kinds(before: &LastSentState, after: &LastSentState) -> Vec<ControlKind> {
+    fn kinds(before: &SessionControlState, after: &SessionControlState) -> Vec<ControlKind> {
         before.changes(after).iter().map(|change| change.kind()).collect()
     }
 
     #[test]
     fn only_changes_are_sent() {
-        let stopped = |halts| LastSentState {
+        let stopped = |halts| SessionControlState {
             stop: Some((HaltScope::Organization, halts, "why".to_owned())),
-            ..LastSentState::default()
+            ..SessionControlState::default()
         };
-        let aborted = |reason| LastSentState {
+        let aborted = |reason| SessionControlState {
             abort: Some(reason),
-            ..LastSentState::default()
+            ..SessionControlState::default()
         };
-        let with_approval = |status| LastSentState {
+        let with_approval = |status| SessionControlState {
             approvals: [(ApprovalId::parse("apr_1").unwrap(), status)].into(),
-            ..LastSentState::default()
+            ..SessionControlState::default()
         };
-        let free = LastSentState::default;
+        let free = SessionControlState::default;
         let rows = [
             (free(), free(), vec![]),
             (free(), stopped(true), vec![ControlKind::Halt]),

@@ -25,7 +25,7 @@ use crate::state::ServerState;
 
 /// The maximum number of open approval requests that `Watch` sends initially. Clients use `List`
 /// for the rest.
-const OPEN_MAX: usize = 1_000;
+const MAX_INITIAL_APPROVALS: usize = 1_000;
 
 pub async fn list(
     state: &Arc<ServerState>,
@@ -33,10 +33,10 @@ pub async fn list(
     message: proto::ApprovalsListRequest,
 ) -> Result<proto::ApprovalsListResponse, RpcError> {
     let page = approval::approvals_page(&message)?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let (listed, log_index) = state
         .cluster
-        .read_at(ctx, |view, _| query::approvals(view, &by, message.all, page))
+        .read_at(ctx, |view, _| query::approvals(view, &principal, message.all, page))
         .await?;
     Ok(proto::ApprovalsListResponse {
         approvals: listed
@@ -59,13 +59,13 @@ pub async fn get(
 ) -> Result<proto::ApprovalsGetResponse, RpcError> {
     let id = approval::approval_id(&message.approval_id)?;
     let (found, log_index) = state.cluster.read_at(ctx, |view, _| view.approval(&id)).await?;
-    let by = ctx.principal();
-    let absent = || RpcError::new(Code::NotFound, format!("approval {id} not found"));
-    let found = found.ok_or_else(absent)?;
-    if !by.may_access(&found.organization) {
+    let principal = ctx.principal();
+    let not_found = || RpcError::new(Code::NotFound, format!("approval {id} not found"));
+    let found = found.ok_or_else(not_found)?;
+    if !principal.may_access(&found.organization) {
         return Err(state
             .admission
-            .deny_as_not_found(ctx, &format!("approval/{id}"), absent()));
+            .deny_as_not_found(ctx, &format!("approval/{id}"), not_found()));
     }
     let arguments = load_params(&state.node, &id, &found).await;
     Ok(proto::ApprovalsGetResponse {
@@ -124,11 +124,11 @@ async fn prepare_params(
         ApprovalDecision::Modify(successor) => {
             let params = message.successor.clone().unwrap_or_default().params_json;
             let organization = row.organization.clone();
-            let part = ParamsKind::Successor(successor.digest);
+            let kind = ParamsKind::Successor(successor.digest);
             let stored = state
                 .node
                 .pending_params()
-                .put(organization, id.clone(), part, params);
+                .put(organization, id.clone(), kind, params);
             match stored.await {
                 true => Ok(()),
                 false => Err(RpcError::new(
@@ -144,14 +144,17 @@ async fn prepare_params(
     }
 }
 
-/// Fetches the parameters that belong to an approval's current status from any node that has them,
-/// and verifies their digests.
+/// Fetches the parameters to display for an approval request from any node that has them, and
+/// verifies their digests.
+///
+/// An open request has the parameters of the original call. A modified request has those of the
+/// successor, which is the call as the approver edited it.
 pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> ApprovalParams {
-    let fetch = async |part: fn(Digest) -> ParamsKind, digest: Option<Digest>, wanted: bool| {
+    let fetch = async |kind: fn(Digest) -> ParamsKind, digest: Option<Digest>, wanted: bool| {
         let digest = digest.filter(|_| wanted)?;
         let params = node
             .pending_params()
-            .get(&row.organization, id, part(digest))
+            .get(&row.organization, id, kind(digest))
             .await?;
         let is_intact = decision::params::inspect(&params).digest == Some(digest);
         is_intact.then_some(params)
@@ -175,19 +178,19 @@ pub async fn watch(
 ) -> Result<Streamed<proto::ApprovalsWatchResponse>, RpcError> {
     // Subscribe before reading, so that no change is lost in between.
     let subscription = Subscription::new(state, ctx);
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let page = wire::pagination::Page {
-        limit: OPEN_MAX,
+        limit: MAX_INITIAL_APPROVALS,
         after: None,
     };
     let open = state
         .cluster
-        .read(ctx, |view| query::approvals(view, &by, false, page))
+        .read(ctx, |view| query::approvals(view, &principal, false, page))
         .await?;
     let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
     fair_scheduler::spawn(stream_changes(
         Arc::clone(state),
-        by,
+        principal,
         subscription,
         open.items,
         sender,
@@ -199,7 +202,7 @@ pub async fn watch(
 /// caller may see.
 async fn stream_changes(
     state: Arc<ServerState>,
-    by: Principal,
+    principal: Principal,
     mut subscription: Subscription,
     open: Vec<(ApprovalId, Approval)>,
     sender: mpsc::Sender<Result<proto::ApprovalsWatchResponse, Status>>,
@@ -243,7 +246,7 @@ async fn stream_changes(
         for id in changed {
             let found = state.cluster.read_local(|view| view.approval(&id));
             let Ok(Some(row)) = found else { continue };
-            if by.may_access(&row.organization)
+            if principal.may_access(&row.organization)
                 && sender
                     .send(Ok(response(Some(approval::approval(
                         &id,

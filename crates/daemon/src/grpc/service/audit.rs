@@ -1,5 +1,9 @@
 //! The `Audit` service, which exports the entries, seals, checkpoints and public keys of the audit
 //! log.
+//!
+//! A seal contains the signatures of a range of consecutive entries. The leader creates it shortly
+//! after the entries, so the newest entries may not be sealed yet. A checkpoint is a signed
+//! statement of the log's size and Merkle root.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,11 +30,12 @@ use crate::state::ServerState;
 
 /// The number of entries that are read at once, which typically amounts to a few hundred kilobytes.
 const CHUNK_ENTRIES: u64 = 256;
-/// The size limit of one chunk, which matters for entries that contain guard bodies.
-const CHUNK_FACTS_BYTES: usize = 256 << 10;
+/// The size limit of one chunk in bytes. It is reached only by entries that contain the full text
+/// of a guard.
+const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of entries that are hashed again to compute an earlier checkpoint. This takes
 /// about one second.
-const REHASHED_MAX: u64 = 32_768;
+const MAX_REHASHED_ENTRIES: u64 = 32_768;
 /// The number of seals that are read at once.
 const CHUNK_SEALS: usize = 64;
 /// How long a finite stream waits for its last seal. The leader creates several seals per second.
@@ -63,12 +68,12 @@ pub async fn stream(
         state: Arc::clone(state),
         caller: Arc::clone(&ctx.caller),
         liveness: StreamLiveness::new(state, &ctx.caller),
-        only: ctx.identity.organization().cloned(),
+        organization_filter: ctx.identity.organization().cloned(),
         next: range.from,
         end: match range {
-            Range { follow: true, .. } => End::Never,
-            Range { to: Some(to), .. } if to <= head => End::At(to),
-            Range { .. } => End::Head(head),
+            Range { follow: true, .. } => StreamEnd::Never,
+            Range { to: Some(to), .. } if to <= head => StreamEnd::At(to),
+            Range { .. } => StreamEnd::Head(head),
         },
         sealed: range.from.saturating_sub(1),
         sender,
@@ -89,12 +94,12 @@ pub async fn get_entry(
     });
     let found: Result<(Option<Entry>, Vec<Seal>), store::StoreError> = read.await?;
     let (entry, seals) = found.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
-    let absent = || RpcError::new(Code::NotFound, format!("audit entry {sequence} not found"));
-    let entry = entry.ok_or_else(absent)?;
+    let not_found = || RpcError::new(Code::NotFound, format!("audit entry {sequence} not found"));
+    let entry = entry.ok_or_else(not_found)?;
     if !is_visible(&entry, ctx.identity.organization()) {
         return Err(state
             .admission
-            .deny_as_not_found(ctx, &format!("audit entry {sequence}"), absent()));
+            .deny_as_not_found(ctx, &format!("audit entry {sequence}"), not_found()));
     }
     let seal = seals.first().filter(|seal| seal.signature(sequence).is_some());
     Ok(proto::AuditGetEntryResponse {
@@ -124,9 +129,9 @@ pub async fn get_checkpoint(
         }
     };
     let size = tree.size();
-    let known = keys.unwrap_or_default();
+    let key_ring = keys.unwrap_or_default();
     let signer = state.node.signing_key().signer();
-    known.signing(signer.key_id(), size).map_err(|error| {
+    key_ring.signing(signer.key_id(), size).map_err(|error| {
         RpcError::new(
             Code::DaemonUnavailable,
             format!("this node cannot sign checkpoints yet: {error}"),
@@ -135,7 +140,7 @@ pub async fn get_checkpoint(
     let internal = |error: audit::Error| RpcError::new(Code::Internal, error.to_string());
     let mut checkpoint = Checkpoint::new(&chain.head.chain_id, size, tree.root(), head).map_err(internal)?;
     checkpoint.sign(&signer);
-    let key_ids = checkpoint.verify(&known).map_err(internal)?;
+    let key_ids = checkpoint.verify(&key_ring).map_err(internal)?;
     Ok(proto::AuditGetCheckpointResponse {
         checkpoint: Some(wire::audit::checkpoint_message(&checkpoint, key_ids)),
     })
@@ -145,11 +150,11 @@ pub async fn get_checkpoint(
 /// entries.
 async fn earlier_tree(
     node: &cluster::Node,
-    now: Frontier,
+    current_tree: Frontier,
     size: u64,
 ) -> Result<(Frontier, [u8; 32]), RpcError> {
-    let current = now.size();
-    let absent = || {
+    let current = current_tree.size();
+    let not_found = || {
         RpcError::new(
             Code::NotFound,
             format!(
@@ -157,9 +162,9 @@ async fn earlier_tree(
             ),
         )
     };
-    let mut tree = now.rewind_to(size);
-    if size > current || size - tree.size() > REHASHED_MAX {
-        return Err(absent());
+    let mut tree = current_tree.rewind_to(size);
+    if size > current || size - tree.size() > MAX_REHASHED_ENTRIES {
+        return Err(not_found());
     }
     // The blocking task continues even if the client disconnects, so allow only one at a time.
     static LOCK: Mutex<()> = Mutex::const_new(());
@@ -200,9 +205,10 @@ pub async fn list_keys(
     })
 }
 
-/// Returns whether a caller who is limited to the organization `only` may see the entry.
-fn is_visible(entry: &Entry, only: Option<&OrganizationId>) -> bool {
-    only.is_none_or(|own| entry.organization_id == own.as_str())
+/// Returns whether a caller may see the entry. `organization_filter` is the caller's organization,
+/// or `None` for a cluster-wide role, which may see all entries.
+fn is_visible(entry: &Entry, organization_filter: Option<&OrganizationId>) -> bool {
+    organization_filter.is_none_or(|own| entry.organization_id == own.as_str())
 }
 
 /// The task that sends the audit log to one client.
@@ -210,28 +216,29 @@ struct AuditStream {
     state: Arc<ServerState>,
     caller: Arc<Caller>,
     liveness: StreamLiveness,
-    only: Option<OrganizationId>,
+    organization_filter: Option<OrganizationId>,
     /// The sequence number of the next entry to send.
     next: u64,
-    end: End,
-    /// Entries up to this one are covered by a seal that was sent or that extends beyond the end of
-    /// the stream.
+    end: StreamEnd,
+    /// The stream has no more seals to send for the entries up to this sequence number. Their seals
+    /// were either sent already or extend beyond the requested range.
     sealed: u64,
     sender: mpsc::Sender<Result<proto::AuditStreamResponse, Status>>,
 }
 
 /// The end of an audit stream.
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum StreamEnd {
     /// The stream ends at this entry.
     At(u64),
-    /// The stream ends at this entry, which was the newest one, or at the end of the seal that
-    /// covers it. An export therefore always ends with a complete seal.
+    /// The stream ends at this entry, which was the newest one when the stream started. If the
+    /// entry is in the middle of a sealed range, the stream continues to the end of that range, so
+    /// that an export always ends with a complete seal.
     Head(u64),
     Never,
 }
 
-impl End {
+impl StreamEnd {
     const fn last(self) -> u64 {
         match self {
             Self::At(last) | Self::Head(last) => last,
@@ -250,9 +257,9 @@ impl AuditStream {
         let mut complete_since = None;
         loop {
             let allowed = match self.end {
-                End::Never => self.liveness.check(),
+                StreamEnd::Never => self.liveness.check(),
                 // A finite export also works while the cluster has no leader.
-                End::At(_) | End::Head(_) => {
+                StreamEnd::At(_) | StreamEnd::Head(_) => {
                     let authenticated = self.state.admission.authenticate(&self.caller);
                     authenticated
                         .map(drop)
@@ -299,7 +306,7 @@ impl AuditStream {
         let reader = self.state.node.reader().clone();
         let read = tokio::task::spawn_blocking(move || {
             Ok::<_, store::StoreError>((
-                audit::entry::truncate_to_bytes(reader.entries(next, max)?, CHUNK_FACTS_BYTES),
+                audit::entry::truncate_to_bytes(reader.entries(next, max)?, CHUNK_BYTES),
                 reader.seals_from(sealed.saturating_add(1), CHUNK_SEALS)?,
             ))
         });
@@ -311,7 +318,7 @@ impl AuditStream {
         let mut seals: VecDeque<Seal> = seals.into();
         for entry in entries {
             let covering = seals.iter().find(|seal| seal.signature(entry.sequence).is_some());
-            if is_visible(&entry, self.only.as_ref()) {
+            if is_visible(&entry, self.organization_filter.as_ref()) {
                 let message = wire::audit::entry_message(&entry, covering);
                 self.send(Item::Entry(message)).await?;
             }
@@ -323,9 +330,9 @@ impl AuditStream {
             && (seal.from..seal.to).contains(&sent)
         {
             match self.end {
-                End::Head(last) if sent >= last => self.end = End::Head(seal.to),
-                End::At(last) if sent >= last => self.sealed = sent,
-                End::At(_) | End::Head(_) | End::Never => {}
+                StreamEnd::Head(last) if sent >= last => self.end = StreamEnd::Head(seal.to),
+                StreamEnd::At(last) if sent >= last => self.sealed = sent,
+                StreamEnd::At(_) | StreamEnd::Head(_) | StreamEnd::Never => {}
             }
         }
         Ok(before != (self.next, self.sealed))

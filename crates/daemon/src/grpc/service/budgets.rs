@@ -1,4 +1,8 @@
 //! The `Budgets` service, which manages the accounts of organizations, guards, agents and sessions.
+//!
+//! A hold is budget that is reserved for an allowed call until the agent reports the actual cost. A
+//! meter limits usage per calendar period. An allocation is a part of an account's budget that is
+//! set aside for one guard.
 
 use std::sync::Arc;
 
@@ -116,7 +120,7 @@ pub async fn get(
 ) -> Result<proto::BudgetsGetResponse, RpcError> {
     let id = admin::account_id("scope", &message.scope)?;
     state.admission.check_role(ctx, rbac::account_target(&id))?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let ((accessible, found), log_index) = state
         .cluster
         .read_at(ctx, |view, _| {
@@ -127,7 +131,7 @@ pub async fn get(
                 }
                 None => None,
             };
-            Ok((query::may_access_account(view, &by, &id)?, found))
+            Ok((query::may_access_account(view, &principal, &id)?, found))
         })
         .await?;
     if !accessible {
@@ -151,11 +155,11 @@ pub async fn list(
     if let Some(below) = &filter.below {
         state.admission.check_role(ctx, rbac::account_target(below))?;
     }
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let ((accounts, next), log_index) = state
         .cluster
         .read_at(ctx, |view, _| {
-            let listed = query::accounts(view, &by, filter)?;
+            let listed = query::accounts(view, &principal, filter)?;
             let accounts = listed
                 .items
                 .iter()

@@ -76,10 +76,10 @@ fn requested_members(
             .map(|member| parse_member(member).map_err(|error| error.nested_in("members")))
             .collect::<Result<Vec<_>, _>>()?
     };
-    let own = &state.node.member().name;
+    let local_name = &state.node.member().name;
     let names = names(&members);
-    if names.len() != members.len() || !names.contains(own.as_str()) {
-        let reason = format!("must be distinct and must include this node ({own})");
+    if names.len() != members.len() || !names.contains(local_name.as_str()) {
+        let reason = format!("must be distinct and must include this node ({local_name})");
         return Err(ValidationError::new("members", reason).into());
     }
     Ok(members)
@@ -87,13 +87,13 @@ fn requested_members(
 
 /// Checks that the existing cluster has the requested members, which makes `Init` idempotent.
 fn check_same_members(node: &Node, members: &[Member]) -> Result<(), RpcError> {
-    let known: Vec<Member> = node
+    let existing: Vec<Member> = node
         .status()
         .members
         .into_iter()
-        .map(|known| known.member)
+        .map(|existing| existing.member)
         .collect();
-    if known.len() == members.len() && names(&known) == names(members) {
+    if existing.len() == members.len() && names(&existing) == names(members) {
         return Ok(());
     }
     let reason =
@@ -183,11 +183,11 @@ pub async fn add_learner(
     check_raft_id("raft_id", raft_id).map_err(|error| error.nested_in("member"))?;
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let log_index = await_change(
         &state.cluster,
         ctx,
-        Box::pin(state.node.membership().add_learner(&by, raft_id, member)),
+        Box::pin(state.node.membership().add_learner(&principal, raft_id, member)),
     )
     .await?;
     Ok(proto::ClusterAddLearnerResponse { log_index })
@@ -224,11 +224,11 @@ pub async fn remove(
     require_leader(&state.node)?;
     require_member(&state.node, raft_id)?;
     let force = if message.force { Force::Yes } else { Force::No };
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let removed = state
         .node
         .membership()
-        .remove(&by, raft_id, force, &message.justification);
+        .remove(&principal, raft_id, force, &message.justification);
     let log_index = await_change(&state.cluster, ctx, Box::pin(removed)).await?;
     Ok(proto::ClusterRemoveResponse { log_index })
 }
@@ -242,8 +242,8 @@ pub async fn transfer_leader(
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     let to = (to != 0).then_some(to);
-    let moved = state.node.transfer_leader(to, ctx.time_left()).await;
-    let leader_id = moved.map_err(|error| state.cluster.membership_error(&error))?;
+    let transferred = state.node.transfer_leader(to, ctx.time_left()).await;
+    let leader_id = transferred.map_err(|error| state.cluster.membership_error(&error))?;
     let term = state.node.status().term;
     Ok(proto::ClusterTransferLeaderResponse { leader_id, term })
 }
@@ -253,13 +253,13 @@ pub async fn activate_version(
     ctx: &RequestContext,
     message: proto::ClusterActivateVersionRequest,
 ) -> Result<proto::ClusterActivateVersionResponse, RpcError> {
-    let wanted = message.version;
+    let requested = message.version;
     wire::request_id(&message.request_id)?;
-    let wanted = (wanted != 0).then_some(wanted);
+    let requested = (requested != 0).then_some(requested);
     let activated = state
         .node
         .membership()
-        .activate_version(&ctx.principal(), wanted)
+        .activate_version(&ctx.principal(), requested)
         .await;
     let (version, log_index) = activated.map_err(|error| state.cluster.membership_error(&error))?;
     Ok(proto::ClusterActivateVersionResponse { version, log_index })
@@ -419,6 +419,8 @@ pub fn bootstrap_config(
     })
 }
 
+/// Converts the Raft role to its wire form. A learner that is not in the membership has not joined
+/// a cluster, and is reported as `Pristine`.
 fn role(status: &cluster::Status) -> proto::NodeRole {
     match status.role {
         Role::Leader => proto::NodeRole::Leader,

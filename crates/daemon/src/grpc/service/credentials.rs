@@ -49,10 +49,10 @@ pub async fn list(
     message: proto::CredentialsListRequest,
 ) -> Result<proto::CredentialsListResponse, RpcError> {
     let page = admin::credentials_page(&message)?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let (listed, log_index) = state
         .cluster
-        .read_at(ctx, |view, _| query::credentials(view, &by, page))
+        .read_at(ctx, |view, _| query::credentials(view, &principal, page))
         .await?;
     Ok(proto::CredentialsListResponse {
         credentials: listed

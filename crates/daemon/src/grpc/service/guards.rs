@@ -105,10 +105,10 @@ pub async fn list(
     message: proto::GuardsListRequest,
 ) -> Result<proto::GuardsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let (listed, log_index) = state
         .cluster
-        .read_at(ctx, |view, _| query::guards(view, &by, page))
+        .read_at(ctx, |view, _| query::guards(view, &principal, page))
         .await?;
     Ok(proto::GuardsListResponse {
         guards: listed
@@ -143,6 +143,9 @@ pub async fn check(
     Ok(dry_run::check_response(&checked?))
 }
 
+/// Decides the call on an overlay, which is a temporary copy of the state whose changes are
+/// discarded. The outer error is a storage failure, and the inner error is a rejection of the
+/// request.
 fn evaluate_check(
     admission: &Admission,
     view: &StateView<'_>,
@@ -167,7 +170,7 @@ fn evaluate_check(
             Refusal::SessionNotFound,
         )));
     }
-    let leash = GuardPath::for_session(&overlay, &session)?;
+    let path = GuardPath::for_session(&overlay, &session)?;
     let call_number = session.highest_call.saturating_add(1);
     let mut call = PreExec {
         by: Principal::agent(&session.organization, &session.agent),
@@ -178,27 +181,28 @@ fn evaluate_check(
     };
     call.rules = evaluate::evaluate_call(&overlay, &call, &request.rule_input, &mut Default::default())?;
     let now = overlay.cluster()?.unwrap_or_default().now;
-    let weighed = RuleEvaluation::new(&overlay, &leash, &session, &call, now)?;
+    let rule_evaluation = RuleEvaluation::new(&overlay, &path, &session, &call, now)?;
     let outcome = evaluate::apply_speculatively(&mut overlay, log_index.saturating_add(2), call)?;
-    let answer = match outcome.and_then(evaluate::expect_verdict) {
-        Ok(answer) => answer,
+    let verdict_reply = match outcome.and_then(evaluate::expect_verdict) {
+        Ok(verdict_reply) => verdict_reply,
         Err(failure) => return Ok(Err(failure)),
     };
-    let held = overlay.hold(&id, call_number)?.map(|hold| hold.amount);
-    let estimate = match &answer.approval_id {
+    let reserved = overlay.hold(&id, call_number)?.map(|hold| hold.amount);
+    let estimate = match &verdict_reply.approval_id {
         Some(approval) => overlay.approval(approval)?.map(|approval| approval.estimate),
         None => None,
     };
     Ok(Ok(CheckResult {
-        reply: answer,
-        hold: held.or(estimate).unwrap_or(NanoUsd::ZERO),
-        guard_path: leash,
-        evaluation: weighed,
+        reply: verdict_reply,
+        hold: reserved.or(estimate).unwrap_or(NanoUsd::ZERO),
+        guard_path: path,
+        evaluation: rule_evaluation,
         log_index,
     }))
 }
 
-/// Returns the subject's session. If the subject is an agent, this opens a session in the overlay.
+/// Returns the session in which the call is checked. If the request names an agent instead of a
+/// session, this opens a temporary session in the overlay.
 fn subject_session<R: Rows>(
     overlay: &mut Overlay<'_, R>,
     subject: &Subject,

@@ -1,6 +1,8 @@
 //! The `Halts` service, which engages, releases and lists kill switch halts.
 //!
-//! A halt takes effect when it is committed. The response also reports which nodes have applied it.
+//! A halt takes effect when it is committed. Each change increments a counter, the halt epoch. The
+//! response contains the epoch that each node has applied, which shows whether the change has
+//! reached that node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,9 +23,11 @@ pub use crate::tasks::drill::drill;
 /// The time after a request's arrival at which the node responds, even if some nodes have not
 /// confirmed. Including the network round trip, the operator gets a response within one second.
 const RESPONSE_TARGET: Duration = Duration::from_millis(600);
-/// The minimum time that the nodes get to confirm. It is longer than a client waits for a verdict,
-/// so once the operator has a response, no agent can still act on an ALLOW from a node that was
-/// hung.
+/// The minimum time to wait for the nodes to confirm a change.
+///
+/// A hung node may still send an ALLOW that was decided before the halt. This timeout is longer
+/// than an agent waits for a verdict, so the agent has given up on that ALLOW by the time the
+/// operator gets a response.
 const CONFIRM_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// The timeout of one status request to a node.
 const NODE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -80,12 +84,12 @@ pub async fn list(
     message: proto::HaltsListRequest,
 ) -> Result<proto::HaltsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let ((listed, halt_epoch), log_index) = state
         .cluster
         .read_at(ctx, |view, _| {
             let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
-            Ok((query::halts(view, &by, page)?, epoch))
+            Ok((query::halts(view, &principal, page)?, epoch))
         })
         .await?;
     let nodes = state
@@ -127,13 +131,13 @@ pub async fn confirm(node: &Node, ctx: &RequestContext, started: Instant, epoch:
 }
 
 fn voters_first(mut nodes: Vec<MemberReport>, status: &cluster::Status) -> Vec<MemberReport> {
-    let votes = |node: &MemberReport| {
+    let is_voter = |node: &MemberReport| {
         status
             .members
             .iter()
             .any(|member| member.raft_id == node.raft_id && member.voter)
     };
-    nodes.sort_by_key(|node| (!votes(node), node_id(&node.member)));
+    nodes.sort_by_key(|node| (!is_voter(node), node_id(&node.member)));
     nodes
 }
 

@@ -1,5 +1,9 @@
 //! The `Identities` service, which revokes and reinstates identities and manages the
 //! command-signing CAs.
+//!
+//! A revocation names its target with a revocation key, which is an identity path, a certificate
+//! serial number or a public key hash. Like a halt, each revocation increments the cluster's halt
+//! epoch counter.
 
 use std::sync::Arc;
 
@@ -20,8 +24,8 @@ use crate::grpc::service::halts::{confirm, node_epoch};
 use crate::identity::parse_uri;
 use crate::state::ServerState;
 
-/// The number of attempts to revoke a node. An attempt fails if the halt epoch changes after its
-/// quorum check.
+/// The maximum number of attempts to revoke a node. The state machine rejects an attempt if another
+/// revocation or halt was committed after `check_quorum_remains` ran.
 const REVOKE_ATTEMPTS: usize = 4;
 
 pub async fn revoke(
@@ -45,14 +49,14 @@ pub async fn revoke(
 
 /// Rejects a revocation key that no certificate can have. Otherwise a typo would look like a
 /// successful revocation.
-fn check_revocation_key(mark: &str) -> Result<(), ValidationError> {
+fn check_revocation_key(revocation_key: &str) -> Result<(), ValidationError> {
     let is_hex = |digits: &str, min_len: usize| {
         digits.len() >= min_len && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
-    let is_valid = match (mark.strip_prefix("serial/"), mark.strip_prefix("spki/")) {
+    let is_valid = match (revocation_key.strip_prefix("serial/"), revocation_key.strip_prefix("spki/")) {
         (Some(serial), _) => is_hex(serial, 1),
         (_, Some(key)) => is_hex(key, 64),
-        (None, None) => parse_uri("x", &format!("spiffe://x/{mark}")).is_ok(),
+        (None, None) => parse_uri("x", &format!("spiffe://x/{revocation_key}")).is_ok(),
     };
     match is_valid {
         true => Ok(()),
@@ -70,16 +74,16 @@ async fn commit_revocation(
     ctx: &RequestContext,
     command: SetRevocation,
 ) -> Result<(CommitPosition, bool), RpcError> {
-    let mut tries = REVOKE_ATTEMPTS;
+    let mut attempts_left = REVOKE_ATTEMPTS;
     loop {
-        tries -= 1;
-        let judged_at = check_quorum_remains(state, ctx, &command.revocation_key).await?;
+        attempts_left -= 1;
+        let checked_at = check_quorum_remains(state, ctx, &command.revocation_key).await?;
         let checked = SetRevocation {
-            quorum_checked_at: judged_at,
+            quorum_checked_at: checked_at,
             ..command.clone()
         };
         match state.propose(ctx, checked).await {
-            Err(failure) if tries > 0 && judged_at.is_some() && failure.code == Code::FailedPrecondition => {}
+            Err(failure) if attempts_left > 0 && checked_at.is_some() && failure.code == Code::FailedPrecondition => {}
             recorded => return recorded,
         }
     }
@@ -91,7 +95,7 @@ async fn commit_revocation(
 async fn check_quorum_remains(
     state: &ServerState,
     ctx: &RequestContext,
-    mark: &str,
+    revocation_key: &str,
 ) -> Result<Option<u64>, RpcError> {
     let revocation = &state.admission.revocation;
     let known = state.node.status().members;
@@ -99,9 +103,10 @@ async fn check_quorum_remains(
         revocation
             .node_revocation_keys(name)
             .iter()
-            .any(|own| own == mark)
+            .any(|node_key| node_key == revocation_key)
     };
-    // Other revocations must not wait for unreachable nodes.
+    // Skip the check unless a node is being revoked, so that revoking a user or an agent never
+    // waits for unreachable nodes.
     if ctx.identity.organization().is_some() || !known.iter().any(|known| has_key(&known.member.name)) {
         return Ok(None);
     }
@@ -111,18 +116,18 @@ async fn check_quorum_remains(
     };
     let (epoch, revoked) = state.cluster.read(ctx, read).await?;
     let keys = |node: &proto::Member| revocation.node_revocation_keys(&node.node_id.to_string());
-    let is_trusted = |node: &proto::Member| !keys(node).iter().any(|own| revoked.contains(own));
+    let is_trusted = |node: &proto::Member| !keys(node).iter().any(|node_key| revoked.contains(node_key));
     let members = list_members(&state.node).await;
     let voters = || members.iter().filter(|member| member.voter);
-    let all = voters().count();
+    let voter_count = voters().count();
     let available = voters().filter(|voter| voter.reachable && is_trusted(voter));
     let (lost, remaining): (Vec<_>, Vec<_>) =
         available.partition(|voter| has_key(&voter.node_id.to_string()));
-    if lost.is_empty() || remaining.len() > all / 2 {
+    if lost.is_empty() || remaining.len() > voter_count / 2 {
         return Ok(Some(epoch));
     }
     let reason = format!(
-        "only {} of {all} voters would remain reachable, so there would be no quorum and the revocation could not be \
+        "only {} of {voter_count} voters would remain reachable, so there would be no quorum and the revocation could not be \
          undone; start the other nodes or remove this node first",
         remaining.len()
     );
@@ -154,16 +159,16 @@ pub async fn list(
     message: proto::IdentitiesListRequest,
 ) -> Result<proto::IdentitiesListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let (listed, log_index) = state
         .cluster
-        .read_at(ctx, |view, _| query::revoked(view, &by, page))
+        .read_at(ctx, |view, _| query::revoked(view, &principal, page))
         .await?;
     Ok(proto::IdentitiesListResponse {
         identities: listed
             .items
             .iter()
-            .map(|(mark, revoked)| admin::revoked(mark, revoked))
+            .map(|(revocation_key, revoked)| admin::revoked(revocation_key, revoked))
             .collect(),
         next_page_token: listed.next.unwrap_or_default(),
         log_index,

@@ -34,8 +34,10 @@ type WithContext<T> = Result<(T, RequestContext), Status>;
 /// A response and the stream slot that it occupies until it is read.
 type Decided = (WithContext<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
 
-/// A request that has been read but not yet admitted. It holds either a permit for its memory or,
-/// if none was available, a signal that lets the reader continue.
+/// A request that has been read but not yet admitted.
+///
+/// The second element is the permit for the request's memory. If the quota was exhausted, the
+/// reader has paused, and the element is instead the channel that resumes it.
 type Buffered = (
     Result<proto::PreExecRequest, Status>,
     Result<Permit, oneshot::Sender<()>>,
@@ -202,12 +204,12 @@ impl Responses {
         };
         let now = Instant::now();
         ctx.arrived = ctx.arrived.max(self.synced_at);
-        let syncs = ctx.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
+        let contacts_leader = ctx.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
         let ctx = ctx.with_timeout(Duration::from_millis(self.state.config.limits.deadline_ms));
         if let Err(failure) = pre_exec::revalidate(&self.state, &ctx, &response).await {
             return Some(Err(self.state.cluster.status(failure)));
         }
-        if syncs && response.verdict() == proto::Verdict::Allow {
+        if contacts_leader && response.verdict() == proto::Verdict::Allow {
             self.synced_at = now;
         }
         Some(Ok(response))

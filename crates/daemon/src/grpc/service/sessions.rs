@@ -1,5 +1,9 @@
 //! The `Sessions` service, with which operators inspect, pause, resume, reset and terminate
 //! sessions.
+//!
+//! When a session's circuit breaker trips, it can also latch the session's agent or guard. A
+//! latched agent or guard stays blocked until an operator resets it. Labels are taint marks that
+//! record what kind of data a session has handled.
 
 use std::sync::Arc;
 
@@ -24,15 +28,15 @@ pub async fn list(
     if let Some(scope) = &filter.scope {
         state.admission.check_role(ctx, rbac::scope_target(scope))?;
     }
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let ((listed, latched), log_index) = state
         .cluster
         .read_at(ctx, |view, index| {
             let latched = match filter.page.after {
-                None => query::latched(view, &by)?,
+                None => query::latched(view, &principal)?,
                 Some(_) => Vec::new(),
             };
-            Ok((query::sessions(view, &by, &filter, index)?, latched))
+            Ok((query::sessions(view, &principal, &filter, index)?, latched))
         })
         .await?;
     Ok(proto::SessionsListResponse {

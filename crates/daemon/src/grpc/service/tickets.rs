@@ -25,7 +25,8 @@ pub async fn redeem(
     let redeem = wire::agent::ticket::redeem(&message, &ticket, ctx.principal())?;
     let reply = state.propose(ctx, redeem).await?;
     if reply.refused.is_none() {
-        // As for an ALLOW, check for a halt that was engaged after the commit.
+        // A halt may have been engaged since the commit, so check again before allowing the call to
+        // run.
         state.emergency.check()?;
         if pre_exec::halted_since(state, ctx, &ticket.session, reply.position.halt_epoch).await? {
             return Err(pre_exec::halted_in_flight());
@@ -41,7 +42,7 @@ pub async fn verify_authorization(
     message: proto::VerifyAuthorizationRequest,
 ) -> Result<proto::VerifyAuthorizationResponse, RpcError> {
     let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
-    let by = ctx.principal();
+    let principal = ctx.principal();
     let (found, log_index) = state
         .cluster
         .read_at(ctx, |view, _| {
@@ -65,7 +66,7 @@ pub async fn verify_authorization(
         })
         .await?;
     let (session, rejection, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
-    if by.organization.as_ref() != Some(&session.organization) {
+    if principal.organization.as_ref() != Some(&session.organization) {
         let resource = format!("session/{}", ticket.session);
         return Err(state
             .admission
@@ -93,7 +94,8 @@ async fn verify_ticket(
     let (ring, chain_id) = access.read_local(keys)?;
     match wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
         Ok(ticket) => Ok(ticket),
-        // A node that has just joined may have signed it with a key that is not applied here yet.
+        // The ticket may have been signed by a new node, and this node may not have applied the
+        // registration of that node's key yet.
         Err(_) => {
             let (ring, chain_id) = access.read(ctx, keys).await?;
             Ok(wire::agent::ticket::ticket(bytes, &chain_id, &ring)?)
