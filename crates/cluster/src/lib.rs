@@ -59,7 +59,7 @@ pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION, ProbeError};
 pub use error::{MemberError, OutOfService, Rejection, StartError, Unavailable};
 pub use health::disk_space::DiskSpaceError;
 pub use health::state::NodeHealth;
-pub use membership::bootstrap::{BootstrapConfig, Rejoined};
+pub use membership::bootstrap::{BootstrapConfig, RejoinOutcome};
 pub use membership::change::{Force, Membership};
 pub use node::Node;
 pub use peer_service::PeerService;

@@ -15,7 +15,7 @@ use crate::error::{MemberError, OutOfService, Unavailable};
 use crate::health::disk_space::{DiskAdmission, DiskSpaceError, WriteClass};
 use crate::health::leader_transfer::LeaderTransfer;
 use crate::health::state::NodeHealth;
-use crate::membership::bootstrap::{BootstrapConfig, Bootstrapper, Rejoined};
+use crate::membership::bootstrap::{BootstrapConfig, Bootstrapper, RejoinOutcome};
 use crate::membership::change::Membership;
 use crate::peer_service::PeerService;
 use crate::pending_params::ParamsReplicator;
@@ -207,7 +207,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if Raft has stopped or if the cluster ID cannot be stored.
-    pub async fn rejoin(&self, configured: &[Member]) -> Result<Rejoined, MemberError> {
+    pub async fn rejoin(&self, configured: &[Member]) -> Result<RejoinOutcome, MemberError> {
         self.0.bootstrapper.rejoin(configured).await
     }
 

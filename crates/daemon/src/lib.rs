@@ -40,7 +40,7 @@ pub use config::guard::GuardSection;
 pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;
 pub use identity::api_key::ConsoleToken;
-pub use pipeline::offline::Offline;
+pub use pipeline::offline::OfflineSession;
 pub use restore::restore;
 #[cfg(feature = "testing")]
 pub use server::{Addresses, Running};

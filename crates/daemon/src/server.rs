@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use cluster::{Node, PeerIdentity, Rejoined, Setup, SystemClock, SystemEntropy};
+use cluster::{Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
 use machine::command::Principal;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use rustix::fs::Mode;
@@ -501,11 +501,11 @@ async fn find_cluster(state: &ServerState) {
     let mut last_error = String::new();
     loop {
         let failed = match state.node.rejoin(&members).await {
-            Ok(Rejoined::Member) => return,
-            Ok(Rejoined::NoCluster) if state.config.is_bootstrap_node() => {
+            Ok(RejoinOutcome::Member) => return,
+            Ok(RejoinOutcome::NoCluster) if state.config.is_bootstrap_node() => {
                 bootstrap(state, members.clone()).await
             }
-            Ok(Rejoined::NoCluster) => None,
+            Ok(RejoinOutcome::NoCluster) => None,
             Err(error) => Some(error.to_string()),
         };
         if let Some(reason) = failed

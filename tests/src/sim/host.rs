@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use audit::Signer;
 use cluster::{
-    BootstrapConfig, Clock, Connecting, Connector, Entropy, Io, Node, Options, PeerIdentity, Rejoined, Setup,
+    BootstrapConfig, Clock, Connecting, Connector, Entropy, Io, Node, Options, PeerIdentity, RejoinOutcome, Setup,
 };
 use decision::Timestamp;
 use machine::Guard;
@@ -136,7 +136,7 @@ pub fn member(name: &str) -> Member {
 
 async fn rejoin(node: Node, names: Vec<String>) {
     let configured: Vec<_> = names.iter().map(|name| member(name)).collect();
-    while !matches!(node.rejoin(&configured).await, Ok(Rejoined::Member)) {
+    while !matches!(node.rejoin(&configured).await, Ok(RejoinOutcome::Member)) {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }

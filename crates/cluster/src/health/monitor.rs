@@ -22,9 +22,9 @@ use wire::proto::haltgate::peer::v1 as peer;
 use crate::error::OutOfService;
 use crate::health::disk_space::{self, DiskAdmission};
 use crate::health::leader_transfer::LeaderTransfer;
-use crate::health::state::{Comparison, NodeHealth};
+use crate::health::state::{DigestComparison, NodeHealth};
 use crate::replica::Replica;
-use crate::replica::leadership::{Leader, Leading};
+use crate::replica::leadership::{Leader, LeadershipState};
 use crate::status::MemberStatus;
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::peers::Peers;
@@ -72,7 +72,7 @@ struct PollResults {
     other_cluster: usize,
     /// The cluster ID in the last response from another cluster.
     other_cluster_id: String,
-    comparison: Comparison,
+    comparison: DigestComparison,
 }
 
 impl Monitor {
@@ -200,7 +200,7 @@ impl Monitor {
 
     /// Compares the state digests at the peer's applied index or, if this node has no digest for
     /// that index, at this node's applied index.
-    fn compare_digests(&self, comparison: &mut Comparison, hello: &peer::HelloResponse) {
+    fn compare_digests(&self, comparison: &mut DigestComparison, hello: &peer::HelloResponse) {
         let compare = |index: u64, remote: &[u8]| {
             let local = self.replica.reader.fingerprint_at(index)?;
             (!remote.is_empty()).then(|| (index, local.as_slice() == remote))
@@ -287,14 +287,14 @@ impl Monitor {
         while self.replica.is_running() {
             let now = Instant::now();
             let leading = match leadership.leader() {
-                Leader::Local => Leading::Yes,
-                Leader::Isolated => Leading::Isolated,
-                Leader::Remote(..) | Leader::Unknown => Leading::No,
+                Leader::Local => LeadershipState::Yes,
+                Leader::Isolated => LeadershipState::Isolated,
+                Leader::Remote(..) | Leader::Unknown => LeadershipState::No,
             };
             leadership.publish(leading);
             isolated_since = match leading {
-                Leading::Isolated => isolated_since.or(Some(now)),
-                Leading::Yes if isolated_since.is_some_and(|since| now - since > MAX_ISOLATION) => {
+                LeadershipState::Isolated => isolated_since.or(Some(now)),
+                LeadershipState::Yes if isolated_since.is_some_and(|since| now - since > MAX_ISOLATION) => {
                     match self.transfer.successor() {
                         Some(to) => {
                             tracing::warn!(
@@ -308,10 +308,10 @@ impl Monitor {
                         None => isolated_since,
                     }
                 }
-                Leading::Yes | Leading::No => None,
+                LeadershipState::Yes | LeadershipState::No => None,
             };
             let status = self.replica.status();
-            if leading == Leading::No {
+            if leading == LeadershipState::No {
                 uncommitted_since = None;
             } else {
                 if status.committed != committed || status.last_log <= status.committed {
@@ -320,7 +320,7 @@ impl Monitor {
                 committed = status.committed;
                 self.health.set_uncommitted_since(uncommitted_since);
             }
-            if leading == Leading::Yes && uncommitted_since.is_some_and(|since| now - since > stall_timeout) {
+            if leading == LeadershipState::Yes && uncommitted_since.is_some_and(|since| now - since > stall_timeout) {
                 tracing::error!(
                     committed,
                     last_log = status.last_log,
@@ -330,7 +330,7 @@ impl Monitor {
                 suspended_until = Some(now + stall_timeout);
                 uncommitted_since = None;
             }
-            if suspended_until.is_some_and(|until| now > until || leading == Leading::No) {
+            if suspended_until.is_some_and(|until| now > until || leading == LeadershipState::No) {
                 leadership.set_suspended(false);
                 suspended_until = None;
             }

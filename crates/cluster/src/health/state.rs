@@ -60,7 +60,7 @@ impl NodeHealth {
 
 /// The result of comparing this node's state digest with those of the responding voters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Comparison {
+pub(crate) struct DigestComparison {
     /// The number of other voters whose digest matches.
     pub same: usize,
     /// The number of other voters whose digest differs.
@@ -69,7 +69,7 @@ pub(crate) struct Comparison {
     pub index: u64,
 }
 
-impl Comparison {
+impl DigestComparison {
     /// Returns `None` if a majority of the compared nodes, including this one, has this node's
     /// state.
     pub fn out_of_service(self) -> Option<OutOfService> {
@@ -87,7 +87,7 @@ impl Comparison {
 
 #[cfg(test)]
 mod tests {
-    use super::{Comparison, NodeHealth};
+    use super::{DigestComparison, NodeHealth};
     use crate::error::OutOfService;
 
     #[test]
@@ -108,7 +108,7 @@ mod tests {
             (0, 4, diverged),
         ];
         for (same, different, expected) in rows {
-            let comparison = Comparison {
+            let comparison = DigestComparison {
                 same,
                 different,
                 index: 9,

@@ -39,7 +39,7 @@ pub struct BootstrapConfig {
 
 /// The result of an attempt to rejoin a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rejoined {
+pub enum RejoinOutcome {
     /// This node is a member of the cluster.
     Member,
     /// No configured peer reported that it belongs to a cluster, so there is none to join.
@@ -115,7 +115,7 @@ impl Bootstrapper {
     }
 
     /// Implements [`Node::rejoin`](crate::Node::rejoin).
-    pub async fn rejoin(&self, configured: &[Member]) -> Result<Rejoined, MemberError> {
+    pub async fn rejoin(&self, configured: &[Member]) -> Result<RejoinOutcome, MemberError> {
         let (identity, raft_id) = (&self.replica.identity, self.replica.raft_id());
         let mut contacts = configured.to_vec();
         contacts.retain(|member| member.name != identity.member.name);
@@ -124,7 +124,7 @@ impl Bootstrapper {
             let is_previous_raft_id =
                 |known: &MemberStatus| known.member.name == identity.member.name && known.raft_id != raft_id;
             if status.member(raft_id).is_some() && !status.members.iter().any(is_previous_raft_id) {
-                return Ok(Rejoined::Member);
+                return Ok(RejoinOutcome::Member);
             }
             if let Some(reason) = self.replica.status().stopped {
                 return Err(Unavailable::Stopped(reason).into());
@@ -159,7 +159,7 @@ impl Bootstrapper {
                 }
             }
             if !found_cluster && identity.cluster_id().is_empty() {
-                return Ok(Rejoined::NoCluster);
+                return Ok(RejoinOutcome::NoCluster);
             }
             tokio::time::sleep(MEMBERSHIP_RETRY_INTERVAL).await;
         }

@@ -25,7 +25,7 @@ use crate::proposal::forward_queue::{ForwardQueue, millis_until};
 use crate::proposal::queue::encoded_bytes;
 use crate::proposal::trace;
 use crate::replica::Replica;
-use crate::replica::leadership::{Leader, Leading};
+use crate::replica::leadership::{Leader, LeadershipState};
 use crate::status::Status;
 use crate::transport::connection::TrafficClass;
 use crate::transport::peers::Peers;
@@ -185,7 +185,7 @@ impl Submitter {
             .map_err(|_| ProposeError::NotLeader)?;
         let leadership = &self.replica.leadership;
         match leadership.leader() {
-            Leader::Local => leadership.publish(Leading::Yes),
+            Leader::Local => leadership.publish(LeadershipState::Yes),
             Leader::Isolated => return Err(Unavailable::NoQuorum.into()),
             Leader::Remote(..) | Leader::Unknown => return Err(ProposeError::NotLeader),
         }
@@ -194,8 +194,8 @@ impl Submitter {
         tokio::select! {
             reply = reply => reply,
             leading = leadership.lost() => Err(match leading {
-                Leading::Isolated => Unavailable::NoQuorum.into(),
-                Leading::Yes | Leading::No => ProposeError::LeaderChanged,
+                LeadershipState::Isolated => Unavailable::NoQuorum.into(),
+                LeadershipState::Yes | LeadershipState::No => ProposeError::LeaderChanged,
             }),
         }
     }

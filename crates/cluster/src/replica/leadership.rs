@@ -29,7 +29,7 @@ pub(crate) struct Leadership {
     /// Whether this leader has stopped sending heartbeats to force an election.
     suspended: AtomicBool,
     /// Wakes the callers that are waiting for a commit when this node stops being the leader.
-    leading: watch::Sender<Leading>,
+    leading: watch::Sender<LeadershipState>,
 }
 
 /// The location of the leader, as far as this node knows.
@@ -47,7 +47,7 @@ pub(crate) enum Leader {
 
 /// Whether this node is the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Leading {
+pub(crate) enum LeadershipState {
     Yes,
     /// See [`Leader::Isolated`].
     Isolated,
@@ -63,7 +63,7 @@ impl Leadership {
             elected: Mutex::default(),
             leaderless_since: Mutex::new(Some(Instant::now())),
             suspended: AtomicBool::new(false),
-            leading: watch::Sender::new(Leading::No),
+            leading: watch::Sender::new(LeadershipState::No),
         }
     }
 
@@ -134,16 +134,16 @@ impl Leadership {
     }
 
     /// Publishes this node's state to the callers of [`Self::lost`].
-    pub fn publish(&self, leading: Leading) {
+    pub fn publish(&self, leading: LeadershipState) {
         self.leading
             .send_if_modified(|current| std::mem::replace(current, leading) != leading);
     }
 
     /// Waits until this node is isolated or is no longer the leader.
-    pub async fn lost(&self) -> Leading {
+    pub async fn lost(&self) -> LeadershipState {
         let mut leading = self.leading.subscribe();
-        let lost = leading.wait_for(|leading| *leading != Leading::Yes).await;
-        lost.map_or(Leading::No, |leading| *leading)
+        let lost = leading.wait_for(|leading| *leading != LeadershipState::Yes).await;
+        lost.map_or(LeadershipState::No, |leading| *leading)
     }
 
     /// Returns whether no leader has been reachable for two election timeouts. Requests then fail

@@ -47,7 +47,7 @@ pub(crate) struct SnapshotHeader {
 }
 
 /// The Raft client for one peer.
-pub(crate) struct Target {
+pub(crate) struct PeerRaftClient {
     peers: Peers,
     raft_id: u64,
     member: Member,
@@ -111,10 +111,10 @@ enum PreVote {
 }
 
 impl RaftNetworkFactory<Raft> for Peers {
-    type Network = Target;
+    type Network = PeerRaftClient;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> Target {
-        Target {
+    async fn new_client(&mut self, target: u64, node: &Member) -> PeerRaftClient {
+        PeerRaftClient {
             peers: self.clone(),
             raft_id: target,
             member: node.clone(),
@@ -123,7 +123,7 @@ impl RaftNetworkFactory<Raft> for Peers {
     }
 }
 
-impl RaftNetworkV2<Raft> for Target {
+impl RaftNetworkV2<Raft> for PeerRaftClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -310,7 +310,7 @@ enum SendError {
     Stalled(#[from] SendTimeoutError<peer::InstallSnapshotRequest>),
 }
 
-impl Target {
+impl PeerRaftClient {
     /// Returns the chunk number at which to resume an interrupted transfer, or 0 if the peer does
     /// not report one.
     async fn chunks_received(&self, header: &SnapshotHeader) -> u64 {

@@ -164,7 +164,7 @@ impl Admission {
             arrived,
             deadline: arrived + timeout,
         };
-        self.check_role(&ctx, Target::InState)?;
+        self.check_role(&ctx, Target::CheckedLater)?;
         Ok(ctx)
     }
 

@@ -21,7 +21,7 @@ pub enum Target<'a> {
     Organization(&'a OrganizationId),
     /// A resource whose organization is known only from the replicated state. The state machine or
     /// the handler checks the organization later.
-    InState,
+    CheckedLater,
 }
 
 /// Returns whether `identity` may call `rpc` on `target` (docs/internals/specification.md, section
@@ -36,7 +36,7 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     let is_in_organization = |caller_organization: &OrganizationId| match target {
         Target::Cluster => false,
         Target::Organization(target) => target == caller_organization,
-        Target::InState => true,
+        Target::CheckedLater => true,
     };
     match identity {
         Identity::Agent(caller_organization, _)
@@ -206,7 +206,7 @@ pub fn guard_read_target(scope: &GuardScope) -> Target<'_> {
 }
 
 fn organization_target(organization: Option<&OrganizationId>) -> Target<'_> {
-    organization.map_or(Target::InState, Target::Organization)
+    organization.map_or(Target::CheckedLater, Target::Organization)
 }
 
 #[cfg(test)]
@@ -304,7 +304,7 @@ mod tests {
                 let permitted = |target| permits(&identity, *rpc, target);
                 let answers = [
                     permitted(Target::Organization(&own)),
-                    permitted(Target::InState),
+                    permitted(Target::CheckedLater),
                     permitted(Target::Organization(&other)),
                     permitted(Target::Cluster),
                 ];
@@ -343,7 +343,7 @@ mod tests {
                     Identity::from_uris("x", [&*format!("spiffe://x/{caller}")].into_iter()).unwrap();
                 assert_eq!(
                     kind.is_permitted_for(caller),
-                    permits(&identity, rpc, Target::InState),
+                    permits(&identity, rpc, Target::CheckedLater),
                     "{caller} {kind}"
                 );
             }

@@ -17,7 +17,7 @@ use wire::rpc::Rpc;
 
 use crate::auth::admission::RequestContext;
 use crate::config::PRE_EXEC_STREAM_WEIGHT;
-use crate::grpc::service::{self, Streamed};
+use crate::grpc::service::{self, ResponseStream};
 use crate::identity::caller::Caller;
 use crate::state::ServerState;
 
@@ -75,12 +75,12 @@ macro_rules! method {
         method! { $rpc, $file::$function, $request => $reply, 0 }
     };
     (many $stream:ident $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
-        type $stream = Streamed<$reply>;
-        method! { $rpc, $file::$function, $request => Streamed<$reply>, 1 }
+        type $stream = ResponseStream<$reply>;
+        method! { $rpc, $file::$function, $request => ResponseStream<$reply>, 1 }
     };
     (both $stream:ident $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
-        type $stream = Streamed<$reply>;
-        method! { $rpc, $file::$function, Streaming<$request> => Streamed<$reply>, PRE_EXEC_STREAM_WEIGHT }
+        type $stream = ResponseStream<$reply>;
+        method! { $rpc, $file::$function, Streaming<$request> => ResponseStream<$reply>, PRE_EXEC_STREAM_WEIGHT }
     };
     ($rpc:ident, $file:ident::$function:ident, $message:ty => $response:ty, $streams:expr) => {
         fn $function<'s, 'f>(

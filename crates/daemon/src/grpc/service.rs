@@ -22,4 +22,4 @@ use tonic::Status;
 
 /// The response of a server-streaming RPC. A stream reports errors with the same statuses as a
 /// unary RPC.
-pub type Streamed<T> = std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
+pub type ResponseStream<T> = std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;

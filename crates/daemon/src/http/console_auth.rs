@@ -106,7 +106,7 @@ impl HttpState {
         if login == Login::Browser && link.is_none() && is_interactive(request) {
             self.extend_session(&caller);
         }
-        let is_permitted = |rpc: &&Rpc| permits(identity, **rpc, Target::InState);
+        let is_permitted = |rpc: &&Rpc| permits(identity, **rpc, Target::CheckedLater);
         let user = AuthenticatedUser {
             name: identity.to_string(),
             organization: identity.organization().map(|own| own.as_str().to_owned()),

@@ -17,14 +17,14 @@ static NO_ROWS: BTreeMap<Key, Row> = BTreeMap::new();
 
 /// One session on an in-memory state machine whose clock does not advance.
 #[derive(Debug)]
-pub struct Offline {
+pub struct OfflineSession {
     rows: Overlay<'static, BTreeMap<Key, Row>>,
     by: Principal,
     session: SessionId,
     calls: u64,
 }
 
-impl Offline {
+impl OfflineSession {
     /// Opens a session under a guard, ignoring the guard's parent. There are no approvers, so a
     /// pending call does not block later calls.
     pub fn new(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {

@@ -76,17 +76,17 @@ macro_rules! proposals {
 }
 
 // If a command names only a session or an approval, the state machine checks its organization
-// (`Target::InState`).
+// (`Target::CheckedLater`).
 proposals! {
-    Register    => Register    { Reply::Registered(value) => *value } -> Registered, target |_| Target::InState;
+    Register    => Register    { Reply::Registered(value) => *value } -> Registered, target |_| Target::CheckedLater;
     PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome,
-                                                                               target |_| Target::InState;
-    PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled,        target |_| Target::InState;
-    EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus, target |_| Target::InState;
-    Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed,      target |_| Target::InState;
-    Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply, target |_| Target::InState;
+                                                                               target |_| Target::CheckedLater;
+    PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled,        target |_| Target::CheckedLater;
+    EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus, target |_| Target::CheckedLater;
+    Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed,      target |_| Target::CheckedLater;
+    Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply, target |_| Target::CheckedLater;
     ControlSession  => Session     { Reply::Session(value, at) => (value, at) } -> (SessionStatus, CommitPosition),
-                                                                               target |_| Target::InState;
+                                                                               target |_| Target::CheckedLater;
     Engage      => Engage      { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);
     Release     => Release     { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);
     SetBudget   => SetBudget   { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
@@ -98,18 +98,18 @@ proposals! {
     ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (AccountId, Account, CommitPosition),
         target |command| account_target(&command.account);
     ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition,             target |command| account_target(&command.scope);
-    ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::InState;
-    PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition), target |_| Target::InState;
+    ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::CheckedLater;
+    PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition), target |_| Target::CheckedLater;
     RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::Cluster;
     SetAuthorities => SetAuthorities { Reply::Done(value) => value } -> CommitPosition,       target |_| Target::Cluster;
     SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool),
-                                                                               target |_| Target::InState;
+                                                                               target |_| Target::CheckedLater;
     IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued, target |command| holder_target(&command.holder);
-    RevokeCredential => RevokeCredential { Reply::Done(value) => value } -> CommitPosition,    target |_| Target::InState;
-    OpenConsole => OpenConsole { Reply::Issued(value) => value } -> Issued,          target |_| Target::InState;
+    RevokeCredential => RevokeCredential { Reply::Done(value) => value } -> CommitPosition,    target |_| Target::CheckedLater;
+    OpenConsole => OpenConsole { Reply::Issued(value) => value } -> Issued,          target |_| Target::CheckedLater;
     // Users may always end their own console sessions. The state machine checks access to those of
     // other users.
-    EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::InState;
+    EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::CheckedLater;
     PutGuard    => PutGuard    { Reply::Guard(value, at) => (*value, at) } -> (Guard, CommitPosition),
                                                                                target |command| guard_write_target(&command.scope);
 }

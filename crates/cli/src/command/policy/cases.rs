@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
-use daemon::Offline;
+use daemon::OfflineSession;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
@@ -73,7 +73,7 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Cl
 fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> {
     let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
     let open = || {
-        Offline::new(
+        OfflineSession::new(
             guard,
             cases.org.as_deref().unwrap_or("local"),
             cases.agent.as_deref().unwrap_or("agent"),

@@ -1,7 +1,7 @@
 //! `haltgate check`: runs one piece of text through the inspectors and policy rules, without a
 //! cluster.
 
-use daemon::Offline;
+use daemon::OfflineSession;
 use decision::labels::Findings;
 use serde_json::json;
 use wire::proto::shackle::v1::{Inspect, PreExecRequest, ToolFact};
@@ -48,7 +48,7 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         params_json: params.to_string().into_bytes(),
         ..PreExecRequest::default()
     };
-    let result = Offline::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
+    let result = OfflineSession::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
     let (response, signals) = result.map_err(CliError::usage)?;
     let findings = Findings {
         signals,

@@ -20,7 +20,7 @@ use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::service::{Streamed, approvals};
+use crate::grpc::service::{ResponseStream, approvals};
 use crate::grpc::subscription::{RESYNC_INTERVAL, SEND_BUFFER_MAX, Subscription};
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
@@ -39,7 +39,7 @@ pub async fn wait_approval(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::WaitApprovalRequest,
-) -> Result<Streamed<proto::WaitApprovalResponse>, RpcError> {
+) -> Result<ResponseStream<proto::WaitApprovalResponse>, RpcError> {
     let id = approval::approval_id(&message.approval_id)?;
     let session = match message.session_id.as_str() {
         "" => None,
@@ -133,7 +133,7 @@ pub async fn watch_control(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::WatchControlRequest,
-) -> Result<Streamed<proto::WatchControlResponse>, RpcError> {
+) -> Result<ResponseStream<proto::WatchControlResponse>, RpcError> {
     if message.session_ids.is_empty() || message.session_ids.len() > SESSIONS_MAX {
         return Err(
             ValidationError::new("session_ids", format!("must contain 1 to {SESSIONS_MAX} IDs")).into(),

@@ -18,7 +18,7 @@ use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::service::Streamed;
+use crate::grpc::service::ResponseStream;
 use crate::grpc::subscription::{SEND_BUFFER_MAX, Subscription};
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
@@ -175,7 +175,7 @@ pub async fn watch(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     _: proto::ApprovalsWatchRequest,
-) -> Result<Streamed<proto::ApprovalsWatchResponse>, RpcError> {
+) -> Result<ResponseStream<proto::ApprovalsWatchResponse>, RpcError> {
     // Subscribe before reading, so that no change is lost in between.
     let subscription = Subscription::new(state, ctx);
     let principal = ctx.principal();

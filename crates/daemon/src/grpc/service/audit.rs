@@ -22,7 +22,7 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;
-use crate::grpc::service::Streamed;
+use crate::grpc::service::ResponseStream;
 use crate::grpc::subscription::{SEND_BUFFER_MAX, StreamLiveness};
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
@@ -50,7 +50,7 @@ pub async fn stream(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::AuditStreamRequest,
-) -> Result<Streamed<proto::AuditStreamResponse>, RpcError> {
+) -> Result<ResponseStream<proto::AuditStreamResponse>, RpcError> {
     let range = wire::audit::range(&message)?;
     // With a quorum, the stream includes every acknowledged entry. Without one, it includes those
     // on this node.

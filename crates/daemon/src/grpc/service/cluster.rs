@@ -16,7 +16,7 @@ use wire::{Code, RpcError, ValidationError, admin};
 use crate::auth::admission::RequestContext;
 use crate::auth::signing_cas;
 use crate::config::{Config, ConfigError};
-use crate::grpc::service::Streamed;
+use crate::grpc::service::ResponseStream;
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::state::ServerState;
@@ -304,7 +304,7 @@ pub async fn backup(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::ClusterBackupRequest,
-) -> Result<Streamed<proto::ClusterBackupResponse>, RpcError> {
+) -> Result<ResponseStream<proto::ClusterBackupResponse>, RpcError> {
     let chain = match message.local {
         true => state.cluster.read_local(|view| machine::row::Read::chain(view))?,
         false => {

@@ -19,7 +19,7 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::middleware::with_detail;
-use crate::grpc::service::Streamed;
+use crate::grpc::service::ResponseStream;
 use crate::grpc::subscription::{LIVENESS_INTERVAL, StreamLiveness};
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
@@ -51,7 +51,7 @@ pub async fn pre_exec_stream(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     incoming: Streaming<proto::PreExecRequest>,
-) -> Result<Streamed<proto::PreExecResponse>, RpcError> {
+) -> Result<ResponseStream<proto::PreExecResponse>, RpcError> {
     let (buffer, waiting) = mpsc::unbounded_channel();
     let (decided, in_order) = mpsc::channel(state.config.limits.stream_in_flight);
     let (state, caller) = (Arc::clone(state), Arc::clone(&ctx.caller));
