@@ -328,12 +328,12 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         quorum_checked_at: None,
     });
     assert_eq!(world.refusal(revoke), None, "a revocation needs no signature");
-    world.assert_rejected(world.by(&root, grant(principal(ROOT), "h")), "revoked, by spki/");
+    world.assert_rejected(world.by(&root, grant(principal(ROOT), "h")), "revoked (spki/");
 
     // Move log time two years ahead. The signature is accepted once the clocks are correct again.
     let root = authority.issue(ROOT);
     world.now += 730 * 86_400 * SECOND;
-    world.assert_rejected(world.by(&root, grant(principal(ROOT), "i")), "not valid then");
+    world.assert_rejected(world.by(&root, grant(principal(ROOT), "i")), "not valid at the time of signing");
     world.clock = Some(now);
     assert_eq!(
         world.refusal(root.sign(grant(principal(ROOT), "i"), "chain", now)),
@@ -423,7 +423,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
     world.assert_rejected(with("d", grant(with_credential("d"), "g")), "not signed");
     world.assert_rejected(with("d", grant(with_credential("b"), "g")), "not valid for this command");
     world.assert_rejected(with("a", grant(with_credential("b"), "g")), "not valid for this command");
-    world.assert_rejected(with("b", grant(principal(ROOT), "g")), "cannot be read");
+    world.assert_rejected(with("b", grant(principal(ROOT), "g")), "malformed");
     assert_eq!(world.refusal(with("b", grant(with_credential("b"), "g"))), None);
     let end = EndConsole {
         by: principal(ROOT),
