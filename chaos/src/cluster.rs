@@ -392,7 +392,8 @@ impl Cluster {
         let head = self.wait_converged()["head_sequence"]
             .as_u64()
             .expect("the sequence number should be an integer");
-        let is_included = |line: &AuditEntry| line["sequence"].as_u64().is_some_and(|sequence| sequence <= head);
+        let is_included =
+            |line: &AuditEntry| line["sequence"].as_u64().is_some_and(|sequence| sequence <= head);
         (0..self.len())
             .filter(|node| self.is_running(*node))
             .map(|node| self.chain(node).into_iter().filter(is_included).collect())

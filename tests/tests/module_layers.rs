@@ -131,7 +131,9 @@ fn layer_of(module: &str) -> Option<usize> {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with("::")),
     };
     let entries = LAYERS.iter().enumerate().filter(|(_, entry)| is_prefix(entry));
-    entries.max_by_key(|(_, entry)| entry.len()).map(|(index, _)| index)
+    entries
+        .max_by_key(|(_, entry)| entry.len())
+        .map(|(index, _)| index)
 }
 
 /// Returns every `crate::` path in the source text, ignoring comments.

@@ -56,7 +56,8 @@ fn sealing_keeps_up_with_full_batches() {
     let leader = sim.leader().expect("a leader");
     sim.spawn_on(&leader, |node| async move {
         for _ in 0..60 {
-            let proposals = (0..COMMANDS_PER_ROUND).map(|_| node.propose(auth_failure(), Priority::Call, LOAD_END));
+            let proposals =
+                (0..COMMANDS_PER_ROUND).map(|_| node.propose(auth_failure(), Priority::Call, LOAD_END));
             assert!(join_all(proposals).await.iter().all(Result::is_ok));
         }
     });

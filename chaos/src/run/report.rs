@@ -109,7 +109,12 @@ pub fn print(
         "fault", "times"
     );
     let row = |name: &str, spans: &[Range<Instant>], recovery: Duration| {
-        let count = |times: &EventTimes| times.iter().filter(|moment| any_contains(spans, **moment)).count();
+        let count = |times: &EventTimes| {
+            times
+                .iter()
+                .filter(|moment| any_contains(spans, **moment))
+                .count()
+        };
         let counts: String = checked
             .iter()
             .map(|(_, times)| format!("{:7}", count(times)))

@@ -91,7 +91,10 @@ fn operator_commands_report_accurately_and_escape_output() {
                     || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
             };
             assert!(!text.contains(is_unsafe), "{args:?}: {text:?}");
-            assert!(format == "json" || !text.contains("{\""), "JSON in a table: {text}");
+            assert!(
+                format == "json" || !text.contains("{\""),
+                "JSON in a table: {text}"
+            );
             assert!(
                 !text.lines().any(|line| line.starts_with("root: all is well")),
                 "{text}"

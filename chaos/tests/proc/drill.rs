@@ -61,7 +61,11 @@ async fn drills_pass_under_load_and_during_elections() {
         let denied = nodes
             .iter()
             .filter(|node| node["denied_after_ms"].as_f64().is_some());
-        assert_eq!(denied.count(), if during_election { 2 } else { 3 }, "{drill_result}");
+        assert_eq!(
+            denied.count(),
+            if during_election { 2 } else { 3 },
+            "{drill_result}"
+        );
         times.push(
             nodes
                 .iter()
@@ -90,7 +94,8 @@ async fn drills_pass_under_load_and_during_elections() {
                 .expect("the sequence number should be an integer"),
         )
         .expect("the index should fit in usize");
-        let allowed_after_halt = checks::verdicts(&chain[from..], "ALLOW").filter(|entry| entry["session_id"] == session);
+        let allowed_after_halt =
+            checks::verdicts(&chain[from..], "ALLOW").filter(|entry| entry["session_id"] == session);
         assert_eq!(allowed_after_halt.count(), 0, "{session}");
         drills += 1;
     }

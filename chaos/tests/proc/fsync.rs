@@ -165,7 +165,10 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
     for number in 9..=13 {
         fastest = fastest.min(timed_call(number).await);
     }
-    assert!(fastest < SYNC_DELAY, "a verdict took {fastest:?} without slow syncs");
+    assert!(
+        fastest < SYNC_DELAY,
+        "a verdict took {fastest:?} without slow syncs"
+    );
 
     // Votes are also synced. The next leader needs its own vote and the other follower's.
     let _slow: Vec<Strace> = followers
@@ -259,7 +262,10 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
     // A heartbeat reports drift if the client's view of the session differs from the stored state.
     // It waits briefly for pending state writes, which is sometimes too short on a busy machine.
     // Without that wait, every heartbeat would report drift.
-    assert!(without_drift >= 5, "only {without_drift} of 20 heartbeats reported no drift");
+    assert!(
+        without_drift >= 5,
+        "only {without_drift} of 20 heartbeats reported no drift"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

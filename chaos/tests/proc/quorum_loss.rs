@@ -59,7 +59,10 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
                 0
             };
         }
-        assert!(consecutive_fast >= 10, "only the last {consecutive_fast} of 20 rejections were fast");
+        assert!(
+            consecutive_fast >= 10,
+            "only the last {consecutive_fast} of 20 rejections were fast"
+        );
 
         let ran = guarded
             .run(Call::new("search", serde_json::json!({})), |_| async {

@@ -107,13 +107,19 @@ impl Drop for Witness {
 fn rollback_fork_and_split_view_are_detected() {
     let mut cluster = Cluster::form(1, "");
     let chain = save_keys(&cluster);
-    let cosign_command = |to: &Witness| format!("audit checkpoint {} --cache ~/cache --timeout 30s", to.flag());
+    let cosign_command =
+        |to: &Witness| format!("audit checkpoint {} --cache ~/cache --timeout 30s", to.flag());
     let witness = Witness::start(&cluster, &chain, "w").unwrap();
     assert!(
         Witness::start(&cluster, &chain, "w").is_none(),
         "a second witness should not start in the same directory"
     );
-    run(&cluster, &format!("{} > early", cosign_command(&witness)), 0, "— w ");
+    run(
+        &cluster,
+        &format!("{} > early", cosign_command(&witness)),
+        0,
+        "— w ",
+    );
 
     // Clone the cluster with the same data, keys and certificates, on different ports.
     let mut copy = Cluster::configure(1, "");
@@ -171,7 +177,12 @@ fn rollback_fork_and_split_view_are_detected() {
 
     let size = |target| checkpoint(target, 0)["size"].as_u64().unwrap();
     append_audit_entries(&copy, size(&cluster) + 3 - size(&copy));
-    run(&copy, &format!("{} > forked", cosign_command(&witness)), 1, "has forked");
+    run(
+        &copy,
+        &format!("{} > forked", cosign_command(&witness)),
+        1,
+        "has forked",
+    );
     audit(&copy, 1, "a different head hash");
     // Simulate an auditor who uses the checkpoint that comes with the export instead of querying
     // the witness.
@@ -243,7 +254,12 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
         "— v ",
     );
     cluster.wait_for("signatures from three nodes and two witnesses", || {
-        run(&cluster, &format!("{cosign_command} {} > whole", w.flag()), 0, "— w ");
+        run(
+            &cluster,
+            &format!("{cosign_command} {} > whole", w.flag()),
+            0,
+            "— w ",
+        );
         (fs::read_to_string(cluster.dir().join("whole"))
             .unwrap()
             .matches('—')

@@ -77,7 +77,11 @@ impl Replayer {
     /// # Errors
     /// Fails if a verdict refers to a guard whose body is not in the log.
     pub fn finish(self) -> Result<Replayed, ReplayMismatch> {
-        match self.unresolved_guards.into_iter().min_by_key(|(_, sequence)| *sequence) {
+        match self
+            .unresolved_guards
+            .into_iter()
+            .min_by_key(|(_, sequence)| *sequence)
+        {
             None => Ok(self.counts),
             Some((digest, sequence)) => Err(ReplayMismatch {
                 sequence,

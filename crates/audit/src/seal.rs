@@ -47,7 +47,9 @@ decision::stored! {
 pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
     let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
     let (first, last) = match (entries.first(), entries.split_last()) {
-        (Some(first), Some((last, earlier))) if count <= SEAL_ENTRIES_MAX && is_chain_leading_to(earlier, last) => {
+        (Some(first), Some((last, earlier)))
+            if count <= SEAL_ENTRIES_MAX && is_chain_leading_to(earlier, last) =>
+        {
             (first, last)
         }
         _ => {

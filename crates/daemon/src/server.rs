@@ -210,7 +210,9 @@ impl Running {
         let unix_listener = bind_socket(config.listen.socket.as_deref()).await?;
         let addresses = Addresses {
             grpc: bound_address(&clients, config.listen.grpc),
-            https: https_listener.as_ref().and_then(|https_listener| https_listener.local_addr().ok()),
+            https: https_listener
+                .as_ref()
+                .and_then(|https_listener| https_listener.local_addr().ok()),
             peer: bound_address(&peers, config.listen.peer),
             http: bound_address(&http, config.listen.http),
         };

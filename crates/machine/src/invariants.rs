@@ -15,7 +15,7 @@ use decision::{
 
 use crate::row::{
     Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
-    Requester, Row, Rows, SessionKeyIndex, ScopeState, Session, SessionStatus, StoredReply, Timer,
+    Requester, Row, Rows, ScopeState, Session, SessionKeyIndex, SessionStatus, StoredReply, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -249,7 +249,11 @@ impl Check<'_> {
         self.require(indexed, || format!("session {id} is not in its agent's index"));
     }
 
-    fn run(&mut self, (organization, agent, name): (&OrganizationId, &AgentId, &SessionKey), run: &SessionKeyIndex) {
+    fn run(
+        &mut self,
+        (organization, agent, name): (&OrganizationId, &AgentId, &SessionKey),
+        run: &SessionKeyIndex,
+    ) {
         let has_key = |session: &Session| {
             (&session.organization, &session.agent, session.key.as_ref()) == (organization, agent, Some(name))
         };

@@ -170,11 +170,7 @@ impl<R: Rows> RowsMut for Overlay<'_, R> {
             if *key != Key::Chain {
                 to.push(PAIR);
                 append(key, to);
-                to.extend_from_slice(if entry.row.is_some() {
-                    &entry.bytes
-                } else {
-                    NULL
-                });
+                to.extend_from_slice(if entry.row.is_some() { &entry.bytes } else { NULL });
             }
         });
     }

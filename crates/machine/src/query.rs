@@ -23,7 +23,7 @@ use crate::principal::Principal;
 use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{
     Account, Approval, ApprovalStatus, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked, Row, Rows,
-    SessionKeyIndex, Session, SessionStatus, SharedGuard, Timer,
+    Session, SessionKeyIndex, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 

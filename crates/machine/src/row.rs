@@ -56,8 +56,8 @@ pub use nonces::Nonces;
 pub use revoked::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
-    LastCall, REJECTED_MAX, SessionKeyIndex, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
-    Trip, WINDOW_TOOLS_MAX, PendingCall,
+    LastCall, PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session,
+    SessionKeyIndex, SessionStatus, Trip, WINDOW_TOOLS_MAX,
 };
 pub use ticket::{Authorization, Ticket};
 

@@ -27,7 +27,7 @@ use decision::{
 };
 use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Successor};
 use machine::reply::{CommitPosition, Reply, VerdictReply};
-use machine::row::{Account, Call, Key, LastCall, Nonces, Phase, Row, Session, Trip, PendingCall};
+use machine::row::{Account, Call, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip};
 use machine::row::{Approval, ApprovalStatus};
 use machine::{AccountId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
 use machine::{Change, Overlay};
@@ -93,7 +93,11 @@ const SKIPPED: [(SkipReason, usize); 9] = [
 fn pre_exec_matches_the_core_for_every_reason() {
     let cluster = cluster();
     let mut reasons = Vec::new();
-    for line in BUILT_IN_CASES.lines().map(str::trim).filter(|line| !line.is_empty()) {
+    for line in BUILT_IN_CASES
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+    {
         reasons.push(run_case(&cluster, line).expect(line));
     }
     assert_eq!(reasons.len(), 20, "{reasons:?}");

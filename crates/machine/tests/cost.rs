@@ -338,8 +338,14 @@ fn is_allowed(reply: &Reply) -> bool {
 fn instructions_and_allocations_stay_within_the_baseline() {
     let (instructions, allocations) = callgrind_counts("under_valgrind");
     println!("{instructions} instructions and {allocations} allocations per call");
-    assert!(instructions * 20 <= BASELINE_INSTRUCTIONS * 21, "{instructions} instructions per call is more than 5% above the baseline");
-    assert!(allocations * 20 <= BASELINE_ALLOCATIONS * 21, "{allocations} allocations per call is more than 5% above the baseline");
+    assert!(
+        instructions * 20 <= BASELINE_INSTRUCTIONS * 21,
+        "{instructions} instructions per call is more than 5% above the baseline"
+    );
+    assert!(
+        allocations * 20 <= BASELINE_ALLOCATIONS * 21,
+        "{allocations} allocations per call is more than 5% above the baseline"
+    );
 }
 
 /// Runs `test` under Callgrind and returns the instructions and allocations per call.

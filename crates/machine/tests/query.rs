@@ -144,7 +144,10 @@ fn lists_are_limited_to_the_callers_organization() {
         ["global", "org/globex", "org/acme/agent/bot-1", "session/s4"]
     );
     assert_eq!(halts_visible_to(Some("acme")), ["global", "org/acme/agent/bot-1"]);
-    assert_eq!(halts_visible_to(Some("globex")), ["global", "org/globex", "session/s4"]);
+    assert_eq!(
+        halts_visible_to(Some("globex")),
+        ["global", "org/globex", "session/s4"]
+    );
 
     let accounts_visible_to = |by, below: Option<&str>| {
         let filter = AccountFilter {
@@ -228,12 +231,18 @@ fn pages_are_contiguous_and_the_last_has_no_token() {
     assert_eq!(listed.items.len(), 1);
     second_filter.scope = Some(Scope::Agent(org("acme"), agent("bot-1")));
     assert_eq!(
-        sessions(&rows, &principal(None), &second_filter, 9).unwrap().items.len(),
+        sessions(&rows, &principal(None), &second_filter, 9)
+            .unwrap()
+            .items
+            .len(),
         2
     );
     second_filter.statuses = vec![SessionStatus::Stale];
     assert_eq!(
-        sessions(&rows, &principal(None), &second_filter, 9).unwrap().items.len(),
+        sessions(&rows, &principal(None), &second_filter, 9)
+            .unwrap()
+            .items
+            .len(),
         0
     );
 }
@@ -428,7 +437,11 @@ fn lists_are_unaffected_by_other_tenants_rows() {
         shared.insert(Key::ApprovalIndex(org(organization), name.clone()), Row::Empty);
         shared.insert(Key::Approval(name), pending_approval(organization));
     }
-    let acme_only: Table = shared.clone().into_iter().filter(|(key, _)| belongs_to_acme(key)).collect();
+    let acme_only: Table = shared
+        .clone()
+        .into_iter()
+        .filter(|(key, _)| belongs_to_acme(key))
+        .collect();
     // Add more rows than one page scans, sorted before, between and after the tenant's rows.
     for number in 0..8_000_u32 {
         for other in ["aaa", "acme-2", "zzz"] {

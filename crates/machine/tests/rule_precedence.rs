@@ -172,11 +172,19 @@ fn reasons(reply: &VerdictReply) -> Vec<String> {
 #[test]
 fn each_rule_matches_on_its_own() {
     for setup in PRECEDENCE.iter().chain([&X]) {
-        let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &[setup], lenient_guard());
+        let reply = decide(
+            &mut World::with_default_guard(Guard::unlimited()),
+            &[setup],
+            lenient_guard(),
+        );
         assert_eq!(reasons(&reply), [setup.reason_code], "{}", setup.name);
         assert_eq!(reply.verdict, setup.verdict, "{}", setup.name);
     }
-    let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &[], lenient_guard());
+    let reply = decide(
+        &mut World::with_default_guard(Guard::unlimited()),
+        &[],
+        lenient_guard(),
+    );
     assert_eq!(reasons(&reply), ["within_thresholds"], "R10");
 }
 
@@ -189,14 +197,25 @@ fn higher_rule_decides_and_lower_rule_is_listed() {
                 continue;
             }
             let both = [higher, lower];
-            let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &both, lenient_guard());
+            let reply = decide(
+                &mut World::with_default_guard(Guard::unlimited()),
+                &both,
+                lenient_guard(),
+            );
             let names = (higher.name, lower.name);
-            assert_eq!(reasons(&reply), [higher.reason_code, lower.reason_code], "{names:?}");
+            assert_eq!(
+                reasons(&reply),
+                [higher.reason_code, lower.reason_code],
+                "{names:?}"
+            );
             assert_eq!(reply.verdict, higher.verdict, "{names:?}");
             pairs += 1;
         }
     }
-    assert_eq!(pairs, PRECEDENCE.len() * (PRECEDENCE.len() - 1) / 2 - EXCLUSIVE.len());
+    assert_eq!(
+        pairs,
+        PRECEDENCE.len() * (PRECEDENCE.len() - 1) / 2 - EXCLUSIVE.len()
+    );
 }
 
 /// Rule X is evaluated only if the verdict would otherwise be ALLOW. It is never listed as a
@@ -220,7 +239,11 @@ fn random_denial_applies_only_if_no_other_rule_matches() {
 fn all_matching_rules_are_listed_in_order() {
     let is_compatible = |setup: &&RuleSetup| !matches!(setup.name, "R5b" | "R8" | "P3 params" | "R9");
     let setups: Vec<_> = PRECEDENCE.iter().filter(is_compatible).collect();
-    let reply = decide(&mut World::with_default_guard(Guard::unlimited()), &setups, lenient_guard());
+    let reply = decide(
+        &mut World::with_default_guard(Guard::unlimited()),
+        &setups,
+        lenient_guard(),
+    );
     let order: Vec<_> = setups.iter().map(|setup| setup.reason_code).collect();
     assert_eq!(reasons(&reply), order);
 }
@@ -326,7 +349,11 @@ fn on_deny_requires_approval_only_for_eligible_rules() {
             let mut world = World::with_default_guard(on_deny(Guard::unlimited(), rules));
             let reply = decide(&mut world, &[setup], on_deny(lenient_guard(), rules));
             let requires_approval = setup.on_deny_eligible && listed || setup.name == "R5b";
-            let verdict = if requires_approval { Verdict::Hitl } else { Verdict::Deny };
+            let verdict = if requires_approval {
+                Verdict::Hitl
+            } else {
+                Verdict::Deny
+            };
             assert_eq!(
                 (reply.verdict, reasons(&reply)),
                 (verdict, vec![setup.reason_code.to_owned()]),

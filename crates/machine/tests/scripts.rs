@@ -105,7 +105,9 @@ impl goldenscript::Runner for Script {
                 String::new()
             }
             "dump" => self.dump(args.next_pos().unwrap_or("accounts")),
-            "from-backup" => self.restore_from_backup(args.take_key("key").ok_or("missing argument `key`")?.parse()?)?,
+            "from-backup" => {
+                self.restore_from_backup(args.take_key("key").ok_or("missing argument `key`")?.parse()?)?
+            }
             "fill" => self.fill(&mut args)?,
             "parts" => self.parts(&mut args)?,
             "seal" => self.seal(&mut args)?,

@@ -200,7 +200,10 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
             };
             changed.by_mut().unwrap().signature.clone_from(&signature);
             let actual = entries(changed.clone());
-            assert!(actual.is_empty() || actual == intended, "{changed:?}\nfor {original:?}");
+            assert!(
+                actual.is_empty() || actual == intended,
+                "{changed:?}\nfor {original:?}"
+            );
         }
     }
 }
@@ -253,7 +256,9 @@ fn forged_commands_in_an_export_are_detected() {
 fn signature_is_bound_to_user_role_cluster_and_time() {
     let (authority, untrusted_ca) = (Authority::new(), Authority::new());
     let mut world = World::initialized(&authority, Some(authority.trust_store()));
-    let (root, now, make_command) = (authority.issue(ROOT), world.now, |name| grant(principal(name), "g"));
+    let (root, now, make_command) = (authority.issue(ROOT), world.now, |name| {
+        grant(principal(name), "g")
+    });
     let tenant = "org/globex/admin/cem";
     let rows = [
         (make_command(ROOT), "is not signed"),
@@ -269,7 +274,10 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
             world.by(&authority.issue(tenant), make_command(ROOT)),
             "belongs to a different identity",
         ),
-        (world.signed(&authority, make_command("node/2")), "role does not permit"),
+        (
+            world.signed(&authority, make_command("node/2")),
+            "role does not permit",
+        ),
         (
             world.signed(&authority, make_command("cluster/auditor/aki")),
             "role does not permit",
@@ -368,7 +376,10 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
         "an exempt user needs no signature"
     );
     world.assert_rejected(grant(principal("cluster/admin/eve"), "d"), "not signed");
-    world.assert_rejected(grant(principal("org/acme/approver/ada"), "d"), "role does not permit");
+    world.assert_rejected(
+        grant(principal("org/acme/approver/ada"), "d"),
+        "role does not permit",
+    );
     world.assert_rejected(set(new.trust_store(), "e"), "not signed");
 
     assert_eq!(
@@ -421,8 +432,14 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         [None].into()
     );
     world.assert_rejected(with("d", grant(with_credential("d"), "g")), "not signed");
-    world.assert_rejected(with("d", grant(with_credential("b"), "g")), "not valid for this command");
-    world.assert_rejected(with("a", grant(with_credential("b"), "g")), "not valid for this command");
+    world.assert_rejected(
+        with("d", grant(with_credential("b"), "g")),
+        "not valid for this command",
+    );
+    world.assert_rejected(
+        with("a", grant(with_credential("b"), "g")),
+        "not valid for this command",
+    );
     world.assert_rejected(with("b", grant(principal(ROOT), "g")), "malformed");
     assert_eq!(world.refusal(with("b", grant(with_credential("b"), "g"))), None);
     let end = EndConsole {
@@ -432,7 +449,10 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         reason: "out".into(),
     };
     assert_eq!(world.refusal(Command::EndConsole(end)), None);
-    world.assert_rejected(with("b", grant(with_credential("b"), "h")), "has expired or was revoked");
+    world.assert_rejected(
+        with("b", grant(with_credential("b"), "h")),
+        "has expired or was revoked",
+    );
     assert_eq!(verify_export(&world.chain), Ok((6, 1)));
 }
 
@@ -473,7 +493,10 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     ];
     for (key_name, revocations) in cases {
         for (by, two_person) in revocations {
-            assert_eq!(world.refusal(make_command(by, key_name, true, two_person, "revoke")), None);
+            assert_eq!(
+                world.refusal(make_command(by, key_name, true, two_person, "revoke")),
+                None
+            );
         }
         let restore = world.signed(&authority, make_command(ann(), key_name, false, false, "restore"));
         assert!(

@@ -217,8 +217,24 @@ fn each_trip_policy_trips_only_on_its_rules() {
     // The cases have no field for `TripPolicy::Never`, because no denial trips the breaker under
     // it.
     let cases: Vec<Case> = vec![
-        ("K1", "run_halted:global", false, false, guard(), engage_global_halt, second_call),
-        ("K2", "session_terminated", false, false, guard(), terminate_session, second_call),
+        (
+            "K1",
+            "run_halted:global",
+            false,
+            false,
+            guard(),
+            engage_global_halt,
+            second_call,
+        ),
+        (
+            "K2",
+            "session_terminated",
+            false,
+            false,
+            guard(),
+            terminate_session,
+            second_call,
+        ),
         (
             "R1",
             "policy_violation:malformed_input",
@@ -244,7 +260,15 @@ fn each_trip_policy_trips_only_on_its_rules() {
                 ..world.default_call(2)
             },
         ),
-        ("R4", "session_paused", false, false, guard(), pause_session, second_call),
+        (
+            "R4",
+            "session_paused",
+            false,
+            false,
+            guard(),
+            pause_session,
+            second_call,
+        ),
         (
             "P3",
             "policy_violation:params_required",

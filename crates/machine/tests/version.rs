@@ -349,7 +349,14 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
             if matches!(&**reply, Reply::Halt(reply) if reply.halt.is_none())),
         _ => false,
     };
-    assert_eq!(world.rows.values().filter(|row| is_stored_without_halt(row)).count(), 3);
+    assert_eq!(
+        world
+            .rows
+            .values()
+            .filter(|row| is_stored_without_halt(row))
+            .count(),
+        3
+    );
 }
 
 /// Guard digests are stored in audit entries and tickets, so they must never change.

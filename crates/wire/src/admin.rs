@@ -623,7 +623,10 @@ fn set_revocation(
 /// the form that is derived from certificates, such as `serial/a1b`.
 fn normalize_revocation_key(revocation_key: &str) -> String {
     let lowercase = |digits: &str| digits.replace(':', "").to_ascii_lowercase();
-    match (revocation_key.strip_prefix("serial/"), revocation_key.strip_prefix("spki/")) {
+    match (
+        revocation_key.strip_prefix("serial/"),
+        revocation_key.strip_prefix("spki/"),
+    ) {
         (Some(digits), _) => format!("serial/{}", lowercase(digits).trim_start_matches('0')),
         (_, Some(digits)) => format!("spki/{}", lowercase(digits)),
         (None, None) => revocation_key.to_owned(),

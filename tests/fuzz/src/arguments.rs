@@ -72,7 +72,11 @@ pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
             // A suffix cannot change the host of a URL.
             Kind::Url => return Some(()),
         };
-        assert!(!is_harmless(&with_suffix), "{with_suffix:?} as {}", inspect.dialect);
+        assert!(
+            !is_harmless(&with_suffix),
+            "{with_suffix:?} as {}",
+            inspect.dialect
+        );
     }
     Some(())
 }
@@ -95,7 +99,10 @@ pub fn json(bytes: &[u8]) -> Option<()> {
     let canonical = params::canonical_params(bytes).ok()?;
     serde_json::from_slice::<serde_json::Value>(bytes).unwrap();
     let [original, reparsed] = [bytes, canonical.as_bytes()].map(params::inspect);
-    assert_eq!((original.digest, original.opaque), (reparsed.digest, reparsed.opaque));
+    assert_eq!(
+        (original.digest, original.opaque),
+        (reparsed.digest, reparsed.opaque)
+    );
     original.numbers();
     signals(
         INSPECTIONS.values().flat_map(|dialects| dialects.iter().take(2)),

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use audit::Signer;
 use cluster::{
-    BootstrapConfig, Clock, Connecting, Connector, Entropy, Io, Node, Options, PeerIdentity, RejoinOutcome, Setup,
+    BootstrapConfig, Clock, Connecting, Connector, Entropy, Io, Node, Options, PeerIdentity, RejoinOutcome,
+    Setup,
 };
 use decision::Timestamp;
 use machine::Guard;

@@ -39,7 +39,7 @@ pub(crate) enum WriteClass {
 impl WriteClass {
     fn is_allowed_at(self, pressure: DiskPressure) -> bool {
         match pressure {
-            DiskPressure::Everything => true,
+            DiskPressure::Normal => true,
             DiskPressure::RefuseCalls => self != Self::Call,
             DiskPressure::AdminOnly => self == Self::Admin,
         }
@@ -148,7 +148,7 @@ impl DiskAdmission {
     /// Returns whether this node should reject replicated entries, because its disk is almost full
     /// and a quorum can commit without it.
     pub fn should_reject_entries(&self) -> bool {
-        self.pressure() == DiskPressure::AdminOnly && *self.quorum.lock() == Some(DiskPressure::Everything)
+        self.pressure() == DiskPressure::AdminOnly && *self.quorum.lock() == Some(DiskPressure::Normal)
     }
 
     /// Makes writes that are waiting for disk space give up, so that the node can shut down.
@@ -160,8 +160,8 @@ impl DiskAdmission {
 /// Converts a pressure level to its value in the peer protocol.
 pub(crate) fn to_wire(pressure: DiskPressure) -> peer::DiskPressure {
     match pressure {
-        DiskPressure::Everything => peer::DiskPressure::Unspecified,
-        DiskPressure::RefuseCalls => peer::DiskPressure::RefuseCalls,
+        DiskPressure::Normal => peer::DiskPressure::Unspecified,
+        DiskPressure::RefuseCalls => peer::DiskPressure::NoCalls,
         DiskPressure::AdminOnly => peer::DiskPressure::AdminOnly,
     }
 }
@@ -169,8 +169,8 @@ pub(crate) fn to_wire(pressure: DiskPressure) -> peer::DiskPressure {
 /// Converts a pressure level from the peer protocol. An unspecified level means no pressure.
 pub(crate) fn from_wire(pressure: peer::DiskPressure) -> DiskPressure {
     match pressure {
-        peer::DiskPressure::Unspecified => DiskPressure::Everything,
-        peer::DiskPressure::RefuseCalls => DiskPressure::RefuseCalls,
+        peer::DiskPressure::Unspecified => DiskPressure::Normal,
+        peer::DiskPressure::NoCalls => DiskPressure::RefuseCalls,
         peer::DiskPressure::AdminOnly => DiskPressure::AdminOnly,
     }
 }
@@ -201,7 +201,10 @@ mod tests {
                 &[Some(AdminOnly), Some(Everything), Some(Everything)],
                 Some(Everything),
             ),
-            (&[Some(AdminOnly), Some(Everything), Some(RefuseCalls)], Some(RefuseCalls)),
+            (
+                &[Some(AdminOnly), Some(Everything), Some(RefuseCalls)],
+                Some(RefuseCalls),
+            ),
             (&[Some(AdminOnly), Some(Everything), None], Some(AdminOnly)),
             (&[Some(Everything), Some(Everything), None], Some(Everything)),
             (&[Some(Everything), None, None], None),

@@ -320,7 +320,9 @@ impl Monitor {
                 committed = status.committed;
                 self.health.set_uncommitted_since(uncommitted_since);
             }
-            if leading == LeadershipState::Yes && uncommitted_since.is_some_and(|since| now - since > stall_timeout) {
+            if leading == LeadershipState::Yes
+                && uncommitted_since.is_some_and(|since| now - since > stall_timeout)
+            {
                 tracing::error!(
                     committed,
                     last_log = status.last_log,

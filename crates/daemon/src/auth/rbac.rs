@@ -41,7 +41,8 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     match identity {
         Identity::Agent(caller_organization, _)
         | Identity::Sidecar {
-            organization: caller_organization, ..
+            organization: caller_organization,
+            ..
         } => agents && is_in_organization(caller_organization),
         Identity::User {
             organization: Some(caller_organization),

@@ -186,7 +186,11 @@ impl HttpState {
         let (node, touch) = (self.state.node.clone(), TouchConsoleSession { id: id.clone() });
         tokio::spawn(async move {
             let result = node
-                .propose(Command::TouchConsoleSession(touch), Priority::Call, EXTEND_TIMEOUT)
+                .propose(
+                    Command::TouchConsoleSession(touch),
+                    Priority::Call,
+                    EXTEND_TIMEOUT,
+                )
                 .await;
             if let Err(reason) = result {
                 tracing::debug!(%reason, "cannot extend a console session");

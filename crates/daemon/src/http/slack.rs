@@ -54,7 +54,8 @@ pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
 
 /// Returns the route for Slack interactions, if any channel allows decisions.
 pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Router {
-    let allows_decisions = |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
+    let allows_decisions =
+        |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
     match http.state.channels.iter().any(allows_decisions) {
         true => Router::new()
             .route("/slack", post(handle_click))

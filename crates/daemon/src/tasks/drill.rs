@@ -204,7 +204,10 @@ fn parsed_constant<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, R
 
 fn probe() -> Result<Principal, RpcError> {
     let organization = parsed_constant(OrganizationId::parse(PROBE_ORGANIZATION))?;
-    Ok(Principal::agent(&organization, &parsed_constant(AgentId::parse(AGENT))?))
+    Ok(Principal::agent(
+        &organization,
+        &parsed_constant(AgentId::parse(AGENT))?,
+    ))
 }
 
 fn register(probe: &Principal) -> Result<Register, RpcError> {

@@ -82,7 +82,9 @@ pub fn refresh_gauges(state: &ServerState) {
         age.set(gauge(failing));
         for (outcome, attempts) in channel.take_counts() {
             let family = &metrics.channel_deliveries_total;
-            family.with_label_values(&[channel.name(), outcome]).inc_by(attempts);
+            family
+                .with_label_values(&[channel.name(), outcome])
+                .inc_by(attempts);
         }
     }
     let age = |since: Option<Instant>| since.map_or(f64::NAN, |at| at.elapsed().as_secs_f64());

@@ -89,7 +89,9 @@ pub fn lint_warnings(
     let mut warnings = Vec::new();
     for rule in &guard.rules {
         let id = &rule.id;
-        let labels = rule.required_labels().filter(|label| !added_labels.contains(label));
+        let labels = rule
+            .required_labels()
+            .filter(|label| !added_labels.contains(label));
         warnings.extend(labels.map(|label| {
             format!("rule {id}: no tool or rule in this guard or its ancestors adds the label {label}")
         }));

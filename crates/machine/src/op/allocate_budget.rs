@@ -58,7 +58,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) -> Ap
 /// Returns the ID of the account that receives the allocation. The source must be the guard's
 /// organization or one of the guard's ancestors.
 fn target_account(ctx: &ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult<AccountId> {
-    let not_an_ancestor = || InvalidError::SourceNotAncestor(allocate.account.clone(), allocate.guard.clone());
+    let not_an_ancestor =
+        || InvalidError::SourceNotAncestor(allocate.account.clone(), allocate.guard.clone());
     let (AccountId::Organization(organization) | AccountId::Guard(organization, _)) = &allocate.account
     else {
         return Err(not_an_ancestor().into());

@@ -19,7 +19,7 @@ use crate::row::reply::{Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::accounts::{self, Settle, own_available, settle};
 use crate::step::counters::{record_activity, record_outcome, trip_if_over_limit};
-use crate::step::dedup::{find_call_by_request, close_call};
+use crate::step::dedup::{close_call, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::labels;
 use crate::step::meters;

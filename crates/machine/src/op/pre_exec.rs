@@ -22,7 +22,8 @@ use crate::step::counters::{
     count, identical, record_activity, retry_after, trip, warn, warnings, warnings_exhausted,
 };
 use crate::step::dedup::{
-    CallLookup, look_up_call, forget_request, move_window, nonces, number_in_window, with_number_and_nonce, remember,
+    CallLookup, forget_request, look_up_call, move_window, nonces, number_in_window, remember,
+    with_number_and_nonce,
 };
 use crate::step::facts::{CallApproval, CallFacts, has_max_pending, price, rule_results, select_denial};
 use crate::step::retry::answer_retry;
@@ -315,7 +316,12 @@ impl PendingDecision<'_> {
         let is_repeat = self.decision.rule == Rule::R3;
         if !is_retryable && !is_repeat {
             session.denials = session.denials.saturating_add(1);
-            if self.path.guard_for_trips().breakers.denials_exceeded(session.denials) {
+            if self
+                .path
+                .guard_for_trips()
+                .breakers
+                .denials_exceeded(session.denials)
+            {
                 trip(ctx, session, Reason::ConsecutiveDenials, number)?;
             }
         }

@@ -14,7 +14,7 @@ use crate::command::{PutBundle, PutGuard};
 use crate::context::{ApplyContext, ApplyError, ApplyResult};
 use crate::event::Event;
 use crate::guard::ancestors;
-use crate::guard::path::{GUARD_DEPTH_MAX, assigned, ancestry};
+use crate::guard::path::{GUARD_DEPTH_MAX, ancestry, assigned};
 use crate::overlay::{Overlay, RowsMut as _};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;

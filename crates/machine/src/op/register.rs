@@ -15,7 +15,7 @@ use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SES
 use crate::row::reply::{Registered, Reply};
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::{
-    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, SessionKeyIndex, Session,
+    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Session, SessionKeyIndex,
     SessionStatus, StoredReply,
 };
 use crate::scope::{AccountId, GuardScope, Scope};

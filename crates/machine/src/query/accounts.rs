@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use decision::{NanoUsd, SessionId};
 
-use super::{Listed, Page, ScopeRange, ScopeCursor, list_by_scope, organization_parts, parts, scan};
+use super::{Listed, Page, ScopeCursor, ScopeRange, list_by_scope, organization_parts, parts, scan};
 use crate::principal::Principal;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};

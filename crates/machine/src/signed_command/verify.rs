@@ -174,8 +174,11 @@ impl SignedCommandVerifier {
     }
 
     fn unsigned(&mut self, entry: &Entry, from_entry: &AdminCommand) -> Result<(), SignedCommandError> {
-        let requires_signature = |known: &TrustStore| known.requires_signature(from_entry.verb, &entry.operator_id);
-        if from_entry.verb == CommandKind::SetAuthorities || self.authorities.as_ref().is_some_and(requires_signature) {
+        let requires_signature =
+            |known: &TrustStore| known.requires_signature(from_entry.verb, &entry.operator_id);
+        if from_entry.verb == CommandKind::SetAuthorities
+            || self.authorities.as_ref().is_some_and(requires_signature)
+        {
             return Err(SignedCommandError::Unsigned);
         }
         if self.authorities.is_some() && !is_permitted(entry, from_entry) {

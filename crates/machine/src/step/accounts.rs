@@ -183,10 +183,7 @@ impl Accounts {
             Reason::OrganizationQuotaExceeded => matches!(unmet.account, AccountId::Organization(_)),
             _ => false,
         })?;
-        let account = self
-            .accounts
-            .iter()
-            .find(|account| account.id == unmet.account);
+        let account = self.accounts.iter().find(|account| account.id == unmet.account);
         account
             .is_none_or(|account| covers(&without_holds(account), self.hold))
             .then_some(unmet)
@@ -200,9 +197,7 @@ impl Accounts {
     /// Returns the time from which all meters will cover the call, or `None` if one never will.
     pub fn meters_cover_at(&self) -> Option<Timestamp> {
         self.enforced_shortfalls()
-            .try_fold(Timestamp::ZERO, |latest, unmet| {
-                Some(latest.max(unmet.until?))
-            })
+            .try_fold(Timestamp::ZERO, |latest, unmet| Some(latest.max(unmet.until?)))
     }
 
     /// Describes the first meter that does not cover the call, preferring enforced ones.

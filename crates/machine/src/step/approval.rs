@@ -15,8 +15,8 @@ use crate::refusal::NotFoundError;
 use crate::row::approval::Metering;
 use crate::row::reply::ApprovalReply;
 use crate::row::{
-    Approval, ApprovalStatus, Call, Fault, Key, PauseScope, Phase, Record, SESSION_RETENTION, Session,
-    SessionStatus, Timer, PendingCall,
+    Approval, ApprovalStatus, Call, Fault, Key, PauseScope, PendingCall, Phase, Record, SESSION_RETENTION,
+    Session, SessionStatus, Timer,
 };
 use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, mark_nonce_used};

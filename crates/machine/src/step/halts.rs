@@ -60,7 +60,11 @@ pub(crate) fn change(ctx: &mut ApplyContext<'_>, halt: &mut Halt, change_reason:
 }
 
 /// Releases a halt.
-pub(crate) fn disengage(ctx: &mut ApplyContext<'_>, halt: &mut Record<Halt>, change_reason: ChangeReason<'_>) {
+pub(crate) fn disengage(
+    ctx: &mut ApplyContext<'_>,
+    halt: &mut Record<Halt>,
+    change_reason: ChangeReason<'_>,
+) {
     cancel_timer(ctx, halt);
     halt.engaged = false;
     halt.until = None;

@@ -9,8 +9,8 @@ use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::{GuardPath, ancestry};
 use crate::row::{
-    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, SessionKeyIndex, SESSION_RETENTION,
-    SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, Table, Timer, Trip,
+    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, SESSION_RETENTION,
+    SESSION_STALE_AFTER, ScopeState, Session, SessionKeyIndex, SessionStatus, Table, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
 use crate::step::counters::update_scopes;

@@ -19,7 +19,7 @@ use machine::{AccountId, Command, GuardScope, Scope};
 use super::lookup::{approval_at, decide_approval, facts, halted_scope, hold_at, seal, used};
 use super::names::{
     ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, allocation, digest, guard_at,
-    guards, user, request, root, set_meter,
+    guards, request, root, set_meter, user,
 };
 use super::step::{Call, Report, SESSIONS, Step};
 
@@ -167,7 +167,9 @@ impl Generator {
                 request,
             } => {
                 let (id, approval) = approval_at(rows, *approval)?;
-                Command::PreExec(self.approval_follow_up(rows, id, &approval, *successor, *changed, *request)?)
+                Command::PreExec(
+                    self.approval_follow_up(rows, id, &approval, *successor, *changed, *request)?,
+                )
             }
             Step::Report(report) => Command::PostExec(self.post_exec(rows, report)?),
             Step::Heartbeat(index) => Command::RecordHeartbeats(RecordHeartbeats {
@@ -180,7 +182,9 @@ impl Generator {
                     session,
                 })
             }
-            Step::Budget { .. } | Step::Grant { .. } | Step::Adjust { .. } => self.budget_command(rows, step)?,
+            Step::Budget { .. } | Step::Grant { .. } | Step::Adjust { .. } => {
+                self.budget_command(rows, step)?
+            }
             Step::Meter {
                 account,
                 meter,

@@ -285,7 +285,12 @@ fn rules() -> Vec<policy::Rule> {
         test: Test::Equals(Scalar::Number(Decimal::parse(&number.to_string()).unwrap())),
     };
     vec![
-        rule("no-zero", "tool-1", vec![argument_equals(0)], Effect::Deny { trips: true }),
+        rule(
+            "no-zero",
+            "tool-1",
+            vec![argument_equals(0)],
+            Effect::Deny { trips: true },
+        ),
         rule("ask-one", "tool-0", vec![argument_equals(1)], Effect::Ask),
         rule("dear", "*", Vec::new(), Effect::Cost(NanoUsd::new(3))),
     ]
@@ -293,7 +298,8 @@ fn rules() -> Vec<policy::Rule> {
 
 pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Command {
     let name = decision::MeterName::parse(&format!("m{index}")).unwrap();
-    let pattern_if_index = |at, text| Vec::from_iter((index == at).then(|| decision::Pattern::parse(text).unwrap()));
+    let pattern_if_index =
+        |at, text| Vec::from_iter((index == at).then(|| decision::Pattern::parse(text).unwrap()));
     let meter = Meter {
         name: name.clone(),
         unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][index],

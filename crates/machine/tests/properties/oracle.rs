@@ -132,10 +132,9 @@ impl Oracle {
             // a call is
             // evaluated again after the approval request expires, so it may still be allowed.
             Kind::ApprovalExpired
-                if self
-                    .approvals
-                    .get(&entry.approval_id)
-                    .is_some_and(|model| model.required_by_pause && model.state == ApprovalState::Undecided) => {}
+                if self.approvals.get(&entry.approval_id).is_some_and(|model| {
+                    model.required_by_pause && model.state == ApprovalState::Undecided
+                }) => {}
             Kind::ApprovalExpired => self.finish(&entry.approval_id),
             Kind::ApprovalDecided => match entry.reason.as_str() {
                 "approve" => self.decide(&entry.approval_id, ApprovalState::Approve),
@@ -270,8 +269,9 @@ impl Oracle {
     /// are
     /// skipped if the pause has ended, because ending the pause already withdrew them.
     fn cancel(&mut self, session: &str, is_paused: bool) {
-        let withdrawn =
-            |model: &ApprovalModel| model.required_by_pause && model.state == ApprovalState::Undecided && !is_paused;
+        let withdrawn = |model: &ApprovalModel| {
+            model.required_by_pause && model.state == ApprovalState::Undecided && !is_paused
+        };
         let open = |(_, model): &(&String, &ApprovalModel)| {
             model.session == session && model.state != ApprovalState::Finished && !withdrawn(model)
         };
@@ -447,7 +447,8 @@ impl Oracle {
                 return Err(format!("the hold refers to account {id}, which does not exist"));
             };
             let is_own = Some(id) == own.as_ref();
-            let is_exempt_account = is_own && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
+            let is_exempt_account =
+                is_own && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
             let covered =
                 Account::available(account).is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
             ensure(covered || is_exempt_account, || {
@@ -458,7 +459,9 @@ impl Oracle {
             let is_exempt = approved && matches!(id, AccountId::Session(_))
                 || observed && !matches!(id, AccountId::Organization(_));
             for state in rows.account(id).unwrap().unwrap().meters() {
-                let counts = charges_to_meters.iter().any(|charge| charge.meter == state.id && charge.counts);
+                let counts = charges_to_meters
+                    .iter()
+                    .any(|charge| charge.meter == state.id && charge.counts);
                 let covered = state.usage.available(&state.meter) >= 0;
                 ensure(covered || !counts || is_exempt, || {
                     format!("a meter of account {id} could not cover the hold: {state:?}")
@@ -508,7 +511,9 @@ fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
 fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
     for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all()))
     {
-        let (Key::Session(id), Row::Session(old_session), Some(Row::Session(new_session))) = (key, row, rows.get(key)) else {
+        let (Key::Session(id), Row::Session(old_session), Some(Row::Session(new_session))) =
+            (key, row, rows.get(key))
+        else {
             continue;
         };
         let clears = |entry: &Entry| entry.kind == Kind::LabelsCleared && entry.session_id == id.as_str();

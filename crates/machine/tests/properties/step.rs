@@ -5,7 +5,7 @@ use machine::command::SessionAction;
 use machine::row::HaltMode;
 use proptest::prelude::*;
 
-use super::names::{ACCOUNTS, GUARD_SCOPES, GUARDS, USERS, SCOPES};
+use super::names::{ACCOUNTS, GUARD_SCOPES, GUARDS, SCOPES, USERS};
 
 /// An abstract command that refers to sessions, approvals and other objects by index. A step is
 /// skipped if its object does not exist.

@@ -9,7 +9,7 @@ use machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invaria
 
 use super::generator::{Generator, Rows};
 use super::log::{batch, run};
-use super::names::{user, request, root};
+use super::names::{request, root, user};
 use super::oracle::{Checked, Oracle, ensure};
 use super::step::Step;
 
@@ -68,10 +68,7 @@ impl World {
             _ => None,
         };
         let halts: Vec<_> = self.rows.iter().filter_map(engaged).collect();
-        for (scope, by) in halts
-            .iter()
-            .flat_map(|scope| [(scope, root()), (scope, user(3))])
-        {
+        for (scope, by) in halts.iter().flat_map(|scope| [(scope, root()), (scope, user(3))]) {
             self.commit(vec![Command::Release(Release {
                 request: request(&format!("release-{scope}-{}", by.name.len()), ""),
                 by,

@@ -269,7 +269,9 @@ impl Archive {
         if seal.from < gap.from {
             return Err(BackfillError::Overlap(seal.from).into());
         }
-        if first_sequence != Some(seal.from) || !next.is_some_and(|next| chain::is_chain_leading_to(entries, &next)) {
+        if first_sequence != Some(seal.from)
+            || !next.is_some_and(|next| chain::is_chain_leading_to(entries, &next))
+        {
             return Err(BackfillError::OtherChain(seal.to).into());
         }
         let keys = DbRows(view.as_ref())

@@ -23,7 +23,7 @@ use rustix::io::Errno;
 pub enum DiskPressure {
     /// All writes are permitted.
     #[default]
-    Everything,
+    Normal,
     /// Agent calls are refused. Admin commands and the cluster's maintenance writes are permitted.
     RefuseCalls,
     /// Only admin commands are permitted.
@@ -146,7 +146,7 @@ impl DiskMonitor {
         let (path, bytes) = (dir.join(RESERVE), reserve_bytes(space.min_free_bytes));
         let needed = with_hysteresis(space.min_free_bytes).saturating_add(bytes);
         let exists = fs::metadata(&path).is_ok_and(|file| file.len() >= bytes);
-        if exists || space.disk_pressure != DiskPressure::Everything || space.free_bytes < needed {
+        if exists || space.disk_pressure != DiskPressure::Normal || space.free_bytes < needed {
             return;
         }
         if let Err(error) = allocate(&path, bytes) {
@@ -214,10 +214,10 @@ impl DiskPressure {
         };
         if is_below(min_free / 2, self == Self::AdminOnly) {
             Self::AdminOnly
-        } else if is_below(min_free, self != Self::Everything) {
+        } else if is_below(min_free, self != Self::Normal) {
             Self::RefuseCalls
         } else {
-            Self::Everything
+            Self::Normal
         }
     }
 }
@@ -268,21 +268,21 @@ mod tests {
 
     #[test]
     fn pressure_follows_thresholds_with_hysteresis() {
-        use DiskPressure::{AdminOnly, Everything, RefuseCalls};
+        use DiskPressure::{AdminOnly, Normal, RefuseCalls};
         // The columns are the previous pressure, the free space and the new pressure. The threshold
         // is 100.
         let rows = [
-            (Everything, 100, Everything),
-            (Everything, 99, RefuseCalls),
-            (Everything, 49, AdminOnly),
+            (Normal, 100, Normal),
+            (Normal, 99, RefuseCalls),
+            (Normal, 49, AdminOnly),
             (RefuseCalls, 100, RefuseCalls),
             (RefuseCalls, 124, RefuseCalls),
-            (RefuseCalls, 125, Everything),
+            (RefuseCalls, 125, Normal),
             (RefuseCalls, 50, RefuseCalls),
             (RefuseCalls, 49, AdminOnly),
             (AdminOnly, 61, AdminOnly),
             (AdminOnly, 62, RefuseCalls),
-            (AdminOnly, 125, Everything),
+            (AdminOnly, 125, Normal),
         ];
         for (before, free, after) in rows {
             assert_eq!(before.next(free, 100), after, "{before:?} with {free}");

@@ -79,7 +79,8 @@ fn key() -> impl Strategy<Value = Key> {
         (requester(), request()).prop_map(|(by, id)| Key::Request(by, id)),
         (number(), timer()).prop_map(|(at, timer)| Key::Timer(Timestamp::from_nanos(at), timer)),
         number().prop_map(Key::Seal),
-        (organization(), agent(), run()).prop_map(|(org, agent, name)| Key::SessionKeyIndex(org, agent, name)),
+        (organization(), agent(), run())
+            .prop_map(|(org, agent, name)| Key::SessionKeyIndex(org, agent, name)),
         credential().prop_map(Key::Credential),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
         ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),

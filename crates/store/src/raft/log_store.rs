@@ -150,7 +150,9 @@ impl LogStore {
             // committed before its own log write finishes. The state then records where the durable
             // log ended, and the log must reach at least that far.
             let next = durable.map_or(0, |last| last.saturating_add(1));
-            let is_ahead_of_log = current.ahead_of_log_marker()?.is_some_and(|missing| missing <= next);
+            let is_ahead_of_log = current
+                .ahead_of_log_marker()?
+                .is_some_and(|missing| missing <= next);
             if applied > durable.unwrap_or(0) && !is_ahead_of_log {
                 return Err(StoreError::Corrupt(format!(
                     "the state has applied entry {applied}, but the log ends at {durable:?}: synced entries are missing"

@@ -301,7 +301,9 @@ impl Rows for StateView<'_> {
                 // now.
                 let in_new_term = self.applied.filter(|applied| {
                     let term = applied.leader_id.term;
-                    cluster.leader_term.is_some_and(|leader_term| leader_term.term < term)
+                    cluster
+                        .leader_term
+                        .is_some_and(|leader_term| leader_term.term < term)
                 });
                 let leader_term = in_new_term.map(|applied| LeaderTerm {
                     term: applied.leader_id.term,

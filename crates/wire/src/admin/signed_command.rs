@@ -38,7 +38,8 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
     }
     // The caller's identity is not part of the command text, so a placeholder is sufficient.
     let by = || Principal::cluster_wide(String::new());
-    let to_signable = |command: Result<Command, ValidationError>| signed_command::from_command(&command.ok()?);
+    let to_signable =
+        |command: Result<Command, ValidationError>| signed_command::from_command(&command.ok()?);
     let for_session = |action, request_id, session_id, justification| {
         let command = SessionCommand {
             action,

@@ -89,7 +89,8 @@ impl Prover {
 /// Verifies that the tree with this size and root contains `leaf` at `index`.
 pub fn includes((size, root): (u64, Hash), index: u64, leaf: &[u8], proof: &[Hash]) -> bool {
     index < size
-        && hash_to_root(&(index..index + 1), leaf_hash(leaf), size, proof).is_some_and(|(_, whole)| whole == root)
+        && hash_to_root(&(index..index + 1), leaf_hash(leaf), size, proof)
+            .is_some_and(|(_, whole)| whole == root)
 }
 
 /// Verifies that the tree with this size and root has the old tree as a prefix.
@@ -105,7 +106,8 @@ pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &
     } else {
         proof.split_first()
     };
-    start.and_then(|(hash, rest)| hash_to_root(&last_subtree(old), *hash, size, rest)) == Some((old_root, root))
+    start.and_then(|(hash, rest)| hash_to_root(&last_subtree(old), *hash, size, rest))
+        == Some((old_root, root))
 }
 
 /// Combines a subtree's hash with the sibling hashes in `proof`, up to the root. Returns two roots:

@@ -359,7 +359,9 @@ impl SessionControlState {
             push(proto::ControlKind::Abort, reason, String::new());
         }
         // The session resumes only when nothing stops it any longer.
-        if (current.stop.is_none() && current.abort.is_none()) && (self.stop.is_some() || self.abort.is_some()) {
+        if (current.stop.is_none() && current.abort.is_none())
+            && (self.stop.is_some() || self.abort.is_some())
+        {
             push(proto::ControlKind::Resume, String::new(), String::new());
         }
         for (id, status) in &current.approvals {

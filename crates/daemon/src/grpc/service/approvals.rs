@@ -36,7 +36,9 @@ pub async fn list(
     let principal = ctx.principal();
     let (listed, log_index) = state
         .cluster
-        .read_at(ctx, |view, _| query::approvals(view, &principal, message.all, page))
+        .read_at(ctx, |view, _| {
+            query::approvals(view, &principal, message.all, page)
+        })
         .await?;
     Ok(proto::ApprovalsListResponse {
         approvals: listed

@@ -53,7 +53,10 @@ fn check_revocation_key(revocation_key: &str) -> Result<(), ValidationError> {
     let is_hex = |digits: &str, min_len: usize| {
         digits.len() >= min_len && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
-    let is_valid = match (revocation_key.strip_prefix("serial/"), revocation_key.strip_prefix("spki/")) {
+    let is_valid = match (
+        revocation_key.strip_prefix("serial/"),
+        revocation_key.strip_prefix("spki/"),
+    ) {
         (Some(serial), _) => is_hex(serial, 1),
         (_, Some(key)) => is_hex(key, 64),
         (None, None) => parse_uri("x", &format!("spiffe://x/{revocation_key}")).is_ok(),
@@ -83,7 +86,8 @@ async fn commit_revocation(
             ..command.clone()
         };
         match state.propose(ctx, checked).await {
-            Err(failure) if attempts_left > 0 && checked_at.is_some() && failure.code == Code::FailedPrecondition => {}
+            Err(failure)
+                if attempts_left > 0 && checked_at.is_some() && failure.code == Code::FailedPrecondition => {}
             recorded => return recorded,
         }
     }
