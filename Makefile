@@ -13,6 +13,7 @@ export PATH := $(CACHE)/venv/bin:$(HOME)/.cargo/bin:$(PATH)
 # scripts/cargo runs Cargo with ccache, and with the prebuilt RocksDB if that is installed.
 CARGO := scripts/cargo
 STEP := scripts/step
+NEXT_FEATURES := --features machine/next-version,store/fault-injection
 PROTO_BASELINE := baseline.binpb
 
 .PHONY: help
@@ -85,8 +86,9 @@ test-processes: build-tests build-next ## Run all tests on real processes, inclu
 	@$(STEP) processes $(CARGO) nextest run --locked --workspace --profile processes
 
 .PHONY: test-simulation
-test-simulation: build-tests ## Run 200 seeds of the deterministic simulation.
-	@$(STEP) simulation scripts/simulate 0..200
+test-simulation: build-tests build-next ## Run 200 seeds of the simulation, including upgrades.
+	@$(STEP) versions $(CARGO) test --locked --workspace --test version $(NEXT_FEATURES)
+	@$(STEP) simulation scripts/simulate upgrades 0..200
 
 .PHONY: test-chaos
 test-chaos: build-tests ## Run real nodes under network, disk and process faults.
@@ -159,7 +161,7 @@ build-tests: setup-build setup-test
 build-next: setup-build
 	@CARGO_BUILD_BUILD_DIR=$(CARGO_TARGET_DIR) $(STEP) build-next \
 	  $(CARGO) build --locked --workspace --bins --test simulation \
-	  --features machine/next-version,store/fault-injection --target-dir $(CARGO_TARGET_DIR)/next
+	  $(NEXT_FEATURES) --target-dir $(CARGO_TARGET_DIR)/next
 
 # The baseline is committed because a shallow clone has no earlier commit to compare with.
 .PHONY: lint-proto

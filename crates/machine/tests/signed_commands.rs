@@ -341,7 +341,10 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
     // Move log time two years ahead. The signature is accepted once the clocks are correct again.
     let root = authority.issue(ROOT);
     world.now += 730 * 86_400 * SECOND;
-    world.assert_rejected(world.by(&root, grant(principal(ROOT), "i")), "not valid at the time of signing");
+    world.assert_rejected(
+        world.by(&root, grant(principal(ROOT), "i")),
+        "not valid at the time of signing",
+    );
     world.clock = Some(now);
     assert_eq!(
         world.refusal(root.sign(grant(principal(ROOT), "i"), "chain", now)),

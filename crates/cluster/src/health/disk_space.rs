@@ -1,7 +1,7 @@
 //! Rejects writes before a disk fills up.
 //!
 //! Each node measures its own disk and derives a pressure level from the free space. The level
-//! determines which writes the node accepts: all writes (`Everything`), all except agent calls
+//! determines which writes the node accepts: all writes (`Normal`), all except agent calls
 //! (`NoCalls`), or only admin commands (`AdminOnly`). Nodes report their levels to each other in
 //! the `Hello` status RPC.
 //!
@@ -188,7 +188,7 @@ fn quorum_pressure(levels: &[Option<DiskPressure>]) -> Option<DiskPressure> {
 
 #[cfg(test)]
 mod tests {
-    use store::DiskPressure::{self, AdminOnly, Everything, RefuseCalls};
+    use store::DiskPressure::{self, AdminOnly, Normal, RefuseCalls};
 
     use super::quorum_pressure;
 
@@ -196,19 +196,16 @@ mod tests {
     fn quorum_pressure_ignores_a_full_minority() {
         type Levels<'a> = &'a [Option<DiskPressure>];
         let rows: &[(Levels<'_>, Option<DiskPressure>)] = &[
-            (&[Some(Everything)], Some(Everything)),
+            (&[Some(Normal)], Some(Normal)),
+            (&[Some(AdminOnly), Some(Normal), Some(Normal)], Some(Normal)),
             (
-                &[Some(AdminOnly), Some(Everything), Some(Everything)],
-                Some(Everything),
-            ),
-            (
-                &[Some(AdminOnly), Some(Everything), Some(RefuseCalls)],
+                &[Some(AdminOnly), Some(Normal), Some(RefuseCalls)],
                 Some(RefuseCalls),
             ),
-            (&[Some(AdminOnly), Some(Everything), None], Some(AdminOnly)),
-            (&[Some(Everything), Some(Everything), None], Some(Everything)),
-            (&[Some(Everything), None, None], None),
-            (&[Some(RefuseCalls), Some(Everything)], Some(RefuseCalls)),
+            (&[Some(AdminOnly), Some(Normal), None], Some(AdminOnly)),
+            (&[Some(Normal), Some(Normal), None], Some(Normal)),
+            (&[Some(Normal), None, None], None),
+            (&[Some(RefuseCalls), Some(Normal)], Some(RefuseCalls)),
             (&[], None),
         ];
         for (levels, expected) in rows {

@@ -42,5 +42,5 @@ def evaluate(text):
 
 
 random.seed(11)
-lines = [json.dumps(ARGS)] + [f"{answer(text)} {text}" for text in (generate("B", 3) for _ in range(2000))]
+lines = [json.dumps(ARGS)] + [f"{evaluate(text)} {text}" for text in (generate("B", 3) for _ in range(2000))]
 pathlib.Path(__file__).with_name("answers.txt.gz").write_bytes(gzip.compress("\n".join(lines).encode(), mtime=0))

@@ -12,7 +12,7 @@ use machine::row::{Account, Cluster, Key, Requester, Row};
 pub fn format_reply(reply: &Reply) -> String {
     match reply {
         Reply::Done(_) => "done".to_owned(),
-        Reply::NeedsSecondApprover(_) => "another person has to ask, too".to_owned(),
+        Reply::NeedsSecondApprover(_) => "needs a second user".to_owned(),
         Reply::Registered(registered) => format!(
             "{} guard version {}",
             registered.session, registered.guard.version
@@ -221,7 +221,7 @@ impl super::Script {
                     halt.history.len()
                 ),
                 ("channels", Key::Channel(name), Row::ChannelCursor(channel)) => {
-                    format!("{name}: told to {}", channel.delivered_to)
+                    format!("{name}: delivered to {}", channel.delivered_to)
                 }
                 ("due", Key::Timer(at, work), _) => format!("{}: {work:?}", seconds(*at)),
                 ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),

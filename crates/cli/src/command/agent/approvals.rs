@@ -103,11 +103,14 @@ async fn submit_decision(
         None => {
             let fetched = fetch(&remote, decide.approval.clone()).await?;
             let params = String::from_utf8_lossy(&fetched.params_json);
-            output::note(&output::one_line(&format!("{} {params}", summary_line(&fetched))));
+            output::note(&output::one_line(&format!(
+                "deciding on {} {params}",
+                summary_line(&fetched)
+            )));
             fetched.info_digest
         }
     };
-    let unseen = decide.without_params;
+    let without_params = decide.without_params;
     let request = admin::ApprovalsDecideRequest {
         request_id: request_id(),
         approval_id: decide.approval,
@@ -115,7 +118,7 @@ async fn submit_decision(
         info_digest,
         note: decide.note,
         successor,
-        without_params: unseen,
+        without_params,
     };
     let response = remote.call(request).await?;
     let successor = response.successor.as_ref();

@@ -380,15 +380,9 @@ fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
     lines
 }
 
-fn describe_commands(
-    SignedCommandVerifier {
-        signed,
-        unsigned: vouched,
-        ..
-    }: &SignedCommandVerifier,
-) -> String {
+fn describe_commands(SignedCommandVerifier { signed, unsigned, .. }: &SignedCommandVerifier) -> String {
     format!(
-        "admin commands (other than stops): {signed} signed by their issuer, {vouched} authenticated only by a node"
+        "admin commands (other than stops): {signed} signed by their issuer, {unsigned} authenticated only by a node"
     )
 }
 

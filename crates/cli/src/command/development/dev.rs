@@ -34,6 +34,15 @@ const DEFAULT_PORTS: Ports = Ports {
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The file that sets the environment variables for an agent.
 const AGENT_ENV_FILE: &str = "agent-env";
+/// The settings that a development node adds to its configuration file. The node logs only
+/// warnings, because its startup messages would bury the instructions for connecting.
+const DEV_SETTINGS: &str = r#"
+[log]
+level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
+
+[cluster]
+bootstrap = true
+"#;
 const API_KEY_VARIABLE: &str = "HALTGATE_API_KEY";
 
 pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
@@ -43,7 +52,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
             None => vec![DEFAULT_PORTS],
             Some(base) => local_cluster::ports(base, 1)?,
         };
-        local_cluster::write(&args.dir, &ports, "\n[cluster]\nbootstrap = true\n")?;
+        local_cluster::write(&args.dir, &ports, DEV_SETTINGS)?;
     }
     let mut config = Config::load(&file)?;
     let configured_port = config.listen.grpc.port();
@@ -222,6 +231,8 @@ impl DevNode {
         outln!("  Metrics    http://{}/metrics\n", self.http);
         outln!("To run `haltgate` commands as the cluster admin, load its credentials:\n");
         outln!("  . {dir}/env\n");
+        outln!("The admin cannot approve calls. Add these flags to `haltgate approvals approve`:\n");
+        outln!("  --cert {dir}/clients/approver.crt --key {dir}/clients/approver.key\n");
         outln!("The organization {ORGANIZATION} starts with a budget of ${INITIAL_BUDGET_USD}.");
         outln!("To act as its agent {AGENT}, load the agent's API key:\n");
         outln!("  . {dir}/{AGENT_ENV_FILE}\n");
