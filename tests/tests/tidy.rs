@@ -94,7 +94,11 @@ fn crates_depend_on_lower_layers_only() {
             continue;
         };
         for dependency in dependencies(&manifest) {
-            if layers.contains_key(dependency.as_str()) && !allowed.contains(&dependency.as_str()) {
+            // A crate may depend on itself to enable a feature in its own tests.
+            if dependency != name
+                && layers.contains_key(dependency.as_str())
+                && !allowed.contains(&dependency.as_str())
+            {
                 problems.push(format!("crates/{name} may not depend on {dependency}"));
             }
             if PURE.contains(&name.as_str()) && IMPURE_CRATES.contains(&dependency.as_str()) {

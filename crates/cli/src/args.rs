@@ -324,9 +324,13 @@ fn parse_pair(text: &str) -> Result<(String, String), FormatError> {
 }
 
 /// Parses a duration such as `250ms`, `10s` or `30d`. A number without a unit means seconds.
-fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
+fn parse_duration(text: &str) -> Result<Duration, FormatError> {
     let seconds = text.parse().map(Duration::from_secs);
-    seconds.or_else(|_| humantime::parse_duration(text))
+    let duration = seconds.or_else(|_| humantime::parse_duration(text)).ok();
+    // `humantime` reads `10M` as ten months, but the user probably means ten minutes.
+    duration
+        .filter(|_| !text.contains('M'))
+        .ok_or(FormatError("a duration such as 250ms, 10s, 5m, 2h or 30d"))
 }
 
 #[cfg(test)]
@@ -344,6 +348,7 @@ mod tests {
             ("5d", Some(432_000_000)),
             ("x", None),
             ("5x", None),
+            ("10M", None),
             ("", None),
         ] {
             assert_eq!(parse_duration(text).ok().map(|d| d.as_millis()), millis, "{text}");

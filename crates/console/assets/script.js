@@ -163,7 +163,7 @@ function everySecond() {
     const remaining = Math.max(0, left.dataset.left - 1);
     left.dataset.left = remaining;
     const minutes = remaining >= 60 ? Math.floor(remaining / 60) + " min " : "";
-    left.textContent = rest ? minutes + String(rest % 60).padStart(minutes ? 2 : 1, "0") + " s" : "expired";
+    left.textContent = remaining ? minutes + String(remaining % 60).padStart(minutes ? 2 : 1, "0") + " s" : "expired";
   }
   if (!live) return;
   const now = Date.now();

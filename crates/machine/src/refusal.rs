@@ -122,6 +122,8 @@ decision::stored! {
         21 Role(CommandKind),
         #[error("{0}: {1}")]
         22 Signature(CommandKind, ProofError),
+        #[error("identity {0}: the caller's own certificate was revoked")]
+        23 RevokedCaller(String),
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.

@@ -222,9 +222,10 @@ const ROWS_WRITTEN: usize = 9;
 const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
-/// The baseline for instructions and allocations per call. The test fails at more than 5% above it.
-const BASELINE_INSTRUCTIONS: u64 = 131_680;
-const BASELINE_ALLOCATIONS: u64 = 115;
+/// The baseline for instructions and allocations per call, measured with the development profile
+/// (optimization level 1). The test fails at more than 5% above it.
+const BASELINE_INSTRUCTIONS: u64 = 153_260;
+const BASELINE_ALLOCATIONS: u64 = 111;
 
 /// Marks the measured region. Callgrind counts only the work done inside this function.
 #[inline(never)]
@@ -357,7 +358,7 @@ fn callgrind_counts(test: &str) -> (u64, u64) {
         .arg(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", test])
         .output()
-        .expect("cannot run valgrind; install it with `make setup`");
+        .expect("cannot run valgrind; install it with `scripts/setup test`");
     assert!(run.status.success(), "{run:?}");
     let profile = std::fs::read_to_string(&out).unwrap();
     std::fs::remove_file(&out).unwrap();

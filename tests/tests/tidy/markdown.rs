@@ -62,7 +62,7 @@ pub(crate) fn is_path(text: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || "/_.-".contains(c))
 }
 
-/// Returns whether the text is the ID of a property or an invariant, such as D1 or I12.
+/// Returns whether the text is the ID of a property or an invariant, such as D1 or I2.
 pub(crate) fn is_property_id(text: &str) -> bool {
     let digits = text.strip_prefix(['D', 'I']).unwrap_or_default();
     !digits.is_empty() && digits.len() < 3 && digits.bytes().all(|b| b.is_ascii_digit())

@@ -174,12 +174,12 @@ async fn slack_button_decides_as_the_mapped_user() {
     let stale = format!("approve {approval} 0101");
     for (user, value, error) in [
         ("U9", value, "is not mapped to a Haltgate user"),
-        ("U2", value, "no approval"),
+        ("U2", value, &format!("approval {approval} not found")),
         ("U1", &stale, "info_digest"),
         ("U1", value, ""),
         ("U1", value, "already decided by org/acme/approver/ada"),
         ("U3", value, "already decided by org/acme/approver/ada"),
-        ("U1", &value.replace("approve", "reject"), "approved already"),
+        ("U1", &value.replace("approve", "reject"), "is already approved"),
     ] {
         assert_eq!(press(&node, &slack, user, value, SIGNING_SECRET).await, 200);
         let mut reply = receive();

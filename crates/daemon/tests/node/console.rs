@@ -431,11 +431,9 @@ async fn call_parameters_are_escaped() {
     );
     assert!(page.text.contains("<mark>\\u202e</mark>") && !page.text.contains('\u{202e}'));
     assert_eq!(
-        page.text
-            .matches("only the console's own script may appear")
-            .count(),
+        page.text.matches("<script").count(),
         1,
-        "our own"
+        "only the console's own script may appear"
     );
     assert_eq!(
         page.text.matches("</textarea>").count(),

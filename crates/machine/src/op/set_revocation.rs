@@ -27,7 +27,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
     // who can undo the revocation.
     for own in command.caller_keys.iter().chain([&command.by.name]) {
         if ctx.rows.get::<Revoked>(own)?.is_some() {
-            return Err(ctx.permission_denied(&command.by, AccessError::CertificateRevoked));
+            let error = AccessError::RevokedCaller(command.revocation_key.clone());
+            return Err(ctx.permission_denied(&command.by, error));
         }
     }
     if command.revocation_key == command.by.name || command.caller_keys.contains(&command.revocation_key) {

@@ -46,7 +46,7 @@ const FIXES_BY_KEYWORD: [(&str, &str); 6] = [
         "compare the node's tls.ca with the output of `haltgate command-signing show`",
     ),
     (
-        "clock",
+        "its clock",
         "synchronize the node's clock, for example with `chronyc makestep`",
     ),
     (

@@ -108,7 +108,7 @@ fn untrusted_text_is_escaped_and_truncated() {
 fn first_matching_role_mapping_applies() {
     let section = section(
         r#"
-        claims = { assert_identities = "preferred_username" }
+        claims = { name = "preferred_username" }
         role_mappings = [
             { claim = "email", value = "root@acme.example", identity = "cluster/admin/root" },
             { claim = "groups", value = "on-call", identity = "org/acme/operator/*" },
