@@ -99,7 +99,7 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
     let skewed = (leader + 1) % 3;
     cluster.kill(skewed);
     start_ahead(&mut cluster, skewed, -3);
-    let expected = format!("node {}: its clock is 3.0 s behind the others'", skewed + 1);
+    let expected = format!("node {}: its clock is 3.0 s behind the other nodes", skewed + 1);
     cluster.wait_for("a warning about the clock", || {
         let status = cluster.cli_on(leader, "admin", &["status"]);
         String::from_utf8_lossy(&status.stdout)

@@ -138,10 +138,15 @@ async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), f
         let first = not_ready.as_array()?.first()?.as_str()?.to_owned();
         first.starts_with("storage: ").then_some(first)
     };
-    // Wait in two steps, because filling the disk can exceed one timeout on a busy machine.
-    cluster.wait_for("a disk to be half full", || {
-        (cluster.metric(0, "haltgate_disk_free_bytes")? < 60e6).then_some(())
-    });
+    // The time to fill a disk depends on the machine, so each wait only requires progress.
+    let free_bytes = |cluster: &Cluster| cluster.metric(0, "haltgate_disk_free_bytes");
+    let mut lowest = f64::INFINITY;
+    while storage_failure(cluster, 0).is_none() {
+        lowest = cluster.wait_for("the load to use more disk space", || {
+            let free = free_bytes(cluster)?;
+            (free < lowest - 1e6 || storage_failure(cluster, 0).is_some()).then_some(free)
+        });
+    }
     for node in 0..3 {
         let reason = cluster.wait_for("the node to report a full disk", || {
             storage_failure(cluster, node)

@@ -133,7 +133,7 @@ def test_budgets_and_guards_deny(real: Node, client: Haltgate) -> None:
         raise AssertionError("the tool ran")
     assert (
         denied.value.reason == "organization_quota_exceeded"
-        and "tell the user" in denied.value.model_message
+        and "Tell the user" in denied.value.model_message
     )
     guard(real, "org/acme/guard/readers", 'agents = ["*"]\nallowed_tools = ["search"]\n')
     with client.session(guard="readers") as session:
