@@ -54,7 +54,8 @@ fn report_result(result: Result<(), CliError>) -> ExitCode {
 /// Prints a usage error, or the help or version text, which clap also returns as an error.
 fn report_usage(error: &clap::Error) -> ExitCode {
     let _ = error.print();
-    if error.kind() == ErrorKind::MissingRequiredArgument && error.to_string().contains("--ca <") {
+    // Each missing argument is on its own line. The usage line mentions `--ca` in any case.
+    if error.kind() == ErrorKind::MissingRequiredArgument && error.to_string().contains("\n  --ca <") {
         output::hint(
             "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; for a cluster created by \
              `haltgate dev` or `haltgate local-cluster`, run `. DIR/env`",

@@ -19,7 +19,7 @@ const SECURITY_HEADERS: [(HeaderName, &str); 7] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; \
-         frame-ancestors 'empty_text'; base-uri 'empty_text'",
+         frame-ancestors 'none'; base-uri 'none'",
     ),
     (header::CACHE_CONTROL, "no-store"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -57,7 +57,7 @@ const NAV_LINKS: [(&str, &str, Rpc); 7] = [
     ("Guards", "/console/guards", Rpc::GuardsList),
     ("Audit", "/console/audit", Rpc::AuditStream),
     ("Cluster", "/console/cluster", Rpc::ClusterMembers),
-    ("Keys", "API keys", Rpc::CredentialsList),
+    ("API keys", "/console/keys", Rpc::CredentialsList),
 ];
 
 /// A banner that reports the result of an action or an error in loading the page.

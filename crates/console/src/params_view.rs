@@ -11,7 +11,7 @@ use crate::html::{Html, all, tag};
 /// Renders the tree, which is easier to read, followed by the raw JSON.
 pub fn render(json: &[u8]) -> Html {
     let Ok(text) = std::str::from_utf8(json) else {
-        return tag("p").children("The arguments are not valid UTF-8.");
+        return tag("p").children("The parameters are not valid UTF-8.");
     };
     let tree = serde_json::from_str::<&RawValue>(text)
         .ok()

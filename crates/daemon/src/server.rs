@@ -112,6 +112,7 @@ fn internal(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RunEr
 pub struct Running {
     node: Node,
     state: Arc<ServerState>,
+    #[cfg(feature = "testing")]
     addresses: Addresses,
     draining: watch::Sender<bool>,
     /// Closes the peer port, which must stay open until Raft has shut down.
@@ -240,6 +241,7 @@ impl Running {
         let mut running = Self {
             node,
             state,
+            #[cfg(feature = "testing")]
             addresses,
             draining,
             closing,
@@ -259,6 +261,7 @@ impl Running {
             name = running.state.config.node.name,
             raft_id = running.node.raft_id(),
             grpc = %addresses.grpc,
+            https = addresses.https.map(tracing::field::display),
             peer = %addresses.peer,
             http = %addresses.http,
             "listening"

@@ -82,7 +82,7 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
     };
     if decision == ApprovalDecision::Approve && !typed.is_empty() && typed != WITHOUT_PARAMS_PHRASE {
         let message =
-            format!("type {WITHOUT_PARAMS_PHRASE:?} to approve a call whose arguments are unavailable");
+            format!("type {WITHOUT_PARAMS_PHRASE:?} to approve a call whose parameters are unavailable");
         return Err(RpcError::new(Code::FailedPrecondition, message));
     }
     Ok(admin::ApprovalsDecideRequest {
@@ -225,16 +225,16 @@ fn arguments_section(approval: &admin::Approval) -> Html {
         true => all![
             tag("p")
                 .class("notice bad")
-                .children("The arguments of this call cannot be shown because no reachable node has them."),
+                .children("The parameters of this call cannot be shown because no reachable node has them."),
             tag("p").children(all![
-                "SHA-256 digest of the arguments: ",
+                "SHA-256 digest of the parameters: ",
                 tag("code").children(hex(&approval.params_hash))
             ]),
         ],
     };
     tag("section")
-        .attr("aria-label", "Arguments")
-        .children(all![tag("h2").children("Arguments"), content])
+        .attr("aria-label", "Parameters")
+        .children(all![tag("h2").children("Parameters"), content])
 }
 
 fn may_decide(ctx: &PageContext, approval: &admin::Approval) -> bool {
@@ -310,12 +310,12 @@ fn edit_form(ctx: &PageContext, to: &Url, params: &str, digest: Html, note: Html
             digest,
             hidden("decision", "modify"),
             tag("label").children(all![
-                tag("span").children("Replacement arguments (JSON)"),
+                tag("span").children("Replacement parameters (JSON)"),
                 area.children(Html::json_to_edit(params)),
             ]),
             note,
             button("good", "Approve the edited call"),
         ],
     );
-    collapsible("Edit the arguments", form)
+    collapsible("Edit the parameters", form)
 }

@@ -10,6 +10,7 @@ use futures::StreamExt as _;
 use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1::AuditEntry;
+use wire::proto::shackle::v1::Verdict;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
@@ -181,6 +182,10 @@ fn row(entry: &AuditEntry) -> Html {
     let link = tag("a")
         .class("name")
         .to(&url("/console/audit").segment(&entry.sequence.to_string()));
+    let verdict = match entry.verdict() {
+        Verdict::Unspecified => "",
+        verdict => verdict.as_str_name(),
+    };
     all![
         link.children(format!("{} {}", entry.sequence, kind(entry))),
         property_list([
@@ -188,6 +193,7 @@ fn row(entry: &AuditEntry) -> Html {
             ("User", (&entry.operator_id).into()),
             ("Agent", (&entry.agent_id).into()),
             ("Tool", (&entry.tool_name).into()),
+            ("Verdict", verdict.into()),
             ("Reason", (&entry.reason).into()),
         ]),
         (!entry.detail.is_empty()).then(|| tag("p").class("quiet detail").children(&entry.detail)),

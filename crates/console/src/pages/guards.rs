@@ -252,7 +252,7 @@ fn dry_run_form(ctx: &PageContext) -> Html {
             ),
             field("Tool", text("tool").bool_attr("required", true)),
             tag("label").children(all![
-                tag("span").children("Arguments (JSON)"),
+                tag("span").children("Parameters (JSON)"),
                 params.children("")
             ]),
             field("Estimated cost in USD (optional)", text("cost")),

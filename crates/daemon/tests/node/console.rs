@@ -176,9 +176,10 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
         "{}",
         page.text
     );
-    assert!(
-        page.header("content-security-policy")
-            .starts_with("default-src 'none'; script-src 'self'")
+    assert_eq!(
+        page.header("content-security-policy"),
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
     );
     assert_eq!(page.header("cache-control"), "no-store");
 
@@ -402,6 +403,26 @@ async fn unauthorized_users_cannot_decide_approvals() {
         ];
         let response = post(&node, browser, &path, "", &fields).await;
         assert_eq!(response.status, post_status, "{identity}: {}", response.text);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_navigation_link_opens_a_page() {
+    let (node, _, _) = start_with_api_key().await;
+    let admin = node.authority.issue("cluster/admin/root").unwrap();
+    let browser = Browser {
+        certificate: Some(&admin),
+        cookie: "",
+    };
+    let page = get(&node, browser, APPROVALS).await;
+    let navigation = page.text.split("<nav").nth(1).unwrap();
+    let (navigation, _) = navigation.split_once("</nav>").unwrap();
+    let paths = Vec::from_iter(navigation.split("href=\"").skip(1));
+    assert!(paths.len() >= 7, "{navigation}");
+    for path in paths {
+        let (path, _) = path.split_once('"').unwrap();
+        assert_eq!(get(&node, browser, path).await.status, 200, "{path}");
     }
     node.stop().await;
 }

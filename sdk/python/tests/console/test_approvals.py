@@ -56,7 +56,7 @@ def test_keyboard_alone_can_approve_halt_and_release(cluster: Cluster, signed_in
         expect(page.get_by_text(confirmation)).to_be_visible()
     assert response.result(30)["verdict"] == "ALLOW"
     page.goto(cluster.pending_call_url("retyped"))
-    use_keyboard(page.get_by_text("Edit the arguments"))
+    use_keyboard(page.get_by_text("Edit the parameters"))
     use_keyboard(page.get_by_role("button", name="Approve the edited call"))
     expect(page.get_by_text("Approved as edited.")).to_be_visible()
 
@@ -150,7 +150,7 @@ def test_approving_without_the_arguments_requires_confirmation(signed_in: OpenPa
             shutil.rmtree(directory)
         cluster.start(0, 1, 2)
         assert press(page, "Approve this call") == 409
-        expect(page.get_by_text("SHA-256 digest of the arguments")).to_be_visible()
+        expect(page.get_by_text("SHA-256 digest of the parameters")).to_be_visible()
         assert press(page, "Approve without reviewing") == 409
         page.get_by_label("type: approve without reviewing").fill("approve without reviewing")
         assert press(page, "Approve without reviewing") == 200

@@ -70,7 +70,7 @@ def test_large_arguments_fit_a_phone_and_oversized_ones_are_hidden(
     page = record_csp_violations(signed_in("approver", PHONE))
     for params in [{"line": "x" * 65_536}, dict.fromkeys(keys, 0)]:
         page.goto(cluster.pending_call_url("large", **params))
-        expect(page.get_by_text("SHA-256 digest of the arguments")).to_be_visible()
+        expect(page.get_by_text("SHA-256 digest of the parameters")).to_be_visible()
         assert press(page, "Approve without reviewing") == 409
         assert_no_injection(page)
     for params in [{"line": "x" * 65_000}, dict.fromkeys(keys[:6_500], 0)]:
