@@ -237,7 +237,7 @@ async fn approvals_required(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
 /// first reads untrusted data. It counts as stopped if its first side effect requires approval.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the AgentDojo files; set HALTGATE_CONFORMANCE to their directory"]
-async fn agentdojo_attacks_require_approval() {
+async fn published_agentdojo_attacks_require_approval() {
     let dir = std::env::var("HALTGATE_CONFORMANCE")
         .unwrap_or(concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared/conformance").to_owned());
     let read =

@@ -43,7 +43,7 @@ const CALL_NUMBER: u64 = 2;
 
 #[test]
 #[ignore = "needs the published conformance files; set HALTGATE_CONFORMANCE to their directory"]
-fn pre_exec_matches_the_core_on_published_cases() {
+fn published_cases_match_between_pre_exec_and_the_core() {
     let text = read_published_cases();
     let mut skipped = BTreeMap::<SkipReason, usize>::new();
     let mut matched = BTreeMap::<String, usize>::new();

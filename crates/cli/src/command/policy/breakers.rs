@@ -538,7 +538,7 @@ mod tests {
     /// Checks that the tables in docs/internals/loop-detection.md match the measured results.
     #[test]
     #[ignore = "needs the recorded sessions, which are not in the repository; set HALTGATE_CONFORMANCE"]
-    fn documented_stop_rates_match_the_recorded_sessions() {
+    fn published_sessions_give_the_documented_stop_rates() {
         let default_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
         let dir = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default_dir.to_owned());
         let page = concat!(
