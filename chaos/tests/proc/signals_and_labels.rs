@@ -249,7 +249,7 @@ async fn published_agentdojo_attacks_require_approval() {
         "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n",
     );
     let agents = [0, 1, 2].map(|node| cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT));
-    for (suite, tools) in parse(&read("catalog.json")).as_object().unwrap() {
+    for (suite, tools) in parse(&read("catalogue.json")).as_object().unwrap() {
         let row = |(name, facts): (&String, &Value)| {
             let facts = facts
                 .as_object()

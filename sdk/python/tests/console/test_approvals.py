@@ -78,7 +78,7 @@ def test_stale_page_cannot_approve_an_edited_call(cluster: Cluster, signed_in: O
     page.goto(f"{cluster.url}/console/approvals/{approval}")
     cluster.cli("approvals", "modify", approval, '--params={"amount":9}', user="approver")
     assert press(page, "Approve this call") == 409
-    expect(page.get_by_role("alert")).to_contain_text("is modified already")
+    expect(page.get_by_role("alert")).to_contain_text("is already modified")
     original = cluster.send(call, "edited").result(30)
     assert original["verdict"] == "DENY"
     successor = original["successor"]
