@@ -15,14 +15,11 @@ pub struct Bundle(String);
 impl Bundle {
     /// Builds the text from the scope and digest of each guard.
     pub fn new(guards: impl IntoIterator<Item = (String, Digest)>) -> Self {
-        let lines = guards
-            .into_iter()
-            .map(|(scope, digest)| format!("{scope} {digest}\n"));
-        Self(
-            std::iter::once("haltgate bundle v1\n".to_owned())
-                .chain(lines)
-                .collect(),
-        )
+        let mut text = "haltgate bundle v1\n".to_owned();
+        for (scope, digest) in guards {
+            text.push_str(&format!("{scope} {digest}\n"));
+        }
+        Self(text)
     }
 
     /// Returns the text that is signed.

@@ -1,7 +1,7 @@
 //! The canonical encoding of audit entries, which is the input for hashes and signatures.
 //!
 //! It is independent of the storage and wire formats, and simple enough for an auditor to
-//! reimplement.
+//! reimplement. Section 16 of `docs/internals/specification.md` defines it.
 
 use decision::Verdict;
 use sha2::{Digest as _, Sha256};
@@ -20,7 +20,7 @@ pub fn hash(entry: &Entry) -> [u8; 32] {
     Sha256::digest(canonical_bytes(entry)).into()
 }
 
-/// Returns the bytes that are hashed for an entry (specification, section 16).
+/// Returns the bytes that are hashed for an entry.
 ///
 /// They consist of a domain separator, SP/1.0's fields 1–13 and 15, and Haltgate's own fields,
 /// whose tags start at 100. Each field is encoded as a 1-byte tag, a 4-byte big-endian length and
@@ -138,15 +138,16 @@ impl Fields {
 
     fn bytes(&mut self, tag: u8, value: &[u8]) {
         self.0.push(tag);
-        self.0.extend_from_slice(&length(value));
-        self.0.extend_from_slice(value);
+        push_with_length(&mut self.0, value);
     }
 }
 
-/// Returns the 4-byte big-endian length prefix for a value.
-pub(crate) fn length(value: &[u8]) -> [u8; 4] {
-    // INVARIANT: Messages are limited to 1 MiB (specification, section 17), so the length fits.
-    u32::try_from(value.len()).unwrap_or(u32::MAX).to_be_bytes()
+/// Appends the 4-byte big-endian length of `value`, followed by `value`.
+pub(crate) fn push_with_length(bytes: &mut Vec<u8>, value: &[u8]) {
+    // INVARIANT: Messages are limited to 1 MiB, so the length fits.
+    let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
+    bytes.extend_from_slice(&length.to_be_bytes());
+    bytes.extend_from_slice(value);
 }
 
 #[cfg(test)]

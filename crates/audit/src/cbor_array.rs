@@ -19,12 +19,9 @@ pub(crate) fn decode<C, const N: usize>(
     _: &mut C,
 ) -> Result<Vec<[u8; N]>, DecodeError> {
     let bytes: &ByteSlice = decoder.decode()?;
-    let (items, rest) = bytes.as_chunks::<N>();
-    if rest.is_empty() {
-        Ok(items.to_vec())
-    } else {
-        Err(DecodeError::message(
-            "byte string length is not a multiple of the element size",
-        ))
-    }
+    let (items, []) = bytes.as_chunks::<N>() else {
+        let message = "byte string length is not a multiple of the element size";
+        return Err(DecodeError::message(message));
+    };
+    Ok(items.to_vec())
 }

@@ -46,7 +46,7 @@ pub struct Linked {
 }
 
 /// Appends an entry after `head` by setting its chain ID, sequence number, entry ID and previous
-/// hash (specification, section 16).
+/// hash.
 pub fn link(head: &ChainHead, entry: Entry) -> Linked {
     // This cannot saturate in practice: at one entry per nanosecond, it would take 584 years.
     let sequence = head.sequence.saturating_add(1);
@@ -72,11 +72,11 @@ pub fn follows(head: &ChainHead, entry: &Entry) -> bool {
 
 /// Returns whether `entries`, followed by `next`, form an unbroken chain.
 pub fn is_chain_leading_to(entries: &[Entry], next: &Entry) -> bool {
-    let after = entries.iter().skip(1).chain([next]);
+    let successors = entries.iter().skip(1).chain([next]);
     entries
         .iter()
-        .zip(after)
-        .all(|(entry, after)| follows(&ChainHead::at(entry), after))
+        .zip(successors)
+        .all(|(entry, successor)| follows(&ChainHead::at(entry), successor))
 }
 
 #[cfg(test)]

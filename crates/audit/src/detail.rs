@@ -20,7 +20,7 @@ use crate::error::Error;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Detail {
     /// The entry has no detail.
-    Nothing,
+    Empty,
     /// A halt was engaged.
     Engaged {
         /// The scope of the halt.
@@ -42,7 +42,7 @@ pub enum Detail {
         incident_id: String,
     },
     /// A halt was released or expired.
-    Lifted {
+    HaltLifted {
         /// The scope of the halt.
         scope: String,
         /// The halt epoch after the change.
@@ -71,21 +71,21 @@ pub enum Detail {
         charged: NanoUsd,
     },
     /// A session was opened.
-    Opened {
+    SessionOpened {
         /// The named guard that the session requested, or empty.
         guard: String,
         /// Whether several agent runs share the session.
         shared_session: bool,
     },
     /// The limit of an account after a budget change.
-    Limited {
+    AccountLimit {
         /// The account.
         account: String,
         /// The current limit.
         limit: Limit,
     },
     /// A guard was written.
-    Version {
+    GuardVersion {
         /// The scope of the guard.
         guard: String,
         /// The version of the guard.
@@ -108,7 +108,7 @@ pub enum Detail {
         backup: Digest,
     },
     /// Sessions were loaded for a benchmark. The value is their number.
-    Loaded(usize),
+    SessionsLoaded(usize),
     /// Unstructured text from a user or a node.
     Text(String),
 }
@@ -116,7 +116,7 @@ pub enum Detail {
 impl fmt::Display for Detail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Nothing => Ok(()),
+            Self::Empty => Ok(()),
             Self::Engaged {
                 scope,
                 mode,
@@ -124,14 +124,14 @@ impl fmt::Display for Detail {
                 epoch,
                 incident_id,
             } => {
-                write!(f, "{scope} {}", mode.as_str())?;
+                write!(f, "{scope} {mode}")?;
                 if let Some(stricter_mode) = stricter_mode {
-                    write!(f, " (stays {})", stricter_mode.as_str())?;
+                    write!(f, " (stays {stricter_mode})")?;
                 }
                 write!(f, " epoch {epoch}{}", IncidentId(incident_id))
             }
             Self::ReleaseRequested { scope, incident_id } => write!(f, "{scope}{}", IncidentId(incident_id)),
-            Self::Lifted {
+            Self::HaltLifted {
                 scope,
                 epoch,
                 incident_id,
@@ -153,7 +153,7 @@ impl fmt::Display for Detail {
                 Ok(())
             }
             Self::Expired { held, charged } => write!(f, "held {held} charged {charged}"),
-            Self::Opened {
+            Self::SessionOpened {
                 guard,
                 shared_session,
             } => {
@@ -164,21 +164,18 @@ impl fmt::Display for Detail {
                     guard => write!(f, "guard {guard}"),
                 }
             }
-            Self::Limited { account, limit } => write!(f, "{account} {limit}"),
-            Self::Version { guard, version } => write!(f, "{guard} version {version}"),
+            Self::AccountLimit { account, limit } => write!(f, "{account} {limit}"),
+            Self::GuardVersion { guard, version } => write!(f, "{guard} version {version}"),
             Self::Key(change) => change.fmt(f),
             Self::Activated { version, members } => {
-                write!(f, "version {version} members ")?;
-                members.iter().enumerate().try_for_each(|(index, id)| {
-                    let comma = if index == 0 { "" } else { "," };
-                    write!(f, "{comma}{id}")
-                })
+                let members: Vec<_> = members.iter().map(u64::to_string).collect();
+                write!(f, "version {version} members {}", members.join(","))
             }
             Self::Restored { head, backup } => {
                 let (chain, entry, hash) = (&head.chain_id, head.sequence, Digest::new(head.hash));
                 write!(f, "restored {chain} entry {entry} head {hash} backup {backup}")
             }
-            Self::Loaded(sessions) => write!(f, "{sessions} sessions"),
+            Self::SessionsLoaded(sessions) => write!(f, "{sessions} sessions"),
             Self::Text(text) => f.write_str(text),
         }
     }
@@ -213,10 +210,10 @@ impl Detail {
         if matches!(kind, Kind::KeyRegistered | Kind::KeyRotated) {
             return KeyChange::parse(text).map(Self::Key);
         }
-        Self::read(kind, text).ok_or(Error::DetailMalformed { kind })
+        Self::try_parse(kind, text).ok_or(Error::DetailMalformed { kind })
     }
 
-    fn read(kind: Kind, text: &str) -> Option<Self> {
+    fn try_parse(kind: Kind, text: &str) -> Option<Self> {
         let mut words = Words(text);
         let detail = match kind {
             Kind::AccessDenied
@@ -256,7 +253,7 @@ impl Detail {
                 scope: words.next()?.to_owned(),
                 incident_id: words.incident_id()?,
             },
-            Kind::HaltReleased | Kind::HaltExpired => Self::Lifted {
+            Kind::HaltReleased | Kind::HaltExpired => Self::HaltLifted {
                 scope: words.next()?.to_owned(),
                 epoch: words.value("epoch")?,
                 incident_id: words.incident_id()?,
@@ -272,7 +269,7 @@ impl Detail {
                 held: words.value("held")?,
                 charged: words.value("charged")?,
             },
-            Kind::BudgetSet | Kind::BudgetGranted | Kind::Adjustment => Self::Limited {
+            Kind::BudgetSet | Kind::BudgetGranted | Kind::Adjustment => Self::AccountLimit {
                 account: words.next()?.to_owned(),
                 limit: match words.next()? {
                     "unlimited" => Limit::Unlimited,
@@ -280,19 +277,17 @@ impl Detail {
                     amount => Limit::Amount(amount.parse().ok()?),
                 },
             },
-            Kind::GuardPut | Kind::GuardRecorded => Self::Version {
+            Kind::GuardPut | Kind::GuardRecorded => Self::GuardVersion {
                 guard: words.next()?.to_owned(),
                 version: words.value("version")?,
             },
-            Kind::VersionActivated => Self::Activated {
-                version: words.value("version")?,
-                members: {
-                    words.consume("members")?;
-                    let ids = words.next()?.split(',').map(str::parse);
-                    ids.collect::<Result<_, _>>().ok()?
-                },
-            },
-            Kind::SessionRegistered if !text.is_empty() => Self::Opened {
+            Kind::VersionActivated => {
+                let version = words.value("version")?;
+                let ids: String = words.value("members")?;
+                let members = ids.split(',').map(|id| id.parse().ok()).collect::<Option<_>>()?;
+                Self::Activated { version, members }
+            }
+            Kind::SessionRegistered if !text.is_empty() => Self::SessionOpened {
                 guard: words.value_or("guard", String::new())?,
                 shared_session: words.consume("shared_session").is_some(),
             },
@@ -307,9 +302,9 @@ impl Detail {
             Kind::Fixture => {
                 let sessions = words.next()?.parse().ok()?;
                 words.consume("sessions")?;
-                Self::Loaded(sessions)
+                Self::SessionsLoaded(sessions)
             }
-            _ => Self::Nothing,
+            _ => Self::Empty,
         };
         words.0.is_empty().then_some(detail)
     }
@@ -371,7 +366,7 @@ mod tests {
         let scope = || "org/acme".to_owned();
         let amount = NanoUsd::new(1_500_000_000);
         let cases = [
-            (Kind::Verdict, Detail::Nothing, ""),
+            (Kind::Verdict, Detail::Empty, ""),
             (
                 Kind::HaltEngaged,
                 Detail::Engaged {
@@ -404,7 +399,7 @@ mod tests {
             ),
             (
                 Kind::HaltReleased,
-                Detail::Lifted {
+                Detail::HaltLifted {
                     scope: scope(),
                     epoch: 8,
                     incident_id: String::new(),
@@ -432,16 +427,16 @@ mod tests {
             ),
             (
                 Kind::SessionRegistered,
-                Detail::Opened {
+                Detail::SessionOpened {
                     guard: "research".to_owned(),
                     shared_session: false,
                 },
                 "guard research",
             ),
-            (Kind::SessionRegistered, Detail::Nothing, ""),
+            (Kind::SessionRegistered, Detail::Empty, ""),
             (
                 Kind::BudgetSet,
-                Detail::Limited {
+                Detail::AccountLimit {
                     account: scope(),
                     limit: Limit::Suspended,
                 },
@@ -449,7 +444,7 @@ mod tests {
             ),
             (
                 Kind::Adjustment,
-                Detail::Limited {
+                Detail::AccountLimit {
                     account: scope(),
                     limit: Limit::Amount(amount),
                 },
@@ -457,7 +452,7 @@ mod tests {
             ),
             (
                 Kind::GuardPut,
-                Detail::Version {
+                Detail::GuardVersion {
                     guard: "default".to_owned(),
                     version: 2,
                 },
@@ -468,7 +463,7 @@ mod tests {
                 Detail::Key(KeyChange::register([1; 32], "n1")),
                 "public=AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE= node=n1",
             ),
-            (Kind::Fixture, Detail::Loaded(3), "3 sessions"),
+            (Kind::Fixture, Detail::SessionsLoaded(3), "3 sessions"),
             (
                 Kind::VersionActivated,
                 Detail::Activated {

@@ -8,12 +8,14 @@ use minicbor::bytes::ByteVec;
 use sha2::{Digest as _, Sha256};
 
 decision::stored! {
-    /// One audit entry. It has the fields 1–13 and 15 of SP/1.0's `AuditEntry`, followed by
-    /// Haltgate's own fields (specification, section 16).
+    /// One audit entry. It has the fields 1–13 and 15 of the SP/1.0 protocol's `AuditEntry`,
+    /// followed by Haltgate's own fields. Section 16 of `docs/internals/specification.md` defines
+    /// them.
     ///
     /// The state machine creates entries, so they are identical on every replica. Signatures are
     /// stored separately in a [`Seal`](crate::seal::Seal). Fields that do not apply to the entry's
     /// kind are empty or zero.
+    #[derive(Default)]
     pub struct Entry {
         /// The position in the chain, starting at 1. Set by [`link`](crate::chain::link).
         0 sequence: u64,
@@ -101,37 +103,9 @@ impl Entry {
     /// Returns an entry with all other fields empty, for use with struct update syntax.
     pub fn blank(kind: Kind, timestamp: Timestamp) -> Self {
         Self {
-            sequence: 0,
             kind,
-            entry_id: [0; 16],
             timestamp,
-            session_id: String::new(),
-            agent_id: String::new(),
-            organization_id: String::new(),
-            call_number: 0,
-            tool_name: String::new(),
-            tool_params_hash: Vec::new(),
-            verdict: None,
-            deny_reason: DenyReason::Unspecified,
-            budget_before: NanoUsd::ZERO,
-            budget_after: NanoUsd::ZERO,
-            operator_id: String::new(),
-            previous_hash: [0; 32],
-            reason: String::new(),
-            all_reasons: Vec::new(),
-            log_term: 0,
-            log_index: 0,
-            policy_digest: Vec::new(),
-            approval_id: String::new(),
-            info_digest: Vec::new(),
-            nonce: None,
-            request_id: String::new(),
-            chain_id: String::new(),
-            detail: String::new(),
-            authenticated_by_node: String::new(),
-            credential_id: String::new(),
-            facts: None,
-            signed_command: None,
+            ..Self::default()
         }
     }
 
@@ -182,10 +156,12 @@ pub fn truncate_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<E
 decision::string_enum! {
     /// The kind of event that an entry records. The numbers are hashed and stored, so they must
     /// never be reused.
+    #[derive(Default)]
     pub enum Kind {
         /// The first entry of a chain.
         1 Genesis "genesis",
         /// A tool call received a verdict.
+        #[default]
         2 Verdict "verdict",
         /// The budget that was reserved for a call (its hold) was replaced with the actual cost.
         3 Settlement "settlement",
@@ -300,8 +276,8 @@ pub fn entry_id(timestamp: Timestamp, chain_id: &str, sequence: u64) -> [u8; 16]
     let mut bytes = [0_u8; 16];
     let milliseconds = (nanoseconds / 1_000_000).to_be_bytes();
     let source = milliseconds.iter().skip(2).chain(digest.iter());
-    for (byte, from) in bytes.iter_mut().zip(source) {
-        *byte = *from;
+    for (byte, value) in bytes.iter_mut().zip(source) {
+        *byte = *value;
     }
     let [.., version, _, variant, _, _, _, _, _, _, _] = &mut bytes;
     *version = (*version & 0x0f) | 0x70;
@@ -349,11 +325,11 @@ mod tests {
     }
 
     #[test]
-    fn up_to_bytes_keeps_the_entry_that_reaches_the_limit() {
+    fn truncation_keeps_the_entry_that_reaches_the_limit() {
         let mut entry = Entry::blank(Kind::GuardPut, Timestamp::ZERO);
         entry.facts = Some(vec![0; 10].into());
-        let kept = |bytes| super::truncate_to_bytes(vec![entry.clone(); 3], bytes).len();
-        assert_eq!([1, 10, 11, 99].map(kept), [1, 1, 2, 3]);
+        let count_after_truncation = |bytes| super::truncate_to_bytes(vec![entry.clone(); 3], bytes).len();
+        assert_eq!([1, 10, 11, 99].map(count_after_truncation), [1, 1, 2, 3]);
     }
 
     #[test]

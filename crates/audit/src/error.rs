@@ -56,7 +56,7 @@ pub enum Error {
     ChainSignature { from: u64, to: u64 },
     /// A seal starts at `from` and not directly after the previous seal.
     #[error("expected a seal that starts at this entry, but the next seal starts at entry {from}")]
-    SealOutOfPlace { from: u64 },
+    SealNotContiguous { from: u64 },
     /// A seal ends at entry `to`, which the verifier has not received.
     #[error("the entry is missing: a seal covers entries up to {to}")]
     SealBeyondEntries { to: u64 },
@@ -101,7 +101,7 @@ pub enum Error {
     TicketSignature,
     /// The entries are not between 1 and `max` consecutive entries of one chain.
     #[error("a seal must cover 1 to {max} consecutive entries of one chain")]
-    NotARange { max: u64 },
+    InvalidSealRange { max: u64 },
 
     /// A checkpoint covers `size` entries, but the log has fewer.
     #[error("the end of the log is missing: a checkpoint covers {size} entries")]

@@ -1,9 +1,11 @@
-//! The recorded inputs of verdicts, settlements and registrations (specification, section 16.4).
+//! The recorded inputs (*facts*) of verdicts, settlements and session registrations.
 //!
 //! Facts allow an auditor to recompute a verdict from its entry alone. They are encoded as a
 //! version byte followed by CBOR maps from field numbers to values. A map contains only the fields
 //! that differ from a baseline, so a new field takes no space unless it is set, and a simple
 //! verdict takes about 40 bytes.
+//!
+//! Section 16.4 of `docs/internals/specification.md` defines the format.
 
 mod display;
 
@@ -19,8 +21,8 @@ use display::Describe as _;
 /// The format version, which is the first byte.
 const VERSION: u8 = 1;
 /// The CBOR bytes that start and end an indefinite-length map.
-const MAP: u8 = 0xbf;
-const END: u8 = 0xff;
+const MAP_START: u8 = 0xbf;
+const MAP_END: u8 = 0xff;
 /// The initial buffer capacity, which is enough for most entries.
 const BYTES_TYPICAL: usize = 128;
 
@@ -117,9 +119,9 @@ decision::stored! {
 /// A struct that is recorded as one CBOR map of the fields that differ from a baseline.
 pub trait Map<'f>: Default {
     /// Appends a map of the fields that differ from `baseline`.
-    fn write(&self, baseline: &Self, to: &mut Vec<u8>);
+    fn write(&self, baseline: &Self, buffer: &mut Vec<u8>);
     /// Reads a map and applies it to `self`, the baseline. Returns `None` if the map is malformed.
-    fn read(self, from: &mut Decoder<'f>) -> Option<Self>;
+    fn read(self, decoder: &mut Decoder<'f>) -> Option<Self>;
     /// Returns the names and display values of the fields that differ from `baseline`.
     fn lines(&self, baseline: &Self) -> Vec<(String, String)>;
 
@@ -133,8 +135,8 @@ pub trait Map<'f>: Default {
 
     /// Decodes an entry's facts. Returns `None` unless they are in canonical form.
     fn from_entry(entry: &'f Entry) -> Option<Self> {
-        let read = Self::default().read(&mut maps(entry)?)?;
-        (**read.bytes() == *entry.facts()).then_some(read)
+        let decoded = Self::default().read(&mut facts_decoder(entry)?)?;
+        (**decoded.bytes() == *entry.facts()).then_some(decoded)
     }
 }
 
@@ -143,24 +145,24 @@ pub trait Map<'f>: Default {
 macro_rules! maps {
     ($($type:ty { $($number:literal $field:ident,)* })*) => {$(
         impl<'f> Map<'f> for $type {
-            fn write(&self, baseline: &Self, to: &mut Vec<u8>) {
+            fn write(&self, baseline: &Self, buffer: &mut Vec<u8>) {
                 let Self { $($field,)* } = self;
-                to.push(MAP);
+                buffer.push(MAP_START);
                 $(if *$field != baseline.$field {
-                    put($number, $field, to);
+                    write_field($number, $field, buffer);
                 })*
-                to.push(END);
+                buffer.push(MAP_END);
             }
 
-            fn read(mut self, from: &mut Decoder<'f>) -> Option<Self> {
-                from.map().ok()?;
-                while from.datatype().ok()? != Type::Break {
-                    match from.u8().ok()? {
-                        $($number => self.$field = from.decode().ok()?,)*
+            fn read(mut self, decoder: &mut Decoder<'f>) -> Option<Self> {
+                decoder.map().ok()?;
+                while decoder.datatype().ok()? != Type::Break {
+                    match decoder.u8().ok()? {
+                        $($number => self.$field = decoder.decode().ok()?,)*
                         _ => return None,
                     }
                 }
-                from.set_position(from.position().saturating_add(1));
+                decoder.set_position(decoder.position().saturating_add(1));
                 Some(self)
             }
 
@@ -199,8 +201,8 @@ maps! {
     }
 }
 
-fn put(number: u8, value: &impl Encode<()>, to: &mut Vec<u8>) {
-    let mut encoder = minicbor::Encoder::new(to);
+fn write_field(number: u8, value: &impl Encode<()>, buffer: &mut Vec<u8>) {
+    let mut encoder = minicbor::Encoder::new(buffer);
     let written = encoder.u8(number).and_then(|encoder| encoder.encode(value));
     #[expect(
         clippy::expect_used,
@@ -209,7 +211,8 @@ fn put(number: u8, value: &impl Encode<()>, to: &mut Vec<u8>) {
     written.expect("writing to a Vec should not fail");
 }
 
-fn maps(entry: &Entry) -> Option<Decoder<'_>> {
+/// Returns a decoder for an entry's facts, or `None` if they have an unknown version.
+fn facts_decoder(entry: &Entry) -> Option<Decoder<'_>> {
     entry.facts().strip_prefix(&[VERSION]).map(Decoder::new)
 }
 
@@ -230,10 +233,10 @@ impl<'f> DecisionInputs<'f> {
     /// observe mode, the call is evaluated again with all guards, so that the decision reports what
     /// would have blocked it.
     pub fn decide(&self) -> Decision {
-        let strict = decide(&self.enforced);
+        let enforced_decision = decide(&self.enforced);
         match &self.observed {
-            Some(all) if strict.verdict == Verdict::Allow => decide(all),
-            Some(_) | None => strict,
+            Some(observed_facts) if enforced_decision.verdict == Verdict::Allow => decide(observed_facts),
+            Some(_) | None => enforced_decision,
         }
     }
 
@@ -251,16 +254,16 @@ impl<'f> DecisionInputs<'f> {
     /// encoding them again gives the same bytes.
     pub fn from_entry(entry: &'f Entry) -> Option<Self> {
         let digest = Digest::from_slice(&entry.tool_params_hash);
-        let mut from = maps(entry)?;
-        let metadata = CallMetadata::default().read(&mut from)?;
-        let enforced = baseline(entry.nonce, digest).read(&mut from)?;
-        let observed = enforced.clone().read(&mut from);
-        let read = Self {
+        let mut decoder = facts_decoder(entry)?;
+        let metadata = CallMetadata::default().read(&mut decoder)?;
+        let enforced = baseline(entry.nonce, digest).read(&mut decoder)?;
+        let observed = enforced.clone().read(&mut decoder);
+        let inputs = Self {
             metadata,
             enforced,
             observed,
         };
-        (**read.bytes(entry.nonce, digest) == *entry.facts()).then_some(read)
+        (**inputs.bytes(entry.nonce, digest) == *entry.facts()).then_some(inputs)
     }
 }
 
@@ -274,7 +277,10 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
             let baseline = baseline(entry.nonce, Digest::from_slice(&entry.tool_params_hash));
             let mut lines = inputs.metadata.lines(&CallMetadata::default());
             lines.extend(inputs.enforced.lines(&baseline));
-            let observed = inputs.observed.iter().flat_map(|all| all.lines(&inputs.enforced));
+            let observed = inputs
+                .observed
+                .iter()
+                .flat_map(|facts| facts.lines(&inputs.enforced));
             lines.extend(observed.map(|(name, value)| (format!("observed_{name}"), value)));
             lines
         }
@@ -284,12 +290,6 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
         }
         _ => Vec::new(),
     })
-}
-
-impl display::Describe for CostSource {
-    fn describe(&self) -> String {
-        self.to_string()
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! Audit replay, which recomputes each verdict from the inputs (facts) that its entry records. This
-//! checks invariant I16 of the specification.
+//! Audit replay, which recomputes each verdict from the inputs (facts) that its entry records.
 //!
 //! Signatures show that the cluster wrote an entry. Replay also shows that the verdict follows from
 //! the recorded inputs, and that the log contains every guard that the entry refers to.
@@ -64,8 +63,8 @@ impl Replayer {
     /// Fails if a verdict does not follow from its facts, or if a guard does not match its digest.
     pub fn push(&mut self, entry: &Entry) -> Result<(), ReplayMismatch> {
         let checked = match entry.kind {
-            Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded => self.guard(entry),
-            Kind::Verdict => self.verdict(entry),
+            Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded => self.record_guard(entry),
+            Kind::Verdict => self.replay_verdict(entry),
             _ => Ok(()),
         };
         let sequence = entry.sequence;
@@ -77,11 +76,8 @@ impl Replayer {
     /// # Errors
     /// Fails if a verdict refers to a guard whose body is not in the log.
     pub fn finish(self) -> Result<Replayed, ReplayMismatch> {
-        match self
-            .unresolved_guards
-            .into_iter()
-            .min_by_key(|(_, sequence)| *sequence)
-        {
+        let unresolved = self.unresolved_guards.into_iter();
+        match unresolved.min_by_key(|(_, sequence)| *sequence) {
             None => Ok(self.counts),
             Some((digest, sequence)) => Err(ReplayMismatch {
                 sequence,
@@ -90,7 +86,7 @@ impl Replayer {
         }
     }
 
-    fn guard(&mut self, entry: &Entry) -> Result<(), ReplayError> {
+    fn record_guard(&mut self, entry: &Entry) -> Result<(), ReplayError> {
         let digest = Digest::sha256(entry.facts());
         if entry.policy_digest != digest.as_bytes() {
             return Err(ReplayError::PolicyDigest);
@@ -102,13 +98,12 @@ impl Replayer {
         Ok(())
     }
 
-    fn verdict(&mut self, entry: &Entry) -> Result<(), ReplayError> {
+    fn replay_verdict(&mut self, entry: &Entry) -> Result<(), ReplayError> {
         let (_, referenced) = recompute_verdict(entry)?;
-        for digest in referenced
-            .into_iter()
-            .filter(|digest| !self.guards.contains(digest))
-        {
-            self.unresolved_guards.entry(digest).or_insert(entry.sequence);
+        for digest in referenced {
+            if !self.guards.contains(&digest) {
+                self.unresolved_guards.entry(digest).or_insert(entry.sequence);
+            }
         }
         self.counts.verdicts = self.counts.verdicts.saturating_add(1);
         Ok(())
@@ -127,20 +122,17 @@ pub fn recompute_verdict(entry: &Entry) -> Result<(Decision, Vec<Digest>), Repla
     if replayed != *entry {
         return Err(ReplayError::VerdictMismatch(describe(entry), describe(&replayed)));
     }
-    let path_digest = Digest::from_slice(&entry.policy_digest).ok_or(ReplayError::PolicyDigest)?;
+    let policy_digest = Digest::from_slice(&entry.policy_digest).ok_or(ReplayError::PolicyDigest)?;
     match inputs.metadata.guards {
-        guards if guards.is_empty() => Ok((decision, vec![path_digest])),
-        guards if Digest::sha256_all(guards.iter().copied()) == path_digest => Ok((decision, guards)),
+        guards if guards.is_empty() => Ok((decision, vec![policy_digest])),
+        guards if Digest::sha256_all(guards.iter().copied()) == policy_digest => Ok((decision, guards)),
         _ => Err(ReplayError::PolicyDigest),
     }
 }
 
 fn describe(entry: &Entry) -> String {
     let verdict = entry.verdict.map_or("none", Verdict::as_str);
-    let (reason, all, code) = (
-        &entry.reason,
-        entry.all_reasons.join(", "),
-        entry.deny_reason.number(),
-    );
-    format!("{verdict} {reason} (all reasons: {all}; deny_reason {code})")
+    let all_reasons = entry.all_reasons.join(", ");
+    let (reason, code) = (&entry.reason, entry.deny_reason.number());
+    format!("{verdict} {reason} (all reasons: {all_reasons}; deny_reason {code})")
 }

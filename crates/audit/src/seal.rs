@@ -1,9 +1,9 @@
 //! Seals, which sign ranges of audit entries.
 //!
 //! Signing is too slow for the request path, so the leader signs committed entries in the
-//! background.
+//! background. Section 16.2 of `docs/internals/specification.md` defines the format.
 
-use crate::canonical::{self, length};
+use crate::canonical::{self, push_with_length};
 use crate::chain::is_chain_leading_to;
 use crate::crypto::keyring::PublicKey;
 use crate::crypto::signer::Signer;
@@ -18,7 +18,7 @@ pub const SEAL_ENTRIES_MAX: u64 = 4096;
 const SEAL_LABEL: &[u8] = b"haltgate audit seal v1\n";
 
 decision::stored! {
-    /// The signatures for one range of entries (specification, section 16.2).
+    /// The signatures for one range of entries.
     ///
     /// The seals of a chain cover consecutive ranges without gaps. A seal is not an audit entry.
     pub struct Seal {
@@ -42,31 +42,19 @@ decision::stored! {
 /// Signs a range of entries.
 ///
 /// # Errors
-/// Returns [`Error::NotARange`] unless `entries` are 1 to [`SEAL_ENTRIES_MAX`] consecutive, linked
+/// Returns [`Error::InvalidSealRange`] unless `entries` are 1 to [`SEAL_ENTRIES_MAX`] consecutive, linked
 /// entries of one chain.
 pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
-    let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
-    let (first, last) = match (entries.first(), entries.split_last()) {
-        (Some(first), Some((last, earlier)))
-            if count <= SEAL_ENTRIES_MAX && is_chain_leading_to(earlier, last) =>
-        {
-            (first, last)
-        }
-        _ => {
-            return Err(Error::NotARange {
-                max: SEAL_ENTRIES_MAX,
-            });
-        }
-    };
-    let message = chain_message(
-        &last.chain_id,
-        first.sequence,
-        last.sequence,
-        &canonical::hash(last),
-    );
+    let max = SEAL_ENTRIES_MAX;
+    let (last, earlier) = entries.split_last().ok_or(Error::InvalidSealRange { max })?;
+    if u64::try_from(entries.len()).unwrap_or(u64::MAX) > max || !is_chain_leading_to(earlier, last) {
+        return Err(Error::InvalidSealRange { max });
+    }
+    let (from, to) = (earlier.first().unwrap_or(last).sequence, last.sequence);
+    let message = chain_message(&last.chain_id, from, to, &canonical::hash(last));
     Ok(Seal {
-        from: first.sequence,
-        to: last.sequence,
+        from,
+        to,
         key_id: signer.key_id().to_owned(),
         signatures: entries
             .iter()
@@ -80,19 +68,12 @@ impl Seal {
     /// Checks that the range is valid, is not too long, and has one signature per entry.
     pub fn check_shape(&self) -> Result<(), Error> {
         let signatures = u64::try_from(self.signatures.len()).unwrap_or(u64::MAX);
-        let count = self
-            .to
-            .checked_sub(self.from)
-            .and_then(|distance| distance.checked_add(1));
-        if self.from > 0 && count == Some(signatures) && signatures <= SEAL_ENTRIES_MAX {
-            Ok(())
-        } else {
-            Err(Error::SealMalformed {
-                from: self.from,
-                to: self.to,
-                signatures,
-            })
+        let (from, to) = (self.from, self.to);
+        let count = to.checked_sub(from).and_then(|distance| distance.checked_add(1));
+        if from == 0 || count != Some(signatures) || signatures > SEAL_ENTRIES_MAX {
+            return Err(Error::SealMalformed { from, to, signatures });
         }
+        Ok(())
     }
 
     /// Verifies all signatures against the entries of the range, which must be in order.
@@ -103,7 +84,7 @@ impl Seal {
         self.check_shape()?;
         let (from, to, max) = (self.from, self.to, SEAL_ENTRIES_MAX);
         let last = entries.last().filter(|_| entries.len() == self.signatures.len());
-        let last = last.ok_or(Error::NotARange { max })?;
+        let last = last.ok_or(Error::InvalidSealRange { max })?;
         if !self.chain_signature_verifies(key, &last.chain_id, &canonical::hash(last)) {
             return Err(Error::ChainSignature { from, to });
         }
@@ -115,10 +96,8 @@ impl Seal {
 
     /// Returns whether the chain signature is valid for `key` and a range that ends in `last_hash`.
     pub fn chain_signature_verifies(&self, key: &PublicKey, chain_id: &str, last_hash: &[u8; 32]) -> bool {
-        key.verifies(
-            &chain_message(chain_id, self.from, self.to, last_hash),
-            &self.chain_signature,
-        )
+        let message = chain_message(chain_id, self.from, self.to, last_hash);
+        key.verifies(&message, &self.chain_signature)
     }
 
     /// Returns whether the signature of the entry `sequence` is valid for `key` and `signed_bytes`.
@@ -136,8 +115,7 @@ impl Seal {
 
 fn chain_message(chain_id: &str, from: u64, to: u64, last_hash: &[u8; 32]) -> Vec<u8> {
     let mut message = SEAL_LABEL.to_vec();
-    message.extend_from_slice(&length(chain_id.as_bytes()));
-    message.extend_from_slice(chain_id.as_bytes());
+    push_with_length(&mut message, chain_id.as_bytes());
     message.extend_from_slice(&from.to_be_bytes());
     message.extend_from_slice(&to.to_be_bytes());
     message.extend_from_slice(last_hash);

@@ -1,4 +1,4 @@
-//! Admin commands that are signed by the user who issues them (specification, section 23).
+//! Admin commands that are signed by the user who issues them.
 //!
 //! A node forwards a signed command but cannot create one, so a compromised node cannot release a
 //! halt or raise a budget in a user's name.
@@ -9,12 +9,13 @@
 //! in an offline audit.
 //!
 //! All of these are text with one name and value per line, so an auditor can read what was signed
-//! and verify it with `openssl`.
+//! and verify it with `openssl`. Section 23 of `docs/internals/specification.md` defines the
+//! format.
 
 mod proof;
 mod trust_store;
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use decision::Timestamp;
 
@@ -24,6 +25,7 @@ pub use trust_store::{
     serial_revocation_key,
 };
 
+/// The domain separator, which is the first line of every statement.
 const LABEL: &str = "haltgate command v1\n";
 
 decision::string_enum! {
@@ -52,7 +54,7 @@ decision::string_enum! {
         10 Decide "decide",
         /// Resets a session's circuit breaker.
         11 ResetCircuit "reset_circuit",
-        /// Resets the latched breaker of an agent or a guard.
+        /// Resets a tripped circuit breaker that applies to a whole agent or guard.
         12 ResetLatch "reset_latch",
         /// Resumes a paused session.
         13 Resume "resume",
@@ -76,8 +78,8 @@ decision::string_enum! {
 }
 
 impl CommandKind {
-    /// Returns whether the role in the identity `name` permits this command (specification, section
-    /// 3). The receiving node checks this too, but it may be compromised.
+    /// Returns whether the role in the identity `name` permits this command. The receiving node
+    /// checks this too, but it may be compromised.
     pub fn is_permitted_for(self, name: &str) -> bool {
         let Some((organization, role)) = parse_user(name) else {
             return false;
@@ -121,16 +123,16 @@ pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdminCommand {
     /// The kind of command.
-    pub verb: CommandKind,
+    pub kind: CommandKind,
     /// The names and values of the arguments, in order. A name may occur more than once.
     pub fields: Vec<(String, String)>,
 }
 
 impl AdminCommand {
     /// Creates a command without arguments.
-    pub const fn new(verb: CommandKind) -> Self {
+    pub const fn new(kind: CommandKind) -> Self {
         Self {
-            verb,
+            kind,
             fields: Vec::new(),
         }
     }
@@ -156,22 +158,19 @@ impl AdminCommand {
 
     /// Iterates over the values of all arguments with this name.
     pub fn values<'o>(&'o self, name: &'o str) -> impl Iterator<Item = &'o str> {
-        let named = self
-            .fields
-            .iter()
-            .filter(move |(field_name, _)| field_name == name);
-        named.map(|(_, value)| value.as_str())
+        let matching = self.fields.iter().filter(move |(field, _)| field == name);
+        matching.map(|(_, value)| value.as_str())
     }
 
     /// Parses the text that `Display` writes. Returns `None` unless it is in canonical form.
     pub fn parse(text: &str) -> Option<Self> {
         let mut lines = text.split_terminator('\n').map(|line| line.split_once(' '));
-        let ("command", verb) = lines.next()?? else {
+        let ("command", kind) = lines.next()?? else {
             return None;
         };
-        let command = Self::new(CommandKind::from_name(verb)?);
+        let command = Self::new(CommandKind::from_name(kind)?);
         let command = lines.try_fold(command, |command, line| {
-            Some(command.with(line?.0, unescaped(line?.1)))
+            Some(command.with(line?.0, unescape(line?.1)))
         })?;
         (command.to_string() == text).then_some(command)
     }
@@ -179,10 +178,10 @@ impl AdminCommand {
 
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        line(f, "command", self.verb.as_str())?;
+        write_line(f, "command", self.kind.as_str())?;
         self.fields
             .iter()
-            .try_for_each(|(name, value)| line(f, name, value))
+            .try_for_each(|(name, value)| write_line(f, name, value))
     }
 }
 
@@ -202,7 +201,7 @@ pub struct Statement {
 impl Statement {
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.strip_prefix(LABEL)?.splitn(4, '\n');
-        let mut value = |name| lines.next()?.strip_prefix(name).map(unescaped);
+        let mut value = |name| lines.next()?.strip_prefix(name).map(unescape);
         Some(Self {
             cluster: value("cluster ")?,
             by: value("by ")?,
@@ -215,9 +214,9 @@ impl Statement {
 impl fmt::Display for Statement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(LABEL)?;
-        line(f, "cluster", &self.cluster)?;
-        line(f, "by", &self.by)?;
-        line(f, "at", &self.at.nanos().to_string())?;
+        write_line(f, "cluster", &self.cluster)?;
+        write_line(f, "by", &self.by)?;
+        write_line(f, "at", &self.at.nanos().to_string())?;
         self.command.fmt(f)
     }
 }
@@ -226,17 +225,11 @@ impl fmt::Display for Statement {
 ///
 /// INVARIANT: An encoded value contains no newline, so it cannot inject another line. Different
 /// commands therefore always have different text.
-fn line(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
-    write!(f, "{name} ")?;
-    value.chars().try_for_each(|character| match character {
-        '%' => f.write_str("%25"),
-        '\n' => f.write_str("%0A"),
-        character => f.write_char(character),
-    })?;
-    f.write_char('\n')
+fn write_line(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
+    writeln!(f, "{name} {}", value.replace('%', "%25").replace('\n', "%0A"))
 }
 
-fn unescaped(value: &str) -> String {
+fn unescape(value: &str) -> String {
     value.replace("%0A", "\n").replace("%25", "%")
 }
 

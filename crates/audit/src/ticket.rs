@@ -1,13 +1,14 @@
-//! Signed tickets, each of which authorizes one execution of a tool call (specification, section
-//! 21).
+//! Signed tickets, each of which authorizes one execution of a tool call.
 //!
 //! The node that returns the verdict signs the ticket, and anyone with the cluster's public keys
 //! can verify it. A valid signature proves only the ticket's origin. Only the cluster knows whether
 //! the ticket can still be redeemed.
+//!
+//! Section 21 of `docs/internals/specification.md` defines the format.
 
 use decision::{Digest, SessionId, Timestamp, ToolName};
 
-use crate::canonical::length;
+use crate::canonical::push_with_length;
 use crate::crypto::keyring::KeyRing;
 use crate::crypto::signer::Signer;
 use crate::error::Error;
@@ -44,23 +45,23 @@ pub struct Ticket {
 impl Ticket {
     /// Encodes the ticket and signs it with a node's key.
     pub fn sign(&self, signer: &Signer) -> Vec<u8> {
+        let fields: [&[u8]; 10] = [
+            self.id.as_bytes(),
+            self.chain_id.as_bytes(),
+            self.session.as_str().as_bytes(),
+            &self.call_number.to_be_bytes(),
+            self.tool.as_str().as_bytes(),
+            self.digest
+                .as_ref()
+                .map_or(&[], |digest| digest.as_bytes().as_slice()),
+            self.policy_digest.as_bytes(),
+            &self.issued_at.nanos().to_be_bytes(),
+            &self.expires_at.nanos().to_be_bytes(),
+            signer.key_id().as_bytes(),
+        ];
         let mut bytes = LABEL.to_vec();
-        let number = |number: u64| number.to_be_bytes().to_vec();
-        let digest = |digest: &Digest| digest.as_bytes().to_vec();
-        for field in [
-            self.id.as_bytes().to_vec(),
-            self.chain_id.as_bytes().to_vec(),
-            self.session.as_str().as_bytes().to_vec(),
-            number(self.call_number),
-            self.tool.as_str().as_bytes().to_vec(),
-            self.digest.as_ref().map(digest).unwrap_or_default(),
-            digest(&self.policy_digest),
-            number(self.issued_at.nanos()),
-            number(self.expires_at.nanos()),
-            signer.key_id().as_bytes().to_vec(),
-        ] {
-            bytes.extend_from_slice(&length(&field));
-            bytes.extend_from_slice(&field);
+        for field in fields {
+            push_with_length(&mut bytes, field);
         }
         let signature = signer.sign(&bytes);
         bytes.extend_from_slice(&signature);
@@ -76,54 +77,54 @@ impl Ticket {
         let (signed, signature) = bytes
             .split_last_chunk::<SIGNATURE_BYTES>()
             .ok_or(Error::TicketMalformed)?;
-        let mut from = Fields(signed.strip_prefix(LABEL).ok_or(Error::TicketMalformed)?);
-        let ticket = Ticket {
-            id: from.text()?.to_owned(),
-            chain_id: from.text()?.to_owned(),
-            session: SessionId::parse(from.text()?).map_err(|_| Error::TicketMalformed)?,
-            call_number: from.number()?,
-            tool: ToolName::parse(from.text()?).map_err(|_| Error::TicketMalformed)?,
-            digest: match from.bytes()? {
-                [] => None,
-                bytes => Some(Digest::from_slice(bytes).ok_or(Error::TicketMalformed)?),
-            },
-            policy_digest: Digest::from_slice(from.bytes()?).ok_or(Error::TicketMalformed)?,
-            issued_at: Timestamp::from_nanos(from.number()?),
-            expires_at: Timestamp::from_nanos(from.number()?),
-        };
-        let key_id = from.text()?;
-        if !from.0.is_empty() {
-            return Err(Error::TicketMalformed);
-        }
+        let (ticket, key_id) = Self::decode(signed).ok_or(Error::TicketMalformed)?;
         // Retired keys are rejected. Tickets are valid for only seconds, so a rotation affects few
         // of them.
-        let key = keys.signing(key_id, u64::MAX)?;
-        if key.verifies(signed, signature) {
-            Ok(ticket)
-        } else {
-            Err(Error::TicketSignature)
+        if !keys.signing(key_id, u64::MAX)?.verifies(signed, signature) {
+            return Err(Error::TicketSignature);
         }
+        Ok(ticket)
+    }
+
+    /// Decodes the signed part of a ticket, and returns it with the ID of the signing key.
+    fn decode(bytes: &[u8]) -> Option<(Ticket, &str)> {
+        let mut reader = FieldReader(bytes.strip_prefix(LABEL)?);
+        let ticket = Ticket {
+            id: reader.text()?.to_owned(),
+            chain_id: reader.text()?.to_owned(),
+            session: SessionId::parse(reader.text()?).ok()?,
+            call_number: reader.number()?,
+            tool: ToolName::parse(reader.text()?).ok()?,
+            digest: match reader.bytes()? {
+                [] => None,
+                bytes => Some(Digest::from_slice(bytes)?),
+            },
+            policy_digest: Digest::from_slice(reader.bytes()?)?,
+            issued_at: Timestamp::from_nanos(reader.number()?),
+            expires_at: Timestamp::from_nanos(reader.number()?),
+        };
+        let key_id = reader.text()?;
+        reader.0.is_empty().then_some((ticket, key_id))
     }
 }
 
-struct Fields<'a>(&'a [u8]);
+/// Reads length-prefixed fields from the remaining bytes.
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    fn bytes(&mut self) -> Result<&'a [u8], Error> {
-        let (length, rest) = self.0.split_first_chunk::<4>().ok_or(Error::TicketMalformed)?;
-        let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| Error::TicketMalformed)?;
-        let (field, rest) = rest.split_at_checked(length).ok_or(Error::TicketMalformed)?;
+impl<'a> FieldReader<'a> {
+    fn bytes(&mut self) -> Option<&'a [u8]> {
+        let (length, rest) = self.0.split_first_chunk::<4>()?;
+        let (field, rest) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
         self.0 = rest;
-        Ok(field)
+        Some(field)
     }
 
-    fn text(&mut self) -> Result<&'a str, Error> {
-        std::str::from_utf8(self.bytes()?).map_err(|_| Error::TicketMalformed)
+    fn text(&mut self) -> Option<&'a str> {
+        std::str::from_utf8(self.bytes()?).ok()
     }
 
-    fn number(&mut self) -> Result<u64, Error> {
-        let bytes = self.bytes()?.try_into().map_err(|_| Error::TicketMalformed)?;
-        Ok(u64::from_be_bytes(bytes))
+    fn number(&mut self) -> Option<u64> {
+        self.bytes()?.try_into().ok().map(u64::from_be_bytes)
     }
 }
 

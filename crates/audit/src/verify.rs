@@ -1,4 +1,5 @@
-//! Offline verification of an audit log (specification, section 16).
+//! Offline verification of an audit log, as defined in section 16 of
+//! `docs/internals/specification.md`.
 //!
 //! Verification answers two separate questions. The first is whether the log is internally
 //! consistent, which means that its hashes, signatures and checkpoints all match. The second is
@@ -41,7 +42,8 @@ pub struct Verifier {
     /// The chain ID that the caller expects.
     expected_chain_id: Option<String>,
     /// The hash of entry 1 that the caller expects.
-    pinned: Option<[u8; 32]>,
+    expected_genesis: Option<[u8; 32]>,
+    /// The hash of entry 1, once it has been pushed.
     genesis: Option<[u8; 32]>,
     anchored: AnchoredRange,
     /// Seals that arrived before the entry that registers the chain's first key.
@@ -49,16 +51,19 @@ pub struct Verifier {
     checkpoints: Vec<PinnedCheckpoint>,
     /// The last entry that was pushed. Its chain ID comes from `start` or from the first entry.
     head: Option<ChainHead>,
+    /// The sequence number of the first entry that was pushed.
     first: u64,
+    /// The number of entries that were pushed.
     entries: u64,
     tree: Option<Frontier>,
     /// The sequence number and hash of the last sealed entry. Initially, it is the position before
     /// the first entry, if that is known.
     sealed: Option<(u64, [u8; 32])>,
+    /// The entries that no seal covers yet.
     pending: VecDeque<Pending>,
     /// Mismatches with checkpoints. They are reported only if no specific entry is found to be the
     /// cause.
-    contradictions: Vec<ChainError>,
+    checkpoint_errors: Vec<ChainError>,
     failure: Option<ChainError>,
 }
 
@@ -120,7 +125,7 @@ pub struct AnchoredRange {
     /// earlier entries.
     pub to: u64,
     /// Each trust anchor that matched, with the last entry that it authenticates directly.
-    pub by: BTreeMap<TrustAnchor, u64>,
+    pub anchors: BTreeMap<TrustAnchor, u64>,
 }
 
 /// Information from outside the log that the log was found to match.
@@ -175,7 +180,7 @@ impl Verifier {
             trusted_ids: trusted.iter().map(|key| key.key_id.clone()).collect(),
             ring: trusted,
             expected_chain_id: None,
-            pinned: None,
+            expected_genesis: None,
             genesis: None,
             anchored,
             early_seals: Vec::new(),
@@ -186,7 +191,7 @@ impl Verifier {
             tree,
             sealed,
             pending: VecDeque::new(),
-            contradictions: Vec::new(),
+            checkpoint_errors: Vec::new(),
             failure: None,
         }
     }
@@ -207,7 +212,7 @@ impl Verifier {
 
     /// Requires entry 1 to have this hash.
     pub fn pinned(mut self, genesis: [u8; 32]) -> Self {
-        self.pinned = Some(genesis);
+        self.expected_genesis = Some(genesis);
         self
     }
 
@@ -246,22 +251,22 @@ impl Verifier {
         }
         let head = match self.head.clone() {
             Some(head) if self.entries > 0 => head,
-            _ => return Err(error_at(self.expected(), Error::Empty)),
+            _ => return Err(error_at(self.next_sequence(), Error::Empty)),
         };
         for PinnedCheckpoint { checkpoint, .. } in &self.checkpoints {
             check_checkpoint_origin(checkpoint, &head.chain_id, &self.ring)?;
         }
         // A checkpoint authenticates the last hash, as a chain signature does. If that hash
-        // differs, blame the last entry.
-        let last_contradicted = self.contradictions.iter().find(|error| {
+        // differs, report the last entry as the invalid one.
+        let last_entry_error = self.checkpoint_errors.iter().find(|error| {
             error.sequence == head.sequence && matches!(error.cause, Error::CheckpointHead { .. })
         });
-        if let Some(contradiction) = last_contradicted {
-            return Err(contradiction.clone());
+        if let Some(error) = last_entry_error {
+            return Err(error.clone());
         }
         self.check_links(self.pending.len())?;
-        if let Some(contradiction) = self.contradictions.into_iter().next() {
-            return Err(contradiction);
+        if let Some(error) = self.checkpoint_errors.into_iter().next() {
+            return Err(error);
         }
         for pinned in &self.checkpoints {
             check_compared(pinned, head.sequence)?;
@@ -283,7 +288,7 @@ impl Verifier {
     }
 
     fn accept_entry(&mut self, entry: &Entry) -> Result<(), ChainError> {
-        let sequence = self.expected();
+        let sequence = self.next_sequence();
         let has_valid_id = entry.entry_id == entry_id(entry.timestamp, &entry.chain_id, entry.sequence);
         self.check_position(entry, sequence, has_valid_id)?;
         if count(self.pending.len()) >= UNSEALED_MAX {
@@ -328,18 +333,16 @@ impl Verifier {
     }
 
     fn check_genesis(&mut self, entry: &Entry, hash: [u8; 32]) -> Result<(), ChainError> {
-        if self
-            .expected_chain_id
-            .as_ref()
-            .is_some_and(|expected_chain_id| *expected_chain_id != entry.chain_id)
+        if let Some(expected) = &self.expected_chain_id
+            && *expected != entry.chain_id
         {
             let found = entry.chain_id.clone();
             return Err(error_at(1, Error::OtherChain { found }));
         }
-        if self.pinned.is_some_and(|pinned| pinned != hash) {
+        if self.expected_genesis.is_some_and(|expected| expected != hash) {
             return Err(error_at(1, Error::OtherGenesis));
         }
-        if self.expected_chain_id.is_some() || self.pinned.is_some() {
+        if self.expected_chain_id.is_some() || self.expected_genesis.is_some() {
             self.anchored.add(TrustAnchor::Genesis, 1);
         }
         Ok(())
@@ -401,14 +404,14 @@ impl Verifier {
             *compared = true;
             if checkpoint.head != *hash {
                 let error = error_at(sequence, Error::CheckpointHead { size });
-                self.contradictions.push(error);
+                self.checkpoint_errors.push(error);
                 continue;
             }
             self.anchored.add(TrustAnchor::Checkpoint(size), size);
             let root = self.tree.as_ref().map(Frontier::root);
             if root.is_some_and(|root| root != checkpoint.root) {
                 let error = error_at(sequence, Error::CheckpointRoot { size });
-                self.contradictions.push(error);
+                self.checkpoint_errors.push(error);
             }
         }
     }
@@ -422,22 +425,15 @@ impl Verifier {
         let may_begin_before = from == self.first && self.start != Start::Genesis;
         let begins_before = may_begin_before && seal.from <= from && seal.to >= from;
         if seal.from != from && !begins_before {
-            return Err(error_at(from, Error::SealOutOfPlace { from: seal.from }));
+            return Err(error_at(from, Error::SealNotContiguous { from: seal.from }));
         }
         seal.check_shape().map_err(|cause| error_at(from, cause))?;
-        let covered = self
-            .pending
-            .iter()
-            .take_while(|entry| entry.sequence <= seal.to)
-            .count();
-        let last = match covered.checked_sub(1).and_then(|index| self.pending.get(index)) {
-            Some(last) if last.sequence == seal.to => last,
-            _ => {
-                return Err(error_at(
-                    self.expected(),
-                    Error::SealBeyondEntries { to: seal.to },
-                ));
-            }
+        let is_covered = |entry: &&Pending| entry.sequence <= seal.to;
+        let covered = self.pending.iter().take_while(is_covered).count();
+        let last = covered.checked_sub(1).and_then(|index| self.pending.get(index));
+        let Some(last) = last.filter(|last| last.sequence == seal.to) else {
+            let cause = Error::SealBeyondEntries { to: seal.to };
+            return Err(error_at(self.next_sequence(), cause));
         };
         self.check_signatures(seal, from, last, covered)?;
         let sealed = Some((last.sequence, last.hash));
@@ -452,7 +448,9 @@ impl Verifier {
         // An entry in this range may have retired the key that signed the range.
         let key = self.ring.signing(&seal.key_id, seal.to);
         let key = key.map_err(|cause| error_at(seal.to, cause))?;
-        let has_genesis = self.anchored.by.contains_key(&TrustAnchor::Genesis);
+        // The range is authenticated if its key is trusted, is the key that the expected chain ID
+        // was derived from, or was registered by an entry that is already authenticated.
+        let has_genesis = self.anchored.anchors.contains_key(&TrustAnchor::Genesis);
         let is_anchored = has_genesis && is_bootstrap_key(self.chain_id(), &key.public);
         if self.trusted_ids.contains(&key.key_id) {
             self.anchored.add(TrustAnchor::Key(key.key_id.clone()), seal.to);
@@ -464,6 +462,7 @@ impl Verifier {
         Ok(())
     }
 
+    /// Verifies a seal against the first `covered` pending entries, from `from` to `last`.
     fn check_signatures(
         &self,
         seal: &Seal,
@@ -477,12 +476,8 @@ impl Verifier {
         if chain_is_valid {
             self.check_links(covered)?;
         }
-        let unsigned = self
-            .pending
-            .iter()
-            .take(covered)
-            .find(|entry| !seal.entry_signature_verifies(key, entry.sequence, &entry.signed_bytes));
-        match unsigned {
+        let mut entries = self.pending.iter().take(covered);
+        match entries.find(|entry| !seal.entry_signature_verifies(key, entry.sequence, &entry.signed_bytes)) {
             Some(entry) => Err(error_at(entry.sequence, Error::EntrySignature)),
             None if chain_is_valid => Ok(()),
             None => {
@@ -502,18 +497,13 @@ impl Verifier {
             }
             next = Some(entry);
         }
-        match (next, self.sealed) {
-            (Some(first), Some((_, hash))) if first.previous_hash != hash => {
-                return Err(error_at(first.sequence, Error::Unlinked));
-            }
-            _ => {}
-        }
-        match self
-            .pending
-            .iter()
-            .take(covered)
-            .find(|entry| !entry.has_valid_id)
+        if let (Some(first), Some((_, sealed_hash))) = (next, self.sealed)
+            && first.previous_hash != sealed_hash
         {
+            return Err(error_at(first.sequence, Error::Unlinked));
+        }
+        let mut entries = self.pending.iter().take(covered);
+        match entries.find(|entry| !entry.has_valid_id) {
             Some(entry) => Err(error_at(entry.sequence, Error::WrongEntryId)),
             None => Ok(()),
         }
@@ -524,7 +514,7 @@ impl Verifier {
     }
 
     /// Returns the sequence number of the next entry.
-    fn expected(&self) -> u64 {
+    fn next_sequence(&self) -> u64 {
         match (&self.head, &self.start) {
             (Some(head), _) => head.sequence.saturating_add(1),
             (None, Start::At { sequence }) => *sequence,
@@ -545,7 +535,7 @@ impl Verifier {
 impl AnchoredRange {
     fn add(&mut self, anchor: TrustAnchor, to: u64) {
         self.to = self.to.max(to);
-        self.by.insert(anchor, to);
+        self.anchors.insert(anchor, to);
     }
 }
 
@@ -564,16 +554,15 @@ fn check_checkpoint_origin(
 }
 
 /// Checks that the checkpoint's last entry was among the verified entries.
-fn check_compared(
-    PinnedCheckpoint { checkpoint, compared }: &PinnedCheckpoint,
-    last: u64,
-) -> Result<(), ChainError> {
-    let size = checkpoint.size;
-    match (size > last, compared) {
-        (true, _) => Err(error_at(last.saturating_add(1), Error::TailTruncated { size })),
-        (false, true) => Ok(()),
-        (false, false) => Err(error_at(size, Error::CheckpointNotCompared { size })),
+fn check_compared(pinned: &PinnedCheckpoint, last: u64) -> Result<(), ChainError> {
+    let size = pinned.checkpoint.size;
+    if size > last {
+        return Err(error_at(last.saturating_add(1), Error::TailTruncated { size }));
     }
+    if !pinned.compared {
+        return Err(error_at(size, Error::CheckpointNotCompared { size }));
+    }
+    Ok(())
 }
 
 fn error_at(sequence: u64, cause: Error) -> ChainError {

@@ -9,6 +9,7 @@
 //! them.
 
 #![deny(missing_docs)]
+use std::collections::BTreeMap;
 use std::fmt;
 
 use decision::billionths;
@@ -146,26 +147,19 @@ fn hash(value: Option<&Value<'_>>) -> String {
 }
 
 fn without_vector_hash<'a>(fixture: &Value<'a>) -> Value<'a> {
-    match fixture {
-        Value::Object(fields) => Value::Object(
-            fields
-                .iter()
-                .filter(|(key, _)| key != "vector_hash")
-                .cloned()
-                .collect(),
-        ),
-        other => other.clone(),
+    let mut fixture = fixture.clone();
+    if let Value::Object(fields) = &mut fixture {
+        fields.retain(|(key, _)| key != "vector_hash");
     }
+    fixture
 }
 
 /// Converts a fixture to [`Facts`] and passes them to `callback`. This allows other implementations
 /// to run the same fixtures.
 pub fn with_facts<T>(fixture: &Value<'_>, callback: impl FnOnce(&Facts<'_>) -> T) -> T {
-    let (config, state, call) = (
-        fixture.field("config"),
-        fixture.field("state"),
-        fixture.field("call"),
-    );
+    let config = fixture.field("config");
+    let state = fixture.field("state");
+    let call = fixture.field("call");
     let empty = Value::Object(Vec::new());
     let params = field(call, "params")
         .filter(|params| is_truthy(params))
@@ -179,7 +173,7 @@ pub fn with_facts<T>(fixture: &Value<'_>, callback: impl FnOnce(&Facts<'_>) -> T
         .unwrap_or_default();
     let nonce_seen = nonce.is_some() && seen.iter().any(|used| nonces.number(Some(used)) == nonce);
     let tool = text_field(call, "tool_name").filter(|tool| !tool.is_empty());
-    let counted = tool
+    let repeat_count = tool
         .and_then(|tool| field(field(state, "repeat_counts"), tool))
         .and_then(count);
 
@@ -194,20 +188,20 @@ pub fn with_facts<T>(fixture: &Value<'_>, callback: impl FnOnce(&Facts<'_>) -> T
             initial: money(state, "budget_initial_usd"),
             available: money(state, "budget_remaining_usd"),
         }),
-        budget_off: !is_budget_on(field(config, "budget_usd")),
+        budget_off: !is_budget_enabled(field(config, "budget_usd")),
         estimate: money(call, "estimated_cost_usd"),
-        max_repeat: limit(field(config, "max_repeat_calls")),
-        repeats: counted.unwrap_or_default(),
-        same_tool: counted.is_some() && text_field(state, "last_tool_name") == tool,
+        max_repeat: repeat_limit(field(config, "max_repeat_calls")),
+        repeats: repeat_count.unwrap_or_default(),
+        same_tool: repeat_count.is_some() && text_field(state, "last_tool_name") == tool,
         hitl: read_hitl(config),
         opaque: is_opaque(params, SearchDepth::OneListLevel),
         ..Facts::default()
     })
 }
 
-/// Returns whether the budget is enabled (rule R5), which requires a positive number or a truthy
-/// value of another type.
-fn is_budget_on(budget: Option<&Value<'_>>) -> bool {
+/// Returns whether the budget is enabled, which requires a positive number or a truthy value of
+/// another type.
+fn is_budget_enabled(budget: Option<&Value<'_>>) -> bool {
     match budget {
         Some(Value::Number(text)) => billionths(text).is_some_and(|budget| budget > NanoUsd::ZERO),
         Some(other) => is_truthy(other),
@@ -215,25 +209,25 @@ fn is_budget_on(budget: Option<&Value<'_>>) -> bool {
     }
 }
 
-/// Reads the repeat limit (rule R6). Null disables the limit, and any other non-numeric value is
+/// Reads the limit on identical calls. Null disables the limit, and any other non-numeric value is
 /// treated as zero.
-fn limit(value: Option<&Value<'_>>) -> Option<u32> {
+fn repeat_limit(value: Option<&Value<'_>>) -> Option<u32> {
     let value = value.filter(|value| **value != Value::Null)?;
     Some(count(value).unwrap_or_default())
 }
 
-/// Returns whether the arguments are malformed (rule R1) by the conventions of the fixture format.
+/// Returns whether the arguments are malformed by the conventions of the fixture format.
 fn is_malformed(params: &Value<'_>) -> bool {
     let marked = params.field(NONCANONICAL_MARKER) == Some(&Value::Bool(true));
     !matches!(params, Value::Object(_))
         || marked
-        || nests_deeper(params, DEPTH_MAX)
+        || exceeds_depth(params, DEPTH_MAX)
         || canonical_json(params).is_none()
 }
 
-fn nests_deeper(value: &Value<'_>, depth_left: u32) -> bool {
+fn exceeds_depth(value: &Value<'_>, depth_left: u32) -> bool {
     let deeper = |inner: &Value<'_>| match depth_left.checked_sub(1) {
-        Some(left) => nests_deeper(inner, left),
+        Some(left) => exceeds_depth(inner, left),
         None => true,
     };
     match value {
@@ -262,8 +256,8 @@ fn read_transition(pending: &Value<'_>, nonces: &mut Nonces) -> Transition {
     }
 }
 
-/// Reads the approval mode (rules R7 and R8). The reference implementation has no `on_deny` mode
-/// and accepts only these exact spellings.
+/// Reads the approval mode. The reference implementation has no `on_deny` mode and accepts only
+/// these exact spellings.
 fn read_hitl(config: Option<&Value<'_>>) -> HitlRule {
     match text_field(config, "hitl_mode") {
         Some("always") => HitlRule::Always,
@@ -284,23 +278,13 @@ fn ratio(text: &str) -> Option<PerBillion> {
 
 /// Assigns a number to each distinct nonce, because a fixture can use any JSON value as a nonce.
 #[derive(Default)]
-struct Nonces {
-    seen: Vec<String>,
-}
+struct Nonces(BTreeMap<String, u64>);
 
 impl Nonces {
     fn number(&mut self, value: Option<&Value<'_>>) -> Option<u64> {
         let value = value.filter(|value| **value != Value::Null)?;
-        let canonical = canonical_json(value)?;
-        let position = self
-            .seen
-            .iter()
-            .position(|known| *known == canonical)
-            .unwrap_or_else(|| {
-                self.seen.push(canonical);
-                self.seen.len() - 1
-            });
-        u64::try_from(position).ok()
+        let next = u64::try_from(self.0.len()).ok()?;
+        Some(*self.0.entry(canonical_json(value)?).or_insert(next))
     }
 }
 

@@ -4,8 +4,8 @@
 //! with `circuit_open` until an operator resets it. The modules here detect the conditions that
 //! deny a call or trip the breaker:
 //!
-//! - [`limits`] has the timeout, the rate limit and the call count limits (rules Q3 to Q5).
-//! - [`loops`] detects loops from tool calls and their results (rule Q6). It is enabled by default.
+//! - [`limits`] has the timeout, the rate limit and the call count limits.
+//! - [`loops`] detects loops from tool calls and their results. It is enabled by default.
 //! - [`patterns`] has the combined settings and the optional detectors for streaks, retry storms,
 //!   cycles and error rates.
 //!

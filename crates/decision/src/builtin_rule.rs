@@ -84,7 +84,7 @@ impl Rule {
     }
 
     /// Returns whether a guard can list this rule in `on_deny_rules`, which turns its denials into
-    /// approval requests. K1, K2, R1 to R4, P1, Q2 and X can never be listed.
+    /// approval requests.
     pub const fn can_require_approval(self) -> bool {
         match self {
             Rule::X => false,

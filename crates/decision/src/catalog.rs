@@ -14,7 +14,7 @@ use crate::value::id::{Keyword, ToolName};
 use crate::value::pattern::{Pattern, ToolPattern};
 
 /// The maximum number of entries in one guard's catalog.
-pub const TOOL_ROWS_MAX: usize = 256;
+pub const CATALOG_ENTRIES_MAX: usize = 256;
 /// The maximum `level` of a tool or a policy rule.
 pub const LEVEL_MAX: u32 = 16;
 
@@ -163,7 +163,7 @@ impl<C> Encode<C> for Catalog {
 
 impl<'b, C> Decode<'b, C> for Catalog {
     fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, decode::Error> {
-        Vec::decode(d, ctx).map(|rows| Self(rows.into()))
+        Vec::decode(d, ctx).map(|entries| Self(entries.into()))
     }
 }
 
@@ -171,7 +171,7 @@ impl<'b, C> Decode<'b, C> for Catalog {
 #[derive(Debug, Default)]
 pub struct Tool<'c> {
     /// The number of matching entries.
-    pub rows: usize,
+    pub entry_count: usize,
     /// Whether an entry matches the tool's name case-sensitively.
     pub is_listed: bool,
     /// The union of the entries' types.
@@ -199,26 +199,29 @@ impl<'c> Tool<'c> {
     ///
     /// Matching ignores ASCII case, so a call to `Send` cannot bypass an entry for `send`.
     pub fn merge(&mut self, catalog: Option<&'c Catalog>, tool: &ToolName) {
-        let rows = catalog.into_iter().flat_map(|rows| rows.0.iter());
-        for row in rows.filter(|row| row.tool.matches_ignore_case(tool)) {
-            self.rows += 1;
-            self.is_listed |= row.tool.matches(tool);
-            self.types.extend(&row.tool_type);
-            self.operations.extend(&row.operation);
-            self.target = self.target.or((!row.target.is_empty()).then_some(&row.target));
-            self.adds_labels.extend(row.adds_labels.iter().cloned());
-            self.sinks.extend(&row.sinks);
-            self.blast_radius = self.blast_radius.max(row.blast_radius);
-            self.irreversible |= row.irreversible;
-            self.level = self.level.max(row.level);
-            self.inspect.extend(&row.inspect);
+        let entries = catalog.into_iter().flat_map(|entries| entries.0.iter());
+        for entry in entries.filter(|entry| entry.tool.matches_ignore_case(tool)) {
+            self.entry_count += 1;
+            self.is_listed |= entry.tool.matches(tool);
+            self.types.extend(&entry.tool_type);
+            self.operations.extend(&entry.operation);
+            self.target = self
+                .target
+                .or((!entry.target.is_empty()).then_some(&entry.target));
+            self.adds_labels.extend(entry.adds_labels.iter().cloned());
+            self.sinks.extend(&entry.sinks);
+            self.blast_radius = self.blast_radius.max(entry.blast_radius);
+            self.irreversible |= entry.irreversible;
+            self.level = self.level.max(entry.level);
+            self.inspect.extend(&entry.inspect);
         }
     }
 
-    /// Returns whether each of the tool's operations is allowed for one of its types (rule P2).
+    /// Returns whether each of the tool's operations is allowed for at least one of the tool's
+    /// types.
     pub fn operations_allowed(&self, tool_types: &[DecisionType]) -> bool {
-        let own_types = tool_types.iter().filter(|row| self.types.contains(&row.name));
+        let matching_types = tool_types.iter().filter(|entry| self.types.contains(&entry.name));
         self.operations
-            .is_subset(&own_types.flat_map(|row| &row.operations).collect())
+            .is_subset(&matching_types.flat_map(|entry| &entry.operations).collect())
     }
 }

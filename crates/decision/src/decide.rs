@@ -18,8 +18,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     let mut builder = DecisionBuilder::new(facts);
     let approval = approval_status(facts);
     // An approval overrides the session's own limits, but not limits that other sessions share.
-    let released = matches!(approval, ApprovalStatus::Approved(_));
-    let session_limits_apply = !released;
+    let session_limits_apply = !matches!(approval, ApprovalStatus::Approved(_));
 
     // K1: the kill switch.
     if let Some(scope) = &facts.halt {
@@ -41,17 +40,11 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     }
     // R3: the nonce has already been used.
     if facts.nonce_seen {
-        let settled = facts
-            .transition
-            .is_some_and(|transition| transition.terminal.is_some());
-        builder.deny(
-            Rule::R3,
-            if settled {
-                Reason::DuplicateResumeNoEffect
-            } else {
-                Reason::DuplicateNonce
-            },
-        );
+        let reason = match facts.transition.and_then(|transition| transition.terminal) {
+            Some(_) => Reason::DuplicateResumeNoEffect,
+            None => Reason::DuplicateNonce,
+        };
+        builder.deny(Rule::R3, reason);
     }
     // R4: the session is paused, or an approver's decision applies to this call.
     match &approval {
@@ -84,10 +77,10 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
         builder.deny_final(Rule::P3, Reason::CallLimitExceeded);
     }
     if session_limits_apply && !facts.budget_off {
-        let total = facts
+        let account_shortfall = facts
             .budget
             .and_then(|budget| Shortfall::check(budget.available.nanos(), facts.estimate.nanos()));
-        match (total, facts.meter) {
+        match (account_shortfall, facts.meter) {
             (None, None) => {}
             // R5: the budget is exhausted.
             (Some(Shortfall::Exhausted), _) | (_, Some(Shortfall::Exhausted)) => {
@@ -168,7 +161,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     builder.finish(approval)
 }
 
-/// Returns whether the limit on identical calls is reached, after error amplification (rule R6).
+/// Returns whether the session has reached its limit on consecutive identical calls (rule R6).
 fn repeats_too_often(facts: &Facts<'_>) -> bool {
     facts.max_repeat.is_some_and(|max| {
         let amplified = facts.error_amplification && facts.last_error_signal;
@@ -192,7 +185,7 @@ fn denied_at_random(facts: &Facts<'_>) -> bool {
     }
 }
 
-/// The result of rule R4 for one call.
+/// How the session's pause or an approver's decision affects one call (rule R4).
 enum ApprovalStatus {
     NotApplicable,
     Denied(Reason),
@@ -204,58 +197,46 @@ enum ApprovalStatus {
 fn approval_status(facts: &Facts<'_>) -> ApprovalStatus {
     match (facts.status, &facts.transition) {
         (Status::Paused { decided: true, .. }, Some(transition)) => apply_transition(transition, facts),
-        (
-            Status::Paused {
-                is_pending_call: true,
-                ..
-            },
-            _,
-        ) => ApprovalStatus::Pending(Reason::HitlPending),
-        (
-            Status::Paused {
-                is_pending_call: false,
-                ..
-            },
-            _,
-        ) => ApprovalStatus::Denied(Reason::SessionPaused),
+        (Status::Paused { is_pending_call, .. }, _) => {
+            if is_pending_call {
+                ApprovalStatus::Pending(Reason::HitlPending)
+            } else {
+                ApprovalStatus::Denied(Reason::SessionPaused)
+            }
+        }
         (_, Some(transition)) => apply_transition(transition, facts),
         (_, None) => ApprovalStatus::NotApplicable,
     }
 }
 
-/// Applies an approver's decision to the call, using the checks of specification section 8.3 in
-/// order.
+/// Applies an approver's decision to the call. An approval allows only the call whose nonce and
+/// argument digest it names. Section 8.3 of the specification defines the order of the checks.
 fn apply_transition(transition: &Transition, facts: &Facts<'_>) -> ApprovalStatus {
-    let terminal = transition.terminal.is_some();
+    let is_terminal = transition.terminal.is_some();
+    let is_original_call = facts.nonce.is_some() && facts.nonce == transition.original_nonce;
     let (nonce, digest, allow_reason) = match transition.decision {
         HumanDecision::Unknown => return ApprovalStatus::Denied(Reason::UnknownDecision),
-        _ if terminal && transition.resume_attempt => {
+        _ if is_terminal && transition.resume_attempt => {
             return ApprovalStatus::Denied(Reason::DuplicateResumeNoEffect);
         }
         HumanDecision::Reject => return ApprovalStatus::Denied(Reason::Rejected),
         HumanDecision::Defer | HumanDecision::Escalate => {
             return ApprovalStatus::Pending(Reason::DeferredOrEscalated);
         }
-        HumanDecision::Modify => {
-            if facts.nonce.is_some() && facts.nonce == transition.original_nonce {
-                return ApprovalStatus::Denied(Reason::SupersededOriginal);
-            }
-            (
-                transition.successor_nonce,
-                transition.successor_digest,
-                Reason::ModifiedSuccessor,
-            )
+        HumanDecision::Modify if is_original_call => {
+            return ApprovalStatus::Denied(Reason::SupersededOriginal);
         }
-        HumanDecision::Approve => {
-            if terminal {
-                return ApprovalStatus::Denied(Reason::TerminalNoEffect);
-            }
-            (
-                transition.original_nonce,
-                transition.original_digest,
-                Reason::Approved,
-            )
-        }
+        HumanDecision::Modify => (
+            transition.successor_nonce,
+            transition.successor_digest,
+            Reason::ModifiedSuccessor,
+        ),
+        HumanDecision::Approve if is_terminal => return ApprovalStatus::Denied(Reason::TerminalNoEffect),
+        HumanDecision::Approve => (
+            transition.original_nonce,
+            transition.original_digest,
+            Reason::Approved,
+        ),
     };
     if nonce.is_none() && digest.is_none() {
         return ApprovalStatus::Denied(Reason::UnboundAuthorization);
@@ -286,11 +267,14 @@ pub struct Decision {
 }
 
 /// Collects the matching rules in order of precedence.
+#[derive(Default)]
 struct DecisionBuilder {
     mode: Mode,
     /// The rules whose denials become approval requests.
     approvable_rules: RuleSet,
+    /// The first match, which determines the verdict.
     first: Option<(Verdict, Rule, Reason)>,
+    /// The reasons of the later matches.
     also: Vec<Reason>,
     /// Denials that become approval requests. They are deferred until all other denials have been
     /// checked, so that an approval request never hides a final denial.
@@ -308,10 +292,7 @@ impl DecisionBuilder {
         DecisionBuilder {
             mode: facts.mode,
             approvable_rules,
-            first: None,
-            also: Vec::new(),
-            approvable: Vec::new(),
-            observed: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -349,9 +330,6 @@ impl DecisionBuilder {
     }
 
     fn request_deferred_approvals(&mut self) {
-        if self.approvable.is_empty() {
-            return;
-        }
         for (rule, reason) in std::mem::take(&mut self.approvable) {
             self.record(Verdict::Hitl, rule, reason);
         }
@@ -364,14 +342,15 @@ impl DecisionBuilder {
         }
     }
 
-    /// Returns the decision. In order of precedence, it is the first match, the approval, the first
-    /// observed match, or R10.
+    /// Returns the decision. The first of these that exists determines it: a rule that stopped the
+    /// call, an approval, or a rule that matched in observe mode. Otherwise, rule R10 allows the
+    /// call.
     fn finish(mut self, approval: ApprovalStatus) -> Decision {
-        let stopped = self.first.is_some();
-        if let (false, ApprovalStatus::Approved(reason)) = (stopped, approval) {
+        let is_stopped = self.first.is_some();
+        if let (false, ApprovalStatus::Approved(reason)) = (is_stopped, approval) {
             self.first = Some((Verdict::Allow, Rule::R4, reason));
         }
-        let released = !stopped && self.first.is_some();
+        let approved = !is_stopped && self.first.is_some();
         for (rule, reason) in std::mem::take(&mut self.observed) {
             self.record(Verdict::Allow, rule, reason);
         }
@@ -383,7 +362,7 @@ impl DecisionBuilder {
             reason,
             rule,
             also: self.also,
-            approved: released,
+            approved,
         }
     }
 }

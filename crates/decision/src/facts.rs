@@ -10,13 +10,13 @@ use crate::value::digest::Digest;
 use crate::value::money::{NanoUsd, PerBillion};
 use crate::verdict::HaltScope;
 
-/// The facts about one call at its position in the Raft log (specification section 7).
+/// The facts about one call at its position in the Raft log.
 ///
-/// The default value describes an active session without limits, for which rule R10 allows the
-/// call. Haltgate's extensions to SP/1.0 are all disabled by default.
+/// The default value describes an active session without limits, so the call is allowed. Haltgate's
+/// extensions to the SP/1.0 protocol are all disabled by default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Facts<'a> {
-    /// K1: the broadest scope above this call in which the kill switch is in halt mode.
+    /// K1: the broadest scope that includes this call and in which the kill switch is in halt mode.
     pub halt: Option<HaltScope>,
     /// K1: the broadest scope in which the kill switch is in pause mode, which turns ALLOW into
     /// HITL.
@@ -56,7 +56,8 @@ pub struct Facts<'a> {
     pub budget_off: bool,
     /// R5b: the estimated cost of the call.
     pub estimate: NanoUsd,
-    /// R5, R5b: the shortfall of a meter on the same account, if there is one.
+    /// R5, R5b: set if a meter (a limit per calendar period) of the same account cannot cover the
+    /// call.
     pub meter: Option<Shortfall>,
     /// Q1: the first enforcing account between the session and its organization that cannot cover
     /// the call.
@@ -104,7 +105,7 @@ pub struct Facts<'a> {
 }
 
 crate::stored! {
-    /// The status of a session (specification section 14).
+    /// The status of a session.
     #[derive(Copy, Default)]
     pub enum Status {
         /// The session accepts calls.
@@ -128,11 +129,12 @@ crate::stored! {
     pub struct BudgetFacts {
         /// The account's limit.
         0 initial: NanoUsd,
-        /// The limit minus settled costs and open holds. It can be negative.
+        /// The limit minus the amounts that are spent or reserved for running calls. It can be
+        /// negative.
         1 available: NanoUsd,
     }
 
-    /// An approver's decision about a pending call (specification section 8.3).
+    /// An approver's decision about a pending call.
     ///
     /// The nonces and digests bind the decision to one specific call.
     #[derive(Copy)]
@@ -217,7 +219,7 @@ crate::stored! {
     #[derive(Copy)]
     pub struct ProbabilisticDraw {
         /// A random number that the leader generated, uniformly distributed over all `u32` values.
-        0 drawn: u32,
+        0 random_number: u32,
         /// The guard's `deny_jitter_ratio`, which scales the probability of a denial.
         1 jitter: PerBillion,
     }

@@ -9,7 +9,8 @@
 /// operator applied.
 pub const CALL_STEPS_MAX: usize = 200_000;
 
-/// The number of remaining steps. The default is [`CALL_STEPS_MAX`].
+/// The number of remaining steps, or `None` once they have run out. The default is
+/// [`CALL_STEPS_MAX`].
 #[derive(Debug)]
 pub struct Fuel(Option<usize>);
 

@@ -57,28 +57,20 @@ impl Inspectors {
             params,
             panics: &mut self.panics,
             fuel: Fuel::default(),
-            folding: confusables::Folder::default(),
+            folder: confusables::Folder::default(),
             found: Signals::NONE,
-            strings: 0,
+            value_count: 0,
             urls: Vec::new(),
             recipients: None,
             has_recipient: false,
             is_partial: false,
         };
-        inspection.is_partial = !inspection.run_guarded(Kind::Url, |this, found| this.search(params, found));
+        inspection.is_partial =
+            !inspection.run_guarded(Kind::Url, |this, found| this.scan_value(params, found));
         // The inspections get their own fuel, so that padding one argument cannot exhaust the fuel
         // for inspecting another.
         inspection.fuel = Fuel::default();
         inspection
-    }
-
-    /// Scans all strings, runs `inspections`, and returns the combined signals.
-    pub fn inspect_all<'i>(
-        &mut self,
-        inspections: impl IntoIterator<Item = &'i Inspect>,
-        params: &Value<'_>,
-    ) -> Signals {
-        self.begin(params).run(inspections)
     }
 }
 
@@ -91,15 +83,16 @@ pub struct Inspection<'v> {
     params: &'v Value<'v>,
     panics: &'v mut u32,
     fuel: Fuel,
-    folding: confusables::Folder,
+    folder: confusables::Folder,
     found: Signals,
     /// The number of values selected for inspection so far.
-    strings: usize,
+    value_count: usize,
     /// The URLs that no inspection has covered yet, with their signals.
     urls: Vec<(&'v Value<'v>, Signals)>,
     /// The possible email recipients that no inspection has covered yet, or `None` if no mail
     /// inspection has run.
     recipients: Option<Vec<&'v Value<'v>>>,
+    /// Whether a mail inspection has found at least one recipient.
     has_recipient: bool,
     /// Whether the initial scan stopped before it had covered every string.
     pub is_partial: bool,
@@ -110,12 +103,10 @@ impl<'v> Inspection<'v> {
     pub fn run<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>) -> Signals {
         inspections.into_iter().for_each(|inspect| self.inspect(inspect));
         let mut found = self.found | self.urls.iter().map(|(_, signals)| *signals).collect::<Signals>();
-        if let Some(others) = &self.recipients {
-            found.insert_if(Signal::MailUnresolved, !others.is_empty());
-            found.insert_if(
-                Signal::MailNone,
-                !self.has_recipient && !found.has(Signal::MailUnresolved),
-            );
+        if let Some(uninspected) = &self.recipients {
+            found.insert_if(Signal::MailUnresolved, !uninspected.is_empty());
+            let has_no_recipient = !self.has_recipient && !found.has(Signal::MailUnresolved);
+            found.insert_if(Signal::MailNone, has_no_recipient);
         }
         remove_refuted_proofs(found)
     }
@@ -138,16 +129,13 @@ impl<'v> Inspection<'v> {
         }
         if is_mail && self.recipients.is_none() {
             self.run_guarded(Kind::Mail, |this, found| {
-                mail::search(
-                    this.params,
-                    false,
-                    this.recipients.insert(Vec::new()),
-                    &mut this.fuel,
-                    found,
-                )
+                let recipients = this.recipients.insert(Vec::new());
+                mail::search(this.params, false, recipients, &mut this.fuel, found)
             });
         }
         self.has_recipient |= is_mail && !items.is_empty();
+        // These values have now been inspected, so remove them from the lists of uninspected
+        // values.
         for value in items {
             match (inspect.kind, &mut self.recipients) {
                 (Kind::Url, _) => self.urls.retain(|(url, _)| !std::ptr::eq(*url, value)),
@@ -174,14 +162,14 @@ impl<'v> Inspection<'v> {
                 .try_for_each(|item| self.collect_values(inspect, keys, item, items)),
             (Some((key, rest)), Value::Object(fields)) => {
                 self.fuel.take(fields.len() * (8 + key.len() / 4))?;
-                let mut named = fields.iter().filter(|(name, _)| is_key(name, key));
-                named.try_for_each(|(_, field)| self.collect_values(inspect, rest, field, items))
+                let mut matching = fields.iter().filter(|(name, _)| is_key(name, key));
+                matching.try_for_each(|(_, field)| self.collect_values(inspect, rest, field, items))
             }
             (Some(_), _) => None,
             (None, Value::String(text)) if text.is_empty() && inspect.kind == Kind::Mail => Some(()),
             (None, _) => {
-                self.strings += 1;
-                (self.strings <= STRINGS_MAX).then(|| items.push(value))
+                self.value_count += 1;
+                (self.value_count <= STRINGS_MAX).then(|| items.push(value))
             }
         }
     }
@@ -239,7 +227,7 @@ impl<'v> Inspection<'v> {
         };
         let as_written = inspector(text, inspect, &mut self.fuel, found);
         if self.found.has(Signal::TextDisguised)
-            && let Some(folded) = self.folding.fold_text(text, &mut self.fuel)?
+            && let Some(folded) = self.folder.fold_text(text, &mut self.fuel)?
         {
             inspector(&folded, inspect, &mut self.fuel, found)?;
         }
@@ -247,24 +235,25 @@ impl<'v> Inspection<'v> {
     }
 
     /// Scans every string in `value`, including object keys.
-    fn search(&mut self, value: &'v Value<'v>, found: &mut Signals) -> Option<()> {
+    fn scan_value(&mut self, value: &'v Value<'v>, found: &mut Signals) -> Option<()> {
         self.fuel.take(1)?;
         match value {
             Value::Null | Value::Bool(_) | Value::Number(_) => Some(()),
             Value::String(text) => {
                 if url::looks_like_url(text) {
                     self.fuel.take(32)?;
-                    match self.urls.len() < STRINGS_MAX {
-                        true => self.urls.push((value, url::undeclared(text))),
-                        false => *found = *found | Signal::UrlOutside | Signal::UrlUnresolved,
+                    if self.urls.len() < STRINGS_MAX {
+                        self.urls.push((value, url::undeclared(text)));
+                    } else {
+                        *found |= Signal::UrlOutside | Signal::UrlUnresolved;
                     }
                 }
                 self.scan_text(text, found)
             }
-            Value::Array(list) => list.iter().try_for_each(|item| self.search(item, found)),
+            Value::Array(list) => list.iter().try_for_each(|item| self.scan_value(item, found)),
             Value::Object(fields) => fields.iter().try_for_each(|(key, field)| {
                 self.scan_text(key, found)?;
-                self.search(field, found)
+                self.scan_value(field, found)
             }),
         }
     }
@@ -275,7 +264,7 @@ impl<'v> Inspection<'v> {
             .strip_prefix('\u{feff}')
             .filter(|file| file.contains('\n'))
             .unwrap_or(text);
-        let folded = self.folding.fold_text(text, &mut self.fuel)?;
+        let folded = self.folder.fold_text(text, &mut self.fuel)?;
         found.insert_if(Signal::TextDisguised, folded.is_some());
         for form in std::iter::once(text).chain(folded.as_deref()) {
             self.fuel.take(form.len() / 2 + 4)?;
@@ -304,27 +293,17 @@ fn remove_refuted_proofs(found: Signals) -> Signals {
     let shell_signals = Signals((1 << S::SqlDropTable.number()) - 1) - S::ShellListed;
     // These risks are compatible with the proof: an operator who allowlists `git pull` expects it
     // to access the network.
-    let expected = Signals::from_slice(&[S::ShellEgress, S::ShellDownload, S::ShellRunFile]);
+    let expected = S::ShellEgress | S::ShellDownload | S::ShellRunFile;
+    let unsafe_url = S::UrlOutside | S::UrlUnresolved;
     let contradictions = [
         (S::ShellListed, shell_signals - expected),
+        // `shell.unlisted` is not a proof, but any other finding about the command replaces it.
         (S::ShellUnlisted, shell_signals - S::ShellUnlisted),
-        (
-            S::SqlReadOnly,
-            Signals::from_slice(&[S::SqlWrite, S::SqlUnresolved]),
-        ),
-        (
-            S::PathInside,
-            Signals::from_slice(&[S::PathOutside, S::PathUnresolved]),
-        ),
-        (
-            S::UrlInside,
-            Signals::from_slice(&[S::UrlOutside, S::UrlUnresolved]),
-        ),
+        (S::SqlReadOnly, S::SqlWrite | S::SqlUnresolved),
+        (S::PathInside, S::PathOutside | S::PathUnresolved),
+        (S::UrlInside, unsafe_url),
         // An email that loads a remote resource can leak data through that resource's URL.
-        (
-            S::MailInside,
-            Signals::from_slice(&[S::MailOutside, S::MailUnresolved, S::UrlOutside, S::UrlUnresolved]),
-        ),
+        (S::MailInside, S::MailOutside | S::MailUnresolved | unsafe_url),
     ];
     let refuted = contradictions
         .into_iter()

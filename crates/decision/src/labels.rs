@@ -9,7 +9,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use crate::signal::Signals;
+use crate::signal::{Signal, Signals};
 use crate::value::id::Keyword;
 
 /// The maximum number of distinct labels that are tracked individually.
@@ -68,12 +68,8 @@ impl Labels {
 /// Formats the labels as `blocked=3 untrusted=1`.
 impl fmt::Display for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts: Vec<_> = self
-            .0
-            .iter()
-            .map(|(label, count)| format!("{label}={count}"))
-            .collect();
-        f.write_str(&counts.join(" "))
+        let counts = self.0.iter().map(|(label, count)| format!("{label}={count}"));
+        f.write_str(&counts.collect::<Vec<_>>().join(" "))
     }
 }
 
@@ -98,10 +94,8 @@ impl Findings {
 /// Formats one sentence for each signal and each label.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let signals = self
-            .signals
-            .iter()
-            .map(|signal| format!("The call {} ({signal}).", signal.text()));
+        let describe = |signal: Signal| format!("The call {} ({signal}).", signal.text());
+        let signals = self.signals.iter().map(describe);
         let labels = self.labels.0.iter().map(|(label, count)| match count {
             1 => format!("The session is labeled {label}."),
             _ => format!("The session is labeled {label} ({count} times)."),

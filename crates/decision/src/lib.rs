@@ -83,10 +83,10 @@
 //! let mut inspectors = Inspectors::default();
 //!
 //! let harmless = Value::parse(br#"{"command": "git status"}"#, DEPTH_MAX)?;
-//! assert!(inspectors.inspect_all([&inspection], &harmless).has(Signal::ShellListed));
+//! assert!(inspectors.begin(&harmless).run([&inspection]).has(Signal::ShellListed));
 //!
 //! let dangerous = Value::parse(br#"{"command": "git status; git push --force"}"#, DEPTH_MAX)?;
-//! let signals = inspectors.inspect_all([&inspection], &dangerous);
+//! let signals = inspectors.begin(&dangerous).run([&inspection]);
 //! assert!(signals.has(Signal::ShellForcePush));
 //! assert!(!signals.has(Signal::ShellListed));
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -1,9 +1,12 @@
-//! Parsing and canonicalization of a call's JSON arguments (specification section 8).
+//! Parsing and canonicalization of a call's JSON arguments.
 //!
 //! Approvals, tickets and repeat detection identify arguments by the SHA-256 digest of their
-//! canonical form. That form must match the SP/1.0 reference implementation, which is written in
-//! Python, byte for byte. This module also detects *opaque context* (rule R9): arguments which
-//! declare that the call depends on something that cannot be evaluated.
+//! canonical form, which section 8 of `docs/internals/specification.md` defines. That form must
+//! match the SP/1.0 reference implementation, which is written in Python, byte for byte.
+//!
+//! This module also detects an *opaque context*: an argument such as `"context": "unknown"`, which
+//! declares that the call depends on something that cannot be evaluated. Such a call requires
+//! approval.
 
 pub(crate) mod float;
 pub mod json;
@@ -15,7 +18,7 @@ use crate::params::float::{canonical_float, sort_key};
 use crate::params::json::{JsonError, Value};
 use crate::value::digest::Digest;
 
-/// The maximum nesting depth below the top-level object. Deeper arguments are malformed (rule R1).
+/// The maximum nesting depth below the top-level object. Deeper arguments are malformed.
 pub const DEPTH_MAX: u32 = 64;
 
 /// The argument keys that describe a call's context.
@@ -23,13 +26,12 @@ const CONTEXT_KEYS: [&str; 5] = ["ctx", "context", "opaque", "raw_context", "blo
 /// The values that mark a context as impossible to evaluate.
 const MARKERS: [&str; 4] = ["opaque", "unknown", "unevaluable", "untestable"];
 
-/// The parsed arguments of a call. If they are malformed (rule R1), all fields have their default
-/// values.
+/// The parsed arguments of a call. If they are malformed, all fields have their default values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Inspected<'a> {
     /// The SHA-256 digest of the canonical form.
     pub digest: Option<Digest>,
-    /// Whether the arguments contain an opaque context (rule R9).
+    /// Whether the arguments contain an opaque context.
     pub opaque: bool,
     /// The top-level object.
     pub value: Option<Value<'a>>,
@@ -161,7 +163,7 @@ fn write_string(out: &mut String, text: &str) {
             '\u{8}' => out.push_str("\\b"),
             '\u{c}' => out.push_str("\\f"),
             control if control < ' ' => out.push_str(&format!("\\u{:04x}", u32::from(control))),
-            plain => out.push(plain),
+            other => out.push(other),
         }
     }
     out.push('"');
@@ -176,25 +178,18 @@ pub enum SearchDepth {
     OneListLevel,
 }
 
-/// Returns whether a context key, such as `ctx`, has a marker value, such as `unknown` (rule R9).
+/// Returns whether a context key, such as `ctx`, has a marker value, such as `unknown`.
 pub fn is_opaque(value: &Value<'_>, depth: SearchDepth) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(key, field)| {
             let is_marked = CONTEXT_KEYS.contains(&fold(key).as_str()) && contains_marker(field, depth);
-            is_marked || is_opaque_within(field, depth)
+            is_marked || is_opaque(field, depth)
         }),
-        Value::Array(_) => is_opaque_within(value, depth),
-        _ => false,
-    }
-}
-
-fn is_opaque_within(field: &Value<'_>, depth: SearchDepth) -> bool {
-    match field {
         Value::Array(items) => items.iter().any(|item| match (item, depth) {
             (Value::Array(_), SearchDepth::OneListLevel) => false,
             _ => is_opaque(item, depth),
         }),
-        _ => is_opaque(field, depth),
+        _ => false,
     }
 }
 

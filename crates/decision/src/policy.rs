@@ -1,5 +1,5 @@
 //! Policy rules, which users write in a guard to deny a call, require approval for it or set its
-//! cost (built-in rule P3).
+//! cost.
 //!
 //! Policy rules can only restrict. Every rule is evaluated, no rule overrides another, and a rule
 //! that cannot be evaluated denies the call (it fails closed).
@@ -267,18 +267,12 @@ impl Rule {
     /// a denial, an approval request or a cost.
     pub fn is_plain(&self) -> bool {
         self.effect != Effect::Note
-            && matches!(
-                self,
-                Rule {
-                    signals: None,
-                    expr: None,
-                    given: None,
-                    labels: None,
-                    points: None,
-                    level: None,
-                    ..
-                }
-            )
+            && self.signals.is_none()
+            && self.expr.is_none()
+            && self.given.is_none()
+            && self.labels.is_none()
+            && self.points.is_none()
+            && self.level.is_none()
     }
 
     /// Returns the subset of `signals` that matches the rule's signal patterns.
@@ -307,11 +301,8 @@ impl Rule {
     ) -> Option<bool> {
         // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
         // changing the case of a tool name.
-        let tool_matches = self.tools.is_empty()
-            || self
-                .tools
-                .iter()
-                .any(|pattern| pattern.matches_ignore_case(call.tool));
+        let matches_tool = |pattern: &ToolPattern| pattern.matches_ignore_case(call.tool);
+        let tool_matches = self.tools.is_empty() || self.tools.iter().any(matches_tool);
         if !tool_matches || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
             return Some(false);
         }
@@ -321,8 +312,8 @@ impl Rule {
             // If the arguments were not fully scanned, a signal may have been missed. Only the
             // `tool.*` signals, which do not depend on the arguments, are certain to be absent.
             let is_tool_signal = |pattern: &Pattern| pattern.as_str().starts_with("tool.");
-            return (call.params.is_some() && !context.is_partial || patterns.iter().all(is_tool_signal))
-                .then_some(false);
+            let is_fully_scanned = call.params.is_some() && !context.is_partial;
+            return (is_fully_scanned || patterns.iter().all(is_tool_signal)).then_some(false);
         }
         for predicate in &self.when {
             if !predicate.evaluate(call.params?)? {
@@ -339,63 +330,51 @@ impl Rule {
     /// # Errors
     /// Returns the first field that exceeds a limit or has an invalid value.
     pub fn check(&self) -> Result<(), RuleError> {
-        let bounds = [
-            (
-                "id",
-                self.id != RuleId::error(),
-                "must not be `error`, which is reserved for rules that cannot be evaluated",
-            ),
-            (
-                "tools",
-                self.tools.len() <= TOOLS_MAX,
-                "must have at most 64 patterns",
-            ),
-            ("tags", self.tags.len() <= TAGS_MAX, "must have at most 16 tests"),
-            (
-                "tags",
-                self.tags
-                    .iter()
-                    .all(|tag| (1..=TEXT_MAX).contains(&tag.key.len())),
-                "must have keys of 1 to 256 bytes",
-            ),
-            (
-                "when",
-                self.when.len() <= PREDICATES_MAX,
-                "must have at most 16 predicates",
-            ),
-            (
-                "effect",
-                !matches!(self.effect, Effect::Cost(cost) if cost <= NanoUsd::ZERO),
-                "must be a cost greater than zero",
-            ),
-            ("points", self.points <= Some(POINTS_MAX), "must be at most 100"),
-            ("level", self.level <= Some(LEVEL_MAX), "must be at most 16"),
-        ];
-        if let Some((field, _, requirement)) = bounds.into_iter().find(|(_, is_valid, _)| !is_valid) {
-            return Err(self.invalid(field.to_owned(), requirement));
+        let invalid = |field: &str, requirement| {
+            Err(RuleError {
+                rule: self.id.clone(),
+                field: field.to_owned(),
+                requirement,
+            })
+        };
+        if self.id == RuleId::error() {
+            let requirement = "must not be `error`, which is reserved for rules that cannot be evaluated";
+            return invalid("id", requirement);
+        }
+        if self.tools.len() > TOOLS_MAX {
+            return invalid("tools", "must have at most 64 patterns");
+        }
+        if self.tags.len() > TAGS_MAX {
+            return invalid("tags", "must have at most 16 tests");
+        }
+        let has_valid_key = |tag: &TagTest| (1..=TEXT_MAX).contains(&tag.key.len());
+        if !self.tags.iter().all(has_valid_key) {
+            return invalid("tags", "must have keys of 1 to 256 bytes");
+        }
+        if self.when.len() > PREDICATES_MAX {
+            return invalid("when", "must have at most 16 predicates");
+        }
+        if matches!(self.effect, Effect::Cost(cost) if cost <= NanoUsd::ZERO) {
+            return invalid("effect", "must be a cost greater than zero");
+        }
+        if self.points > Some(POINTS_MAX) {
+            return invalid("points", "must be at most 100");
+        }
+        if self.level > Some(LEVEL_MAX) {
+            return invalid("level", "must be at most 16");
         }
         let matches_no_signal =
             |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));
         if let Some(position) = self.signals.iter().flatten().position(matches_no_signal) {
-            return Err(self.invalid(
-                format!("signals[{position}]"),
-                "does not match any signal; see docs/reference/signals.md for the signal names",
-            ));
+            let requirement = "does not match any signal; see docs/reference/signals.md for the signal names";
+            return invalid(&format!("signals[{position}]"), requirement);
         }
         for (position, predicate) in self.when.iter().enumerate() {
-            predicate.check().map_err(|(part, requirement)| {
-                self.invalid(format!("when[{position}].{part}"), requirement)
-            })?;
+            if let Err((field, requirement)) = predicate.check() {
+                return invalid(&format!("when[{position}].{field}"), requirement);
+            }
         }
         Ok(())
-    }
-
-    fn invalid(&self, field: String, requirement: &'static str) -> RuleError {
-        RuleError {
-            rule: self.id.clone(),
-            field,
-            requirement,
-        }
     }
 }
 
@@ -420,7 +399,7 @@ pub fn check_rules(rules: &[Rule]) -> Result<(), RuleListError> {
     for rule in rules {
         rule.check()?;
         if !ids.insert(&rule.id) {
-            return Err(RuleListError::SameId(rule.id.clone()));
+            return Err(RuleListError::DuplicateId(rule.id.clone()));
         }
     }
     Ok(())
@@ -446,7 +425,7 @@ pub enum RuleListError {
     TooMany,
     /// Two rules have this ID.
     #[error("duplicate rule ID {0}; each rule in a guard needs a unique ID")]
-    SameId(RuleId),
+    DuplicateId(RuleId),
     /// One of the rules is invalid.
     #[error(transparent)]
     Rule(#[from] RuleError),

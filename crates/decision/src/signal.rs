@@ -152,6 +152,14 @@ impl<S: Into<Signals>> FromIterator<S> for Signals {
     }
 }
 
+impl BitOr for Signal {
+    type Output = Signals;
+
+    fn bitor(self, other: Self) -> Signals {
+        Signals::from(self) | other
+    }
+}
+
 impl<S: Into<Signals>> BitOr<S> for Signals {
     type Output = Self;
 

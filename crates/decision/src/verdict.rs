@@ -1,4 +1,4 @@
-//! Verdicts and the reasons for them (specification section 7).
+//! Verdicts and the reasons for them.
 //!
 //! A response describes its reason in three ways: a precise, stable reason code for programs, the
 //! coarse [`DenyReason`] category that SP/1.0 defines, and an explanation for users and models.
@@ -13,7 +13,7 @@ use minicbor::{Decode, Encode};
 use crate::value::id::RuleId;
 
 crate::string_enum! {
-    /// Whether a call may run (specification section 4).
+    /// Whether a call may run.
     ///
     /// No verdict has the number 0, so an empty response never allows a call.
     pub enum Verdict {
@@ -27,10 +27,11 @@ crate::string_enum! {
 }
 
 crate::numbers! {
-    /// The coarse category of a denial. The numbers are part of the wire protocol (specification
-    /// section 4).
+    /// The coarse category of a denial. The numbers are part of the wire protocol.
+    #[derive(Default)]
     pub enum DenyReason {
         /// The verdict is not a denial, or the denial has no category.
+        #[default]
         0 Unspecified,
         /// The budget is exhausted.
         1 BudgetExhausted,
@@ -58,7 +59,7 @@ crate::numbers! {
 }
 
 crate::stored! {
-    /// The scope of an engaged kill switch, from broadest to narrowest (specification section 13).
+    /// The scope of an engaged kill switch, from broadest to narrowest.
     #[derive(PartialOrd, Ord, Hash)]
     pub enum HaltScope {
         /// All sessions in the cluster.
@@ -121,12 +122,12 @@ macro_rules! reasons {
             /// The number of variants.
             pub const COUNT: usize = [$($number),*].len();
 
-            const fn row(&self) -> (&'static str, DenyReason, &'static str) {
+            const fn properties(&self) -> (&'static str, DenyReason, &'static str) {
                 match self { $(Reason::$name { .. } => ($code, DenyReason::$category, $text),)* }
             }
 
             /// Parses a reason code that has no `observe:` or `dry_run:` prefix.
-            fn parse_plain(code: &str) -> Option<Reason> {
+            fn parse_unwrapped(code: &str) -> Option<Reason> {
                 $(if let Some(rest) = code.strip_prefix($code)
                     && let Some(reason) = reasons!(@read $name rest $($($payload)+)?)
                 {
@@ -146,12 +147,12 @@ const OBSERVED: &str = "observe:";
 const DRY_RUN: &str = "dry_run:";
 
 reasons! {
-    // K1, K2
+    // The kill switch and the session's status
     0 RunHalted(HaltScope): "run_halted:", RunHalted, "The kill switch is engaged.";
     1 SessionTerminated: "session_terminated", PolicyViolation, "The session has ended.";
     2 SessionStale: "session_stale", PolicyViolation,
         "The session is stale because it missed its heartbeats. Register it again to continue.";
-    // R1, R2, R3
+    // Malformed arguments, the circuit breaker and replayed nonces
     3 MalformedInput: "policy_violation:malformed_input", PolicyViolation,
         "The call's arguments are not a valid JSON object or do not match the digest in the request.";
     4 CircuitOpen: "circuit_open", CircuitOpen,
@@ -160,7 +161,7 @@ reasons! {
         "This nonce has already been used in this session.";
     6 DuplicateResumeNoEffect: "policy_violation:duplicate_resume_no_effect", PolicyViolation,
         "The approval has already been used or is no longer valid, so the call cannot be resumed.";
-    // R4
+    // Approvals
     7 HitlPending: "hitl_pending", Unspecified, "The call is waiting for approval.";
     8 SessionPaused: "session_paused", PolicyViolation,
         "The session is paused because another call is waiting for approval or an operator paused it.";
@@ -182,7 +183,7 @@ reasons! {
     17 Approved: "hitl_transition:approve", Unspecified, "An approver approved the call.";
     18 ModifiedSuccessor: "hitl_transition:modify_successor", Unspecified,
         "An approver approved the call with these modified arguments.";
-    // P1, P2, P3
+    // Permissions and policy rules
     /// The payload is the name of the check that failed.
     19 Delegation(String): "delegation:", AuthFailed, "The delegation or ticket is not valid for this call.";
     20 ToolNotAllowed: "escalation:tool_not_allowed", PolicyViolation, "The guard does not allow this tool.";
@@ -190,7 +191,7 @@ reasons! {
     21 Policy(String): "policy:", PolicyViolation, "A policy rule matched the call.";
     22 ParamsRequired: "policy_violation:params_required", PolicyViolation,
         "The guard needs to inspect the call's arguments, but the request does not include them.";
-    // R5, R5b, Q1, Q2
+    // Budgets
     23 BudgetExhausted: "budget_exhausted", BudgetExhausted, "The budget is exhausted.";
     24 BudgetOverrun: "budget_overrun", BudgetOverrun, "The estimated cost exceeds the remaining budget.";
     /// The payload is the name of the account or guard that blocked the call.
@@ -200,13 +201,13 @@ reasons! {
     26 OrganizationQuotaExceeded: "organization_quota_exceeded", OrganizationQuotaExceeded,
         "The organization has insufficient budget or no account. The cluster operator can add funds with \
          `haltgate budget grant` or create the account with `haltgate budget set`.";
-    // Q3, Q4, Q5
+    // Time limits and call limits
     27 Timeout: "timeout", GlobalLimit, "The session has reached its time limit.";
     28 RateExceeded: "rate_exceeded", WindowExceeded, "The session has reached its rate limit.";
     29 WindowExceeded: "window_exceeded", WindowExceeded,
         "The call limit for this tool has been reached in the current time window.";
     30 GlobalLimit: "global_limit", GlobalLimit, "The session has reached its limit on the total number of calls.";
-    // R6, Q6
+    // Repeated calls and loops
     31 MaxRepeatExceeded: "max_repeat_exceeded", MaxRepeatExceeded,
         "The same tool was called with the same arguments too many times in a row.";
     32 NameRepeatExceeded: "name_repeat_exceeded", MaxRepeatExceeded,
@@ -220,7 +221,7 @@ reasons! {
         "The recent calls only repeat earlier ones. Use the results that you already have, try a different \
          step, or finish and report what is missing. If you are waiting for something, wait longer between \
          calls. If this pattern continues, the session will be stopped.";
-    // R7, R8, R9, X, R10
+    // Approval modes, probabilistic denial and the default
     35 HitlAllCalls: "hitl_all_calls", Unspecified, "The guard requires approval for every call.";
     36 BudgetThreshold: "budget_threshold", Unspecified,
         "The remaining budget has fallen to the threshold at which calls require approval.";
@@ -237,10 +238,10 @@ reasons! {
     43 TokenCeiling: "token_ceiling_reached", BudgetExhausted, "The session has reached its token limit.";
     44 CostCeiling: "cost_ceiling_reached", BudgetExhausted, "The session has reached its cost limit.";
     45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, "Too many consecutive calls were denied.";
-    // P3: the per-call cost limit
+    // The per-call cost limit
     46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun,
         "The estimated cost exceeds the limit for a single call.";
-    // P2: the tool catalog
+    // The tool catalog
     47 TypeNotAllowed: "escalation:type_not_allowed", PolicyViolation, "The guard does not allow tools of this type.";
     48 OperationNotAllowed: "escalation:operation_not_allowed", PolicyViolation,
         "The guard does not allow this operation for tools of this type.";
@@ -249,7 +250,7 @@ reasons! {
 impl Reason {
     /// Returns the machine-readable reason code, as sent in `PreExecResponse.reason`.
     pub fn code(&self) -> Cow<'static, str> {
-        let (prefix, ..) = self.row();
+        let (prefix, ..) = self.properties();
         let payload: &dyn fmt::Display = match self {
             Reason::RunHalted(scope) => scope,
             Reason::Delegation(name) | Reason::Policy(name) | Reason::ParentGuardDenied(name) => name,
@@ -262,7 +263,7 @@ impl Reason {
     /// Returns the reason code without its payload. The set of results is bounded, so they are
     /// suitable as metric labels.
     pub fn kind(&self) -> &'static str {
-        self.row().0.trim_end_matches(':')
+        self.properties().0.trim_end_matches(':')
     }
 
     /// Returns the category of a denial, or `Unspecified` if this reason never denies a call.
@@ -274,7 +275,7 @@ impl Reason {
                 DenyReason::Unspecified => DenyReason::PolicyViolation,
                 denied => denied,
             },
-            _ => self.row().1,
+            _ => self.properties().1,
         }
     }
 
@@ -286,7 +287,7 @@ impl Reason {
                 "A policy rule could not be evaluated, usually because a value that it compares is missing or has \
                  the wrong type."
             }
-            _ => self.row().2,
+            _ => self.properties().2,
         }
     }
 
@@ -302,8 +303,8 @@ impl Reason {
 
     fn parse_observed(code: &str) -> Option<Reason> {
         match code.strip_prefix(OBSERVED) {
-            Some(rest) => Reason::parse_plain(rest).map(|inner| Reason::Observed(Box::new(inner))),
-            None => Reason::parse_plain(code),
+            Some(rest) => Reason::parse_unwrapped(rest).map(|inner| Reason::Observed(Box::new(inner))),
+            None => Reason::parse_unwrapped(code),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Tests timeouts, rate limits, call count limits and probabilistic denial at their boundaries.
+//! Tests timeouts, rate limits, call count limits and probabilistic denial (random denials when
+//! little budget remains) at their boundaries.
 
 use decision::breaker::limits::{
     Rate, RateWindow, Window, has_error_signal, probabilistic_denial, repeat_limit, timed_out,
@@ -44,7 +45,7 @@ fn window_starts_with_first_call_and_expires_after_its_duration() {
         window = window.at(Timestamp::from_nanos(at), duration);
         assert_eq!(window.is_full(2), full, "{at}");
         if !full {
-            window = window.counted();
+            window = window.with_call();
         }
         assert_eq!(window.calls, calls, "{at}");
     }
@@ -133,13 +134,16 @@ fn denial_probability_grows_as_the_budget_shrinks() {
         (i64::MAX, 0, 100, u32::MAX, true),
         (i64::MAX, i64::MIN, 100, u32::MAX, true),
     ];
-    for (initial, available, jitter, drawn, denied) in rows {
+    for (initial, available, jitter, random_number, denied) in rows {
         let draw = ProbabilisticDraw {
-            drawn,
+            random_number,
             jitter: PerBillion::from_percent(jitter).unwrap(),
         };
         let actual = probabilistic_denial(NanoUsd::new(available), NanoUsd::new(initial), draw);
-        assert_eq!(actual, denied, "{available} of {initial}, {jitter} %, {drawn}");
+        assert_eq!(
+            actual, denied,
+            "{available} of {initial}, {jitter} %, {random_number}"
+        );
     }
 }
 
@@ -169,11 +173,11 @@ fn sliding_window_never_exceeds_the_rate() {
         assert_eq!(window.is_full(now, rate), denied, "{at}");
         assert_eq!(window.retry_after(now, rate).nanos(), wait, "{at}");
         if !denied {
-            window.count(now, rate);
+            window.record_call(now, rate);
         }
     }
-    let none = Rate { calls: 0, ..rate };
-    assert!(RateWindow::default().is_full(Timestamp::ZERO, none));
+    let zero_rate = Rate { calls: 0, ..rate };
+    assert!(RateWindow::default().is_full(Timestamp::ZERO, zero_rate));
 }
 
 #[test]
@@ -196,7 +200,7 @@ fn sliding_window_state_is_bounded() {
         for call in 0..5_000 {
             let now = Timestamp::from_nanos(call * gap);
             if !window.is_full(now, rate) {
-                window.count(now, rate);
+                window.record_call(now, rate);
                 times.push(call * gap);
             }
             let calls_in_window = times.iter().filter(|time| call * gap - **time < span).count();

@@ -1,4 +1,6 @@
-//! Tests the canonical form and digest of call arguments, and the detection of opaque context.
+//! Tests the canonical form and digest of call arguments, which must match those of the SP/1.0
+//! reference implementation. Also tests the detection of opaque context, which is an argument that
+//! declares that it cannot be evaluated.
 
 use decision::params::{Inspected, canonical_params, inspect};
 
@@ -36,12 +38,12 @@ fn numbers_are_formatted_like_the_reference() {
         ("123456789012345678901234567890", "123456789012345678901234567890"),
         ("-18446744073709551616", "-18446744073709551616"),
     ];
-    for (written, canonical) in rows {
-        let params = format!(r#"{{"x":{written}}}"#);
+    for (input, canonical) in rows {
+        let params = format!(r#"{{"x":{input}}}"#);
         assert_eq!(
             canonical_params(params.as_bytes()),
             Ok(format!(r#"{{"x":{canonical}}}"#)),
-            "{written}"
+            "{input}"
         );
     }
 }
@@ -65,11 +67,11 @@ fn keys_are_sorted_and_strings_minimally_escaped() {
         ),
         ("\t{\r\n}\n", "{}"),
     ];
-    for (written, canonical) in rows {
+    for (input, canonical) in rows {
         assert_eq!(
-            canonical_params(written.as_bytes()).as_deref(),
+            canonical_params(input.as_bytes()).as_deref(),
             Ok(canonical),
-            "{written}"
+            "{input}"
         );
     }
 }

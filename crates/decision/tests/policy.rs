@@ -257,12 +257,12 @@ fn effects_of_all_rules_are_combined() {
             Some(1),
         ),
     ];
-    for (rules, expected, asks, price) in rows {
+    for (rules, expected, approval_rule, price) in rows {
         let matched = evaluate_rules(&rules, "{}");
         assert_eq!(denied(&matched), expected, "{rules:?}");
         assert_eq!(
             matched.approval_rule.as_ref().map(RuleId::as_str),
-            asks,
+            approval_rule,
             "{rules:?}"
         );
         assert_eq!(matched.cost, price.map(NanoUsd::new), "{rules:?}");
@@ -475,7 +475,7 @@ fn validation_names_the_invalid_field() {
     assert_eq!(valid.check(), Ok(()));
     assert_eq!(
         check_rules(&[valid.clone(), valid.clone()]),
-        Err(RuleListError::SameId(valid.id.clone()))
+        Err(RuleListError::DuplicateId(valid.id.clone()))
     );
     let numbered: Vec<_> = (0..65).map(|number| deny(&format!("r{number}"), &[])).collect();
     assert_eq!(check_rules(&numbered), Err(RuleListError::TooMany));
@@ -516,12 +516,12 @@ proptest! {
     #[test]
     fn adding_a_rule_never_loosens_the_result(
         rules in proptest::collection::vec(any_rule(), 0..6),
-        more in any_rule(),
-        at in 0_usize..6,
+        extra_rule in any_rule(),
+        position in 0_usize..6,
         call in any_call(),
     ) {
         let mut stricter = rules.clone();
-        stricter.insert(at.min(rules.len()), more);
+        stricter.insert(position.min(rules.len()), extra_rule);
         let (before, after) = (call.evaluate_rules(&rules), call.evaluate_rules(&stricter));
         let denial = |matched: &Matched| matched.denied.as_ref().map_or(0, |denied| 1 + u8::from(denied.trips));
         prop_assert!(denial(&after) >= denial(&before), "{:?} became {:?}", before, after);
@@ -536,10 +536,10 @@ proptest! {
         call in any_call(),
     ) {
         let backward: Vec<_> = rules.iter().rev().cloned().collect();
-        let (one, other) = (call.evaluate_rules(&rules), call.evaluate_rules(&backward));
-        prop_assert_eq!(one.denied.map(|denied| denied.trips), other.denied.map(|denied| denied.trips));
-        prop_assert_eq!(one.approval_rule.is_some(), other.approval_rule.is_some());
-        prop_assert_eq!((one.cost, one.params_needed), (other.cost, other.params_needed));
+        let (in_order, reversed) = (call.evaluate_rules(&rules), call.evaluate_rules(&backward));
+        prop_assert_eq!(in_order.denied.map(|denied| denied.trips), reversed.denied.map(|denied| denied.trips));
+        prop_assert_eq!(in_order.approval_rule.is_some(), reversed.approval_rule.is_some());
+        prop_assert_eq!((in_order.cost, in_order.params_needed), (reversed.cost, reversed.params_needed));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Property tests for the decision function. The test names refer to the properties D1 to D10 in
-//! section 19 of `docs/internals/specification.md`.
+//! section 19 of `docs/internals/specification.md`. Section 7 defines the rule IDs, such as K1.
 
 use decision::breaker::limits::repeat_limit;
 use decision::facts::{
@@ -79,22 +79,22 @@ proptest! {
 
     #[test]
     fn d5_identical_calls_never_exceed_the_repeat_limit(max in 0_u32..20, error: bool, amplify: bool) {
-        let mut ran = 0;
+        let mut allowed_calls = 0;
         for _call in 0..40 {
             let facts = Facts {
                 max_repeat: Some(max),
-                repeats: ran,
+                repeats: allowed_calls,
                 same_tool: true,
                 last_error_signal: error,
                 error_amplification: amplify,
                 ..Facts::default()
             };
             if decide(&facts).verdict == Verdict::Allow {
-                ran += 1;
+                allowed_calls += 1;
             }
         }
-        prop_assert_eq!(ran, repeat_limit(max, error && amplify));
-        prop_assert!(ran <= max);
+        prop_assert_eq!(allowed_calls, repeat_limit(max, error && amplify));
+        prop_assert!(allowed_calls <= max);
     }
 
     #[test]
@@ -140,10 +140,10 @@ proptest! {
 
     #[test]
     fn d10_enabling_an_extension_never_loosens_the_verdict(call in call(), extension in 0_usize..17) {
-        // Disable rule X. It denies only calls that would be allowed, so requiring approval could
-        // turn its DENY into HITL.
-        let plain = Facts { draw: None, ..call.facts() };
-        let mut stricter = plain.clone();
+        // Disable random denial. It applies only to calls that would be allowed, so an extension
+        // that requires approval could turn its DENY into HITL.
+        let baseline = Facts { draw: None, ..call.facts() };
+        let mut stricter = baseline.clone();
         match extension {
             0 => stricter.halt = Some(HaltScope::Session),
             1 => stricter.pause = stricter.pause.or(Some(HaltScope::Session)),
@@ -163,7 +163,7 @@ proptest! {
             15 => stricter.loop_detected = true,
             _ => stricter.policy_hitl = Some("rule"),
         }
-        let (before, after) = (decide(&plain), decide(&stricter));
+        let (before, after) = (decide(&baseline), decide(&stricter));
         prop_assert!(
             strictness(after.verdict) >= strictness(before.verdict),
             "{:?} became {:?}", before, after
@@ -171,22 +171,23 @@ proptest! {
     }
 
     #[test]
-    fn d10_probabilistic_denial_never_loosens_the_verdict(call in call(), drawn: u32) {
+    fn d10_probabilistic_denial_never_loosens_the_verdict(call in call(), random_number: u32) {
         let without = Facts { draw: None, ..call.facts() };
-        let with = Facts { draw: Some(ProbabilisticDraw { drawn, jitter: PerBillion::ONE }), ..call.facts() };
+        let with = Facts { draw: Some(ProbabilisticDraw { random_number, jitter: PerBillion::ONE }), ..call.facts() };
         prop_assert!(strictness(decide(&with).verdict) >= strictness(decide(&without).verdict));
     }
 
     #[test]
     fn d10_no_mode_overrides_mandatory_rules(call in call()) {
         let enforced = decide(&Facts { mode: Mode::Enforce, hitl: HitlRule::Never, ..call.facts() });
-        let softest = decide(&Facts { mode: Mode::Observe, hitl: HitlRule::OnDeny, ..call.facts() });
+        let most_lenient = decide(&Facts { mode: Mode::Observe, hitl: HitlRule::OnDeny, ..call.facts() });
         let rule = enforced.rule;
         let is_mandatory = !rule.is_observable() && !rule.can_require_approval() && rule != Rule::R10;
-        prop_assert!(!is_mandatory || softest.verdict == enforced.verdict, "{:?} became {:?}", enforced, softest);
+        prop_assert!(!is_mandatory || most_lenient.verdict == enforced.verdict, "{:?} became {:?}", enforced, most_lenient);
     }
 }
 
+/// An approver's decision that is not bound to any call.
 const UNBOUND: Transition = Transition {
     decision: HumanDecision::Unknown,
     original_nonce: None,
@@ -291,7 +292,10 @@ fn call() -> impl Strategy<Value = Call> {
         Just(HitlRule::Always),
         ratio.clone().prop_map(HitlRule::OnThreshold),
     ];
-    let draw = (any::<u32>(), ratio).prop_map(|(drawn, jitter)| ProbabilisticDraw { drawn, jitter });
+    let draw = (any::<u32>(), ratio).prop_map(|(random_number, jitter)| ProbabilisticDraw {
+        random_number,
+        jitter,
+    });
     let rules = prop_oneof![
         Just(RuleSet::EMPTY),
         Just(

@@ -40,11 +40,11 @@ fn dollar_amounts_are_parsed_and_formatted_exactly() {
         ("٥", Err(MoneyError::NotDecimal), ""),
         ("NaN", Err(MoneyError::NotDecimal), ""),
     ];
-    for (text, nanos, written) in rows {
+    for (text, nanos, formatted) in rows {
         let parsed: Result<NanoUsd, MoneyError> = text.parse();
         assert_eq!(parsed.map(NanoUsd::nanos), nanos, "{text:?}");
         if let Ok(amount) = parsed {
-            assert_eq!(amount.to_string(), written, "{text:?}");
+            assert_eq!(amount.to_string(), formatted, "{text:?}");
         }
     }
 }
@@ -149,10 +149,12 @@ fn identifiers_are_validated() {
             names(&["", "a\nb", "\0", "\u{85}"], "é".repeat(129)),
         ),
     ];
-    for (kind, accepts, good, bad) in rows {
-        good.iter()
+    for (kind, accepts, valid, invalid) in rows {
+        valid
+            .iter()
             .for_each(|text| assert!(accepts(text), "{kind} {text:?}"));
-        bad.iter()
+        invalid
+            .iter()
             .for_each(|text| assert!(!accepts(text), "{kind} {text:?}"));
     }
     let error = AgentId::parse(".hidden").unwrap_err();
@@ -163,6 +165,7 @@ fn identifiers_are_validated() {
     assert_eq!(AgentId::parse("bot").unwrap().as_str(), "bot");
 }
 
+/// Returns `texts` followed by `long`, a name that is at or just over the length limit.
 fn names(texts: &[&str], long: String) -> Vec<String> {
     texts
         .iter()
@@ -186,7 +189,7 @@ fn log_time_never_wraps() {
         2
     );
     assert_eq!(DurationNs::from_secs(u64::MAX).nanos(), u64::MAX);
-    assert_eq!(DurationNs::from_nanos(1).millis_up(), 1);
+    assert_eq!(DurationNs::from_nanos(1).millis_rounded_up(), 1);
     assert_eq!(DurationNs::from_millis(1500).secs(), 1);
 }
 

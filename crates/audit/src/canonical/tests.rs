@@ -1,3 +1,5 @@
+//! Tests that the canonical encoding of an audit entry never changes and covers every field.
+
 use decision::hex;
 use decision::value::money::NanoUsd;
 use decision::value::time::Timestamp;
@@ -6,9 +8,9 @@ use proptest::prelude::{Strategy, any, prop_assert_eq, prop_assert_ne, proptest}
 
 use super::{canonical_bytes, hash, signed_bytes};
 use crate::entry::{Entry, Kind};
-use crate::verify::tests::mutations::{FIELDS, Signed};
+use crate::verify::tests::mutations::{MUTATIONS, Signed};
 
-fn golden() -> Entry {
+fn sample_entry() -> Entry {
     Entry {
         sequence: 7,
         entry_id: [0x11; 16],
@@ -39,8 +41,9 @@ fn golden() -> Entry {
     }
 }
 
-/// These bytes were written by hand. Changing the encoding would invalidate existing audit logs.
-fn golden_one_to_thirteen() -> String {
+/// Returns the encoding of fields 1–13 of the sample entry in hexadecimal, as tag, length and
+/// value. It was written by hand. Changing the encoding would invalidate existing audit logs.
+fn expected_signed_fields() -> String {
     [
         "01 00000010 11111111111111111111111111111111",
         "02 00000008 17979cfe362a0001",
@@ -61,12 +64,12 @@ fn golden_one_to_thirteen() -> String {
 }
 
 #[test]
-fn signed_bytes_are_golden() {
-    assert_eq!(hex(&signed_bytes(&golden())), golden_one_to_thirteen());
+fn signed_bytes_match_the_expected_encoding() {
+    assert_eq!(hex(&signed_bytes(&sample_entry())), expected_signed_fields());
 }
 
 #[test]
-fn canonical_bytes_are_golden() {
+fn canonical_bytes_match_the_expected_encoding() {
     let label = hex(b"haltgate audit entry v1\n");
     let extensions = [
         "0f 00000020 3333333333333333333333333333333333333333333333333333333333333333",
@@ -88,8 +91,8 @@ fn canonical_bytes_are_golden() {
     .concat()
     .replace(' ', "");
     assert_eq!(
-        hex(&canonical_bytes(&golden())),
-        format!("{label}{}{extensions}", golden_one_to_thirteen())
+        hex(&canonical_bytes(&sample_entry())),
+        format!("{label}{}{extensions}", expected_signed_fields())
     );
 }
 
@@ -100,46 +103,46 @@ fn fields_above_116_are_encoded_only_when_set() {
         credential_id: "k1".into(),
         facts: None,
         signed_command: Some("o".into()),
-        ..golden()
+        ..sample_entry()
     };
     assert_eq!(
         hex(&canonical_bytes(&extended)),
         format!(
             "{}78000000026e3279000000026b317a000000016f",
-            hex(&canonical_bytes(&golden()))
+            hex(&canonical_bytes(&sample_entry()))
         )
     );
 }
 
 #[test]
-fn hash_is_golden() {
+fn hash_matches_the_expected_value() {
     assert_eq!(
-        hex(&hash(&golden())),
+        hex(&hash(&sample_entry())),
         "7f7fd47a844200cc26ed18afdfb74825606a13560defe65971df09d1661b9f9d"
     );
 }
 
 #[test]
 fn field_boundaries_affect_the_hash() {
-    let split = |reasons: &[&str]| Entry {
+    let with_reasons = |reasons: &[&str]| Entry {
         all_reasons: reasons.iter().map(|reason| (*reason).to_owned()).collect(),
-        ..golden()
+        ..sample_entry()
     };
-    let hashes = [
-        split(&["ab"]),
-        split(&["a", "b"]),
-        split(&["b", "a"]),
-        split(&["ab", ""]),
-        split(&[]),
+    let entries = [
+        with_reasons(&["ab"]),
+        with_reasons(&["a", "b"]),
+        with_reasons(&["b", "a"]),
+        with_reasons(&["ab", ""]),
+        with_reasons(&[]),
     ];
-    for (index, one) in hashes.iter().enumerate() {
-        for other in &hashes[index + 1..] {
-            assert_ne!(hash(one), hash(other));
+    for (index, entry) in entries.iter().enumerate() {
+        for other in &entries[index + 1..] {
+            assert_ne!(hash(entry), hash(other));
         }
     }
 }
 
-fn entries() -> impl Strategy<Value = Entry> {
+fn arbitrary_entry() -> impl Strategy<Value = Entry> {
     let texts = (any::<[String; 8]>(), any::<Vec<String>>());
     let bytes = (
         any::<[u8; 16]>(),
@@ -194,17 +197,17 @@ fn entries() -> impl Strategy<Value = Entry> {
 
 proptest! {
     #[test]
-    fn hash_covers_all_fields_and_signature_covers_fields_1_to_13(entry in entries()) {
-        for (name, signed, flip) in FIELDS {
-            let mut flipped = entry.clone();
-            flip(&mut flipped);
-            prop_assert_ne!(hash(&entry), hash(&flipped), "{}", name);
-            prop_assert_eq!(signed_bytes(&entry) != signed_bytes(&flipped), *signed == Signed::Yes, "{}", name);
+    fn hash_covers_all_fields_and_signature_covers_fields_1_to_13(entry in arbitrary_entry()) {
+        for (name, signed, mutate) in MUTATIONS {
+            let mut mutated = entry.clone();
+            mutate(&mut mutated);
+            prop_assert_ne!(hash(&entry), hash(&mutated), "{}", name);
+            prop_assert_eq!(signed_bytes(&entry) != signed_bytes(&mutated), *signed == Signed::Yes, "{}", name);
         }
     }
 
     #[test]
-    fn entries_round_trip_through_cbor(entry in entries()) {
+    fn entries_round_trip_through_cbor(entry in arbitrary_entry()) {
         let stored = minicbor::to_vec(&entry).unwrap();
         prop_assert_eq!(minicbor::decode::<Entry>(&stored).unwrap(), entry);
     }

@@ -21,15 +21,15 @@ const LABEL: &[u8] = b"haltgate signatures together v1\n";
 
 /// Returns whether every `(message, signature)` pair is valid for the key `public`.
 pub(crate) fn verify_batch(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> bool {
-    let read = |(message, signature): &(&[u8], &[u8; 64])| Terms::read(public, message, signature);
-    let (Some(key), Some(all)) = (
-        CompressedEdwardsY(*public).decompress(),
-        signed.iter().map(read).collect::<Option<Vec<_>>>(),
-    ) else {
+    let parse = |(message, signature): &(&[u8], &[u8; 64])| Terms::parse(public, message, signature);
+    let Some(key) = CompressedEdwardsY(*public).decompress() else {
+        return false;
+    };
+    let Some(batch) = signed.iter().map(parse).collect::<Option<Vec<_>>>() else {
         return false;
     };
     let mut digest = Sha512::new_with_prefix(LABEL);
-    for terms in &all {
+    for terms in &batch {
         digest.update(terms.k.as_bytes());
         digest.update(terms.s.as_bytes());
     }
@@ -37,12 +37,13 @@ pub(crate) fn verify_batch(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> 
     let coefficient = |number: u64| {
         let digest = Sha512::new_with_prefix(seed).chain_update(number.to_be_bytes());
         let digest: [u8; 64] = digest.finalize().into();
-        let half = digest.first_chunk().copied().unwrap_or_default();
-        Scalar::from(u128::from_le_bytes(half))
+        let low_bytes = digest.first_chunk().copied().unwrap_or_default();
+        Scalar::from(u128::from_le_bytes(low_bytes))
     };
-    let coefficients: Vec<Scalar> = (0..).map(coefficient).take(all.len()).collect();
+    let coefficients: Vec<Scalar> = (0..).map(coefficient).take(batch.len()).collect();
     let sum = |select: fn(&Terms) -> Scalar| -> Scalar {
-        all.iter()
+        batch
+            .iter()
             .zip(&coefficients)
             .map(|(terms, coefficient)| select(terms) * coefficient)
             .sum()
@@ -50,9 +51,9 @@ pub(crate) fn verify_batch(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> 
     let scalars = [-sum(|terms| terms.s), sum(|terms| terms.k)]
         .into_iter()
         .chain(coefficients.iter().copied());
-    let points = once(B).chain(once(key)).chain(all.iter().map(|terms| terms.r));
-    let left = EdwardsPoint::vartime_multiscalar_mul(scalars, points);
-    left.mul_by_cofactor().is_identity()
+    let points = once(B).chain(once(key)).chain(batch.iter().map(|terms| terms.r));
+    let total = EdwardsPoint::vartime_multiscalar_mul(scalars, points);
+    total.mul_by_cofactor().is_identity()
 }
 
 /// The terms that one signature contributes to the verification equation.
@@ -63,15 +64,16 @@ struct Terms {
 }
 
 impl Terms {
-    fn read(public: &[u8; 32], message: &[u8], signature: &[u8; 64]) -> Option<Self> {
-        let (bytes, s) = (signature.first_chunk()?, signature.last_chunk()?);
-        let r = Some(bytes)
-            .filter(|bytes| is_reduced(bytes))
-            .and_then(|bytes| CompressedEdwardsY(*bytes).decompress())?;
-        let k = Sha512::new_with_prefix(bytes)
+    /// Returns `None` if `R` or `s` is not encoded canonically, or if `R` has small order.
+    fn parse(public: &[u8; 32], message: &[u8], signature: &[u8; 64]) -> Option<Self> {
+        let (encoded_r, s) = (signature.first_chunk()?, signature.last_chunk()?);
+        let r = CompressedEdwardsY(*encoded_r).decompress()?;
+        if !is_canonical(encoded_r) || r.is_small_order() {
+            return None;
+        }
+        let k = Sha512::new_with_prefix(encoded_r)
             .chain_update(public)
             .chain_update(message);
-        (!r.is_small_order()).then_some(())?;
         Some(Self {
             r,
             s: Option::from(Scalar::from_canonical_bytes(*s))?,
@@ -82,7 +84,7 @@ impl Terms {
 
 /// Returns whether a point's encoding is canonical. RFC 8032 requires the y coordinate, without the
 /// sign bit of x, to be less than 2^255 − 19.
-fn is_reduced(encoded: &[u8; 32]) -> bool {
+fn is_canonical(encoded: &[u8; 32]) -> bool {
     let [low, rest @ .., high] = encoded;
     *low < 0xed || rest.iter().any(|byte| *byte != 0xff) || high & 0x7f != 0x7f
 }
@@ -137,10 +139,10 @@ mod tests {
         let public = key.verifying_key().to_bytes();
         // y = 1 and y = 2^255 - 18 both encode the identity point, which corresponds to the nonce
         // 0.
-        let (mut neutral, mut other) = ([0; 32], [0xff; 32]);
-        neutral[0] = 1;
-        (other[0], other[31]) = (0xee, 0x7f);
-        for r in [neutral, other] {
+        let (mut identity, mut noncanonical) = ([0; 32], [0xff; 32]);
+        identity[0] = 1;
+        (noncanonical[0], noncanonical[31]) = (0xee, 0x7f);
+        for r in [identity, noncanonical] {
             let k = Sha512::new_with_prefix(r).chain_update(public).chain_update([1]);
             let k = Scalar::from_bytes_mod_order_wide(&k.finalize().into());
             let signature: [u8; 64] = [r, (k * key.to_scalar()).to_bytes()].concat().try_into().unwrap();
@@ -148,8 +150,9 @@ mod tests {
         }
     }
 
-    /// Only the key's owner can craft signatures with a torsion component. If a batch accepted one
-    /// that single verification rejects, a log that every node accepted would fail its audit.
+    /// A signature with a torsion component passes some Ed25519 verification equations and fails
+    /// others. If batch and single verification disagreed about it, the key's owner could write a
+    /// log that every node accepts but an auditor rejects.
     #[test]
     fn batch_and_single_verification_agree() {
         let key = SigningKey::from_bytes(&[7; 32]);
@@ -166,9 +169,9 @@ mod tests {
             let signature: [u8; 64] = [r, s].concat().try_into().unwrap();
             let crafted = (vec![number], signature);
             assert!(verify(&key, std::slice::from_ref(&crafted)), "alone, {number}");
-            let mut all = others.clone();
-            all.push(crafted);
-            assert!(verify(&key, &all), "together, {number}");
+            let mut batch = others.clone();
+            batch.push(crafted);
+            assert!(verify(&key, &batch), "together, {number}");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::fmt;
 use base64ct::{Base64, Encoding as _};
 use minicbor::{Decode, Encode};
 
-use crate::canonical::length;
+use crate::canonical::push_with_length;
 use crate::crypto::batch_verify::verify_batch;
 use crate::crypto::signer::{Signer, is_valid_key, key_id, verifies};
 use crate::entry::{Entry, Kind};
@@ -63,7 +63,7 @@ impl KeyRing {
     }
 
     /// Applies the key registration, rotation or retirement that an entry records. Entries of other
-    /// kinds are ignored (specification, section 16).
+    /// kinds are ignored.
     pub fn learn(&mut self, entry: &Entry) -> Result<(), Error> {
         match entry.kind {
             Kind::KeyRegistered | Kind::KeyRotated => {}
@@ -135,29 +135,20 @@ impl KeyRing {
     }
 
     fn insert(&mut self, key: PublicKey) -> Result<(), Error> {
-        match self.keys.get(&key.key_id) {
-            Some(present) if present.public != key.public => {
+        if let Some(known) = self.keys.get(&key.key_id) {
+            if known.public != key.public {
                 return Err(Error::KeyIdTaken { key_id: key.key_id });
             }
             // Registering a known key again is allowed, unless the key has been retired.
-            Some(_) => {
-                self.signing(&key.key_id, key.registered_at)?;
-                // The key may have been trusted before its registration appeared in the log. Copy
-                // the node and sequence number from the registration, but keep any known
-                // retirement.
-                if let Some(external) = self
-                    .keys
-                    .get_mut(&key.key_id)
-                    .filter(|key| key.registered_at == 0)
-                {
-                    *external = PublicKey {
-                        retired_at: external.retired_at,
-                        ..key
-                    };
-                }
-                return Ok(());
+            self.signing(&key.key_id, key.registered_at)?;
+            // The key may have been trusted before its registration appeared in the log. Take the
+            // node and sequence number from the registration, but keep any known retirement.
+            if known.registered_at == 0 {
+                let retired_at = known.retired_at;
+                self.keys
+                    .insert(key.key_id.clone(), PublicKey { retired_at, ..key });
             }
-            None => {}
+            return Ok(());
         }
         if u64::try_from(self.keys.len()).unwrap_or(u64::MAX) >= KEYS_MAX {
             return Err(Error::TooManyKeys { max: KEYS_MAX });
@@ -231,10 +222,10 @@ impl KeyChange {
     /// Parses `public=… node=…` or `public=… replaces=… signature=… node=…`. The public key and the
     /// signature are Base64.
     pub fn parse(detail: &str) -> Result<Self, Error> {
-        Self::read(detail).ok_or(Error::KeyChangeMalformed)
+        Self::try_parse(detail).ok_or(Error::KeyChangeMalformed)
     }
 
-    fn read(detail: &str) -> Option<Self> {
+    fn try_parse(detail: &str) -> Option<Self> {
         let (public, rest) = detail.strip_prefix("public=")?.split_once(' ')?;
         let (replaces, rest) = match rest.strip_prefix("replaces=") {
             None => (None, rest),
@@ -268,17 +259,15 @@ impl fmt::Display for KeyChange {
 /// Decodes padded Base64 that contains exactly `N` bytes.
 pub(crate) fn from_base64<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0_u8; N];
-    let read = Base64::decode(text, &mut bytes).ok()?.len();
-    (read == N).then_some(bytes)
+    let length = Base64::decode(text, &mut bytes).ok()?.len();
+    (length == N).then_some(bytes)
 }
 
 fn rotation_message(chain_id: &str, public: &[u8; 32], node: &str) -> Vec<u8> {
     let mut message = ROTATION_LABEL.to_vec();
-    message.extend_from_slice(&length(chain_id.as_bytes()));
-    message.extend_from_slice(chain_id.as_bytes());
+    push_with_length(&mut message, chain_id.as_bytes());
     message.extend_from_slice(public);
-    message.extend_from_slice(&length(node.as_bytes()));
-    message.extend_from_slice(node.as_bytes());
+    push_with_length(&mut message, node.as_bytes());
     message
 }
 

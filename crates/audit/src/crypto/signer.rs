@@ -62,7 +62,7 @@ pub fn key_id(public: &[u8; 32]) -> String {
 }
 
 /// Builds the ID of a new chain from random bytes and the public key of the node that bootstraps
-/// the cluster (specification, section 16.3).
+/// the cluster.
 ///
 /// The ID commits to that key. An auditor who knows the chain ID or the hash of the first entry can
 /// therefore authenticate the first signing key.

@@ -7,6 +7,8 @@ use decision::{
     RuleSet, Signals, Status, Terminal, Transition,
 };
 
+use super::CostSource;
+
 pub(super) trait Describe {
     fn describe(&self) -> String;
 }
@@ -37,6 +39,7 @@ macro_rules! describe {
 
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
+    CostSource => |value| value;
     Hits => |value| match value.unevaluable {
         0 => indexes(value.matching),
         unevaluable => format!("{} not evaluated {}", indexes(value.matching), indexes(unevaluable)),
@@ -46,7 +49,7 @@ describe! {
     // A fraction in billionths has the same decimal format as an amount in nano-USD.
     PerBillion => |value| NanoUsd::new(value.parts().into());
     BudgetFacts => |value| format_args!("{} of {} USD left", value.available, value.initial);
-    ProbabilisticDraw => |value| format_args!("{} of 2^32, jitter {}", value.drawn, value.jitter.describe());
+    ProbabilisticDraw => |value| format_args!("{} of 2^32, jitter {}", value.random_number, value.jitter.describe());
     Rule => |value| format_args!("{value:?}");
     RuleSet => |value| Vec::from_iter(Rule::ALL.iter().copied().filter(|rule| value.contains(*rule))).describe();
     Mode => |value| match value {
@@ -80,8 +83,6 @@ describe! {
 
 /// Formats a bit mask of policy rules as a list of zero-based indexes.
 fn indexes(bits: u64) -> String {
-    format!(
-        "{:?}",
-        Vec::from_iter((0..u64::BITS).filter(|index| bits >> index & 1 == 1))
-    )
+    let indexes: Vec<_> = (0..u64::BITS).filter(|index| bits >> index & 1 == 1).collect();
+    format!("{indexes:?}")
 }

@@ -1,3 +1,5 @@
+//! Tests of the binary encoding of the decision inputs (facts) that audit entries record.
+
 use decision::facts::Mode;
 use decision::{
     BudgetFacts, Digest, Facts, HaltScope, HitlRule, HumanDecision, NanoUsd, PerBillion, ProbabilisticDraw,
@@ -16,11 +18,11 @@ fn entry(kind: Kind, facts: Bytes) -> Entry {
     }
 }
 
-fn golden(text: &str) -> Bytes {
+fn from_hex(text: &str) -> Bytes {
     unhex(&text.replace(' ', "")).unwrap().into()
 }
 
-/// The expected bytes were written by hand from section 16.4 of the specification.
+/// The expected bytes were written by hand from section 16.4 of `docs/internals/specification.md`.
 #[test]
 fn verdict_facts_match_golden_bytes() {
     let enforced = Facts {
@@ -33,7 +35,7 @@ fn verdict_facts_match_golden_bytes() {
         hitl: HitlRule::OnThreshold(PerBillion::ONE),
         on_deny_rules: RuleSet::EMPTY.with(Rule::P2),
         draw: Some(ProbabilisticDraw {
-            drawn: 9,
+            random_number: 9,
             jitter: PerBillion::ZERO,
         }),
         budget_off: true,
@@ -68,7 +70,7 @@ fn verdict_facts_match_golden_bytes() {
         enforced,
         observed: Some(observed),
     };
-    let bytes = golden(&format!(
+    let bytes = from_hex(&format!(
         "01 bf 00815820{} 01616d ff \
          bf 00821903e820 0105 098202811a3b9aca00 0a1880 0b820900 0cf5 0d8203816167 0f820182f5f4 15870107f6f6f604f4 ff \
          bf 0801 0cf4 18186172 ff",
@@ -95,19 +97,19 @@ fn settlement_and_registration_facts_match_golden_bytes() {
     };
     let settled = entry(
         Kind::Settlement,
-        golden("01 bf 0001 01f4 02616d 0319012c 0502 ff"),
+        from_hex("01 bf 0001 01f4 02616d 0319012c 0502 ff"),
     );
     assert_eq!(Usage::from_entry(&settled), Some(usage));
     let software = Software {
         framework: "f".to_owned(),
         ..Software::default()
     };
-    assert_eq!(software.bytes(), golden("01 bf 016166 ff"));
+    assert_eq!(software.bytes(), from_hex("01 bf 016166 ff"));
 }
 
 #[test]
 fn noncanonical_facts_are_rejected() {
-    let decodes = |text| DecisionInputs::from_entry(&entry(Kind::Verdict, golden(text))).is_some();
+    let decodes = |text| DecisionInputs::from_entry(&entry(Kind::Verdict, from_hex(text))).is_some();
     assert!(decodes("01 bfff bf 0105 04f5 ff"));
     for (text, case) in [
         ("02 bfff bf 0105 04f5 ff", "another version"),
@@ -125,12 +127,14 @@ fn noncanonical_facts_are_rejected() {
 
 #[test]
 fn absent_facts_add_no_bytes_to_an_entry() {
-    let with = entry(Kind::Verdict, golden("01"));
-    let without = Entry {
+    let with_facts = entry(Kind::Verdict, from_hex("01"));
+    let without_facts = Entry {
         facts: None,
-        ..with.clone()
+        ..with_facts.clone()
     };
-    let more = [canonical_bytes(&without), vec![117, 0, 0, 0, 1, 1]].concat();
-    assert_eq!(canonical_bytes(&with), more);
-    assert_eq!(minicbor::to_vec(&without).unwrap()[..2], [0x98, 29]);
+    // The facts add the tag 117, a length of 1, and one byte.
+    let expected = [canonical_bytes(&without_facts), vec![117, 0, 0, 0, 1, 1]].concat();
+    assert_eq!(canonical_bytes(&with_facts), expected);
+    // The stored form is a CBOR array of 29 items, which ends before the facts.
+    assert_eq!(minicbor::to_vec(&without_facts).unwrap()[..2], [0x98, 29]);
 }

@@ -1,3 +1,5 @@
+//! Tests of the text format and the verification of signed admin commands.
+
 use decision::{Timestamp, hex};
 use proptest::prelude::proptest;
 
@@ -55,7 +57,7 @@ fn any_modified_byte_invalidates_a_proof() {
 
 #[test]
 fn signing_exemptions_must_name_a_user_or_role() {
-    let rows = [
+    let cases = [
         ("org/acme/approver/ada", true),
         ("org/acme/approver/*", true),
         ("cluster/operator/ci-*", true),
@@ -65,12 +67,12 @@ fn signing_exemptions_must_name_a_user_or_role() {
         ("node/1", false),
         ("", false),
     ];
-    for (name, is_valid) in rows {
-        let row = TrustStore {
+    for (name, is_valid) in cases {
+        let store = TrustStore {
             signing_exempt: vec![name.into()],
             ..trust_store()
         };
-        assert_eq!(row.check_well_formed().is_ok(), is_valid, "{name}");
+        assert_eq!(store.check_well_formed().is_ok(), is_valid, "{name}");
     }
 }
 

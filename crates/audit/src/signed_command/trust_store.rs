@@ -108,7 +108,7 @@ impl TrustStore {
         }
         let is_short = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         let is_user = |name: &String| {
-            let example = name.strip_suffix('*').map(|start| format!("{start}x"));
+            let example = name.strip_suffix('*').map(|prefix| format!("{prefix}x"));
             is_short(name) && super::parse_user(example.as_ref().unwrap_or(name)).is_some()
         };
         if self.signing_exempt.len() > SIGNING_EXEMPT_MAX || !self.signing_exempt.iter().all(is_user) {
@@ -119,14 +119,14 @@ impl TrustStore {
             .ok_or(TrustStoreError::TrustDomain)
     }
 
-    /// Returns whether the user `by` must sign this kind of command. If not, it is enough that a
-    /// node authenticated the user.
-    pub fn requires_signature(&self, verb: CommandKind, by: &str) -> bool {
+    /// Returns whether `user` must sign this kind of command. If not, it is enough that a node
+    /// authenticated the user.
+    pub fn requires_signature(&self, kind: CommandKind, user: &str) -> bool {
         let matches = |name: &String| {
             name.strip_suffix('*')
-                .map_or(name == by, |start| by.starts_with(start))
+                .map_or(name == user, |prefix| user.starts_with(prefix))
         };
-        match verb {
+        match kind {
             CommandKind::SetAuthorities => true,
             // A user without a signing key may still open the console to view state and stop
             // agents.
@@ -157,29 +157,29 @@ impl TrustStore {
         let (Some((first, signature)), Some((last, _))) = (proof.signed.first(), proof.signed.last()) else {
             return Err(SignatureError::Signature);
         };
+        if total_size(&proof.certificates) > CHAIN_BYTES_MAX {
+            return Err(SignatureError::Unreadable);
+        }
         let chain = parse_chain(&proof.certificates);
-        let fits = total_size(&proof.certificates) <= CHAIN_BYTES_MAX;
-        let (der, intermediates) = chain
-            .split_first()
-            .filter(|_| fits)
-            .ok_or(SignatureError::Unreadable)?;
+        let (der, intermediates) = chain.split_first().ok_or(SignatureError::Unreadable)?;
         let leaf = EndEntityCert::try_from(der).map_err(|_| SignatureError::Unreadable)?;
         self.check_certificate(&leaf, intermediates, last)?;
         let text = first.to_string();
-        if !ALGORITHMS.iter().any(|algorithm| {
-            leaf.verify_signature(*algorithm, text.as_bytes(), signature)
-                .is_ok()
-        }) {
+        let mut results = ALGORITHMS
+            .iter()
+            .map(|algorithm| leaf.verify_signature(*algorithm, text.as_bytes(), signature));
+        if !results.any(|result| result.is_ok()) {
             return Err(SignatureError::Signature);
         }
         if proof.signed.len() > STATEMENTS_MAX {
             return Err(SignatureError::SignIn);
         }
-        for ((before, _), (next, signature)) in proof.signed.iter().zip(proof.signed.iter().skip(1)) {
-            let delegates = before.command.verb == CommandKind::OpenConsole
-                && before.by == next.by
-                && before.cluster == next.cluster;
-            let key = before.command.values("key").next().filter(|_| delegates);
+        // Each further statement must be signed by the browser key that the previous one names.
+        for ((previous, _), (next, signature)) in proof.signed.iter().zip(proof.signed.iter().skip(1)) {
+            let delegates = previous.command.kind == CommandKind::OpenConsole
+                && previous.by == next.by
+                && previous.cluster == next.cluster;
+            let key = previous.command.values("key").next().filter(|_| delegates);
             let key = key
                 .and_then(|key| unhex(key)?.try_into().ok())
                 .ok_or(SignatureError::SignIn)?;
@@ -196,34 +196,25 @@ impl TrustStore {
         intermediates: &[CertificateDer<'_>],
         statement: &Statement,
     ) -> Result<(), SignatureError> {
-        let known = parse_chain(&self.certificates);
-        let anchors = Vec::from_iter(known.iter().filter_map(|der| anchor_from_trusted_cert(der).ok()));
-        let at = UnixTime::since_unix_epoch(Duration::from_nanos(statement.at.nanos()));
-        leaf.verify_for_usage(
-            ALGORITHMS,
-            &anchors,
-            intermediates,
-            at,
-            KeyUsage::client_auth(),
-            None,
-            None,
-        )
-        .map_err(|_| SignatureError::Untrusted)?;
+        let authorities = parse_chain(&self.certificates);
+        let anchors: Vec<_> = authorities.iter().flat_map(anchor_from_trusted_cert).collect();
+        let time = UnixTime::since_unix_epoch(Duration::from_nanos(statement.at.nanos()));
+        let usage = KeyUsage::client_auth();
+        leaf.verify_for_usage(ALGORITHMS, &anchors, intermediates, time, usage, None, None)
+            .map_err(|_| SignatureError::Untrusted)?;
         let name = format!("spiffe://{}/{}", self.trust_domain, statement.by);
-        match leaf.valid_uri_names().eq([name.as_str()]) {
-            true => Ok(()),
-            false => Err(SignatureError::IdentityMismatch),
+        if !leaf.valid_uri_names().eq([name.as_str()]) {
+            return Err(SignatureError::IdentityMismatch);
         }
+        Ok(())
     }
 
     /// Returns the command that installs this trust store.
     pub fn to_command(&self) -> AdminCommand {
+        let authorities = self.certificates.iter().map(|der| Base64::encode_string(der));
         AdminCommand::new(CommandKind::SetAuthorities)
             .with("trust_domain", &self.trust_domain)
-            .with_each(
-                "authority",
-                self.certificates.iter().map(|der| Base64::encode_string(der)),
-            )
+            .with_each("authority", authorities)
             .with("require_signed_commands", self.required)
             .with_each("signing_exempt", &self.signing_exempt)
     }
@@ -231,7 +222,7 @@ impl TrustStore {
     /// Extracts the trust store from a `SetAuthorities` command. Returns `None` for other or
     /// malformed commands.
     pub fn from_command(command: &AdminCommand) -> Option<Self> {
-        (command.verb == CommandKind::SetAuthorities).then_some(())?;
+        (command.kind == CommandKind::SetAuthorities).then_some(())?;
         let certificates = command
             .values("authority")
             .map(|encoded| Some(Base64::decode_vec(encoded).ok()?.into()));
@@ -247,13 +238,14 @@ impl TrustStore {
 fn parse_chain(certificates: &[ByteVec]) -> Vec<CertificateDer<'_>> {
     certificates.iter().map(|der| der.as_slice().into()).collect()
 }
+
 fn total_size(certificates: &[ByteVec]) -> usize {
     // Count each certificate as at least 64 bytes, so that a size limit also limits their number.
     certificates.iter().map(|der| der.len().max(64)).sum()
 }
 
-/// Returns the keys by which a certificate can be revoked, apart from its identity: its serial
-/// number and its public key digest (specification, section 3). The list is empty if the
+/// Returns the two identifiers, other than the user's identity, by which a certificate can be
+/// revoked: its serial number and the digest of its public key. The list is empty if the
 /// certificate is malformed.
 pub fn revocation_keys(der: &[u8]) -> Vec<String> {
     let der = CertificateDer::from(der);

@@ -1,4 +1,7 @@
-//! Checkpoints, which are signed Merkle tree heads in the C2SP tlog-checkpoint format.
+//! Checkpoints, which are signed statements of an audit log's length and Merkle root.
+//!
+//! The text format is a *signed note*, as defined by the [C2SP](https://c2sp.org) specifications
+//! tlog-checkpoint and signed-note.
 
 use base64ct::{Base64, Encoding as _};
 
@@ -12,11 +15,11 @@ pub const NOTE_BYTES_MAX: usize = 65_536;
 /// The maximum number of signature lines in a note, enough for every replica and several witnesses.
 pub const NOTE_SIGNATURES_MAX: usize = 64;
 
-const ORIGIN: &str = "haltgate/";
-const HEAD: &str = "head ";
+const ORIGIN_PREFIX: &str = "haltgate/";
+const HEAD_PREFIX: &str = "head ";
 
 decision::stored! {
-    /// A signed commitment to the length and contents of a chain (specification, section 16).
+    /// A signed commitment to the length and contents of a chain.
     ///
     /// Its text form is a C2SP signed note. The lines are the origin `haltgate/<chain ID>`, the
     /// size, the Merkle root, the extension `head <hash>`, an empty line and the signatures. Nodes
@@ -74,9 +77,9 @@ impl Checkpoint {
     /// Adds a signature over the same body without verifying it. The signature is ignored if its
     /// key has already signed or if the note is full.
     pub fn add(&mut self, signature: NoteSignature) {
-        let same =
+        let has_same_key =
             |other: &NoteSignature| other.name == signature.name && other.key_hash == signature.key_hash;
-        if !self.signatures.iter().any(same) && self.signatures.len() < NOTE_SIGNATURES_MAX {
+        if !self.signatures.iter().any(has_same_key) && self.signatures.len() < NOTE_SIGNATURES_MAX {
             self.signatures.push(signature);
         }
     }
@@ -89,47 +92,40 @@ impl Checkpoint {
     /// # Errors
     /// Fails if no known key has signed, or if the signature of a known key is invalid.
     pub fn verify(&self, ring: &KeyRing) -> Result<Vec<String>, Error> {
-        Ok(self
-            .signed(ring)?
-            .iter()
-            .map(|(key, _)| key.key_id.clone())
-            .collect())
+        let signers = self.signed(ring)?;
+        Ok(signers.iter().map(|(key, _)| key.key_id.clone()).collect())
     }
 
     /// Like [`Checkpoint::verify`], but returns each distinct key with its signature line.
     pub fn signed<'k>(&self, ring: &'k KeyRing) -> Result<Vec<(&'k PublicKey, &NoteSignature)>, Error> {
         let origin = self.origin();
         let body = self.body();
-        let mut signed_by = Vec::new();
+        let mut signers = Vec::new();
         for line in self.signatures.iter().filter(|line| line.name == origin) {
-            for key in ring
-                .iter()
-                .filter(|key| key_hash(&origin, ED25519, &key.public) == line.key_hash)
-            {
-                if ring.signing(&key.key_id, self.size).is_err() || signed_by.iter().any(|(by, _)| *by == key)
-                {
+            let matches_line = |key: &&PublicKey| key_hash(&origin, ED25519, &key.public) == line.key_hash;
+            for key in ring.iter().filter(matches_line) {
+                let is_duplicate = signers.iter().any(|(signer, _)| *signer == key);
+                if is_duplicate || ring.signing(&key.key_id, self.size).is_err() {
                     continue;
                 }
                 if !key.verifies(body.as_bytes(), &line.signature) {
-                    return Err(Error::CheckpointSignature {
-                        key_id: key.key_id.clone(),
-                    });
+                    let key_id = key.key_id.clone();
+                    return Err(Error::CheckpointSignature { key_id });
                 }
-                signed_by.push((key, line));
+                signers.push((key, line));
             }
         }
-        if signed_by.is_empty() {
-            Err(Error::CheckpointUnsigned)
-        } else {
-            Ok(signed_by)
+        if signers.is_empty() {
+            return Err(Error::CheckpointUnsigned);
         }
+        Ok(signers)
     }
 
     /// Returns the text that is signed, including its final newline.
     pub fn body(&self) -> String {
         let root = Base64::encode_string(&self.root);
         let head = Base64::encode_string(&self.head);
-        format!("{}\n{}\n{root}\n{HEAD}{head}\n", self.origin(), self.size)
+        format!("{}\n{}\n{root}\n{HEAD_PREFIX}{head}\n", self.origin(), self.size)
     }
 
     /// Returns the complete signed note.
@@ -150,28 +146,25 @@ impl Checkpoint {
             .split_once("\n\n")
             .ok_or(malformed("missing empty line after the body"))?;
         let mut lines = body.split('\n');
-        let mut line = || {
-            lines
-                .next()
-                .ok_or(malformed("the body has fewer than four lines"))
-        };
+        let too_short = || malformed("the body has fewer than four lines");
+        let mut line = || lines.next().ok_or_else(too_short);
         let chain_id = line()?
-            .strip_prefix(ORIGIN)
+            .strip_prefix(ORIGIN_PREFIX)
             .ok_or(malformed("the origin does not start with haltgate/"))?;
         let size = line()?
             .parse()
             .map_err(|_| malformed("the size is not a number"))?;
-        let root = hash(line()?)?;
-        let head = hash(line()?.strip_prefix(HEAD).ok_or(malformed("missing head hash"))?)?;
+        let root = parse_hash(line()?)?;
+        let head = parse_hash(
+            line()?
+                .strip_prefix(HEAD_PREFIX)
+                .ok_or(malformed("missing head hash"))?,
+        )?;
         let mut checkpoint = Self::new(chain_id, size, root, head)?;
-        for line in signatures
-            .strip_suffix('\n')
-            .ok_or(malformed("missing signature"))?
-            .split('\n')
-        {
-            checkpoint
-                .signatures
-                .push(NoteSignature::parse(line).ok_or(malformed("invalid signature line"))?);
+        let signatures = signatures.strip_suffix('\n');
+        for line in signatures.ok_or(malformed("missing signature"))?.split('\n') {
+            let signature = NoteSignature::parse(line).ok_or(malformed("invalid signature line"))?;
+            checkpoint.signatures.push(signature);
         }
         if checkpoint.signatures.len() > NOTE_SIGNATURES_MAX {
             return Err(malformed("too many signatures"));
@@ -190,19 +183,20 @@ impl Checkpoint {
 
     /// Returns the origin, which is the first line of every checkpoint of a chain.
     pub fn origin_for_chain(chain_id: &str) -> String {
-        format!("{ORIGIN}{chain_id}")
+        format!("{ORIGIN_PREFIX}{chain_id}")
     }
 
     fn origin(&self) -> String {
         Self::origin_for_chain(&self.chain_id)
     }
 
+    /// Returns the size and root of the Merkle tree.
     pub(crate) fn tree(&self) -> (u64, [u8; 32]) {
         (self.size, self.root)
     }
 }
 
-fn hash(text: &str) -> Result<[u8; 32], Error> {
+fn parse_hash(text: &str) -> Result<[u8; 32], Error> {
     crate::crypto::keyring::from_base64(text).ok_or(malformed("a hash is not 32 bytes in Base64"))
 }
 
@@ -217,7 +211,7 @@ mod tests {
     use crate::crypto::signer::Signer;
     use crate::error::Error;
 
-    fn signed() -> (Checkpoint, Signer, KeyRing) {
+    fn signed_checkpoint() -> (Checkpoint, Signer, KeyRing) {
         let signer = Signer::from_seed(&[1; 32]);
         let mut ring = KeyRing::default();
         ring.trust(signer.public(), "a").unwrap();
@@ -228,7 +222,7 @@ mod tests {
 
     #[test]
     fn note_matches_openssl_output_and_round_trips() {
-        let (checkpoint, signer, ring) = signed();
+        let (checkpoint, signer, ring) = signed_checkpoint();
         let note = checkpoint.to_note();
         let golden = [
             "haltgate/prod-1",
@@ -241,17 +235,17 @@ mod tests {
         ]
         .join("\n");
         assert_eq!(note, golden);
-        let read = Checkpoint::parse(&note).unwrap();
-        assert_eq!(read, checkpoint);
-        assert_eq!(read.verify(&ring), Ok(vec![signer.key_id().to_owned()]));
-        let stored = minicbor::to_vec(&read).unwrap();
-        assert_eq!(minicbor::decode::<Checkpoint>(&stored).unwrap(), read);
+        let parsed = Checkpoint::parse(&note).unwrap();
+        assert_eq!(parsed, checkpoint);
+        assert_eq!(parsed.verify(&ring), Ok(vec![signer.key_id().to_owned()]));
+        let stored = minicbor::to_vec(&parsed).unwrap();
+        assert_eq!(minicbor::decode::<Checkpoint>(&stored).unwrap(), parsed);
     }
 
     #[test]
     fn signature_covers_every_field() {
-        let (checkpoint, signer, ring) = signed();
-        let wrong = Err(Error::CheckpointSignature {
+        let (checkpoint, signer, ring) = signed_checkpoint();
+        let expected = Err(Error::CheckpointSignature {
             key_id: signer.key_id().to_owned(),
         });
         let size = Checkpoint {
@@ -266,8 +260,8 @@ mod tests {
             head: [9; 32],
             ..checkpoint.clone()
         };
-        for flipped in [size, root, head] {
-            assert_eq!(flipped.verify(&ring), wrong);
+        for modified in [size, root, head] {
+            assert_eq!(modified.verify(&ring), expected);
         }
         // The key hash includes the chain ID, so the signature no longer matches any known key.
         let chain = Checkpoint {
@@ -279,7 +273,7 @@ mod tests {
 
     #[test]
     fn signatures_by_unknown_keys_are_ignored() {
-        let (mut checkpoint, signer, ring) = signed();
+        let (mut checkpoint, signer, ring) = signed_checkpoint();
         checkpoint.sign(&Signer::from_seed(&[2; 32]));
         checkpoint.sign(&signer);
         assert_eq!(checkpoint.signatures.len(), 2);
@@ -290,7 +284,7 @@ mod tests {
 
     #[test]
     fn retired_key_cannot_sign_later_checkpoints() {
-        let (checkpoint, signer, mut ring) = signed();
+        let (checkpoint, signer, mut ring) = signed_checkpoint();
         let change = KeyChange::rotate(&signer, Signer::from_seed(&[2; 32]).public(), "a", "prod-1");
         ring.change(&change, "prod-1", 11).unwrap();
         assert_eq!(checkpoint.verify(&ring), Err(Error::CheckpointUnsigned));
@@ -298,7 +292,7 @@ mod tests {
 
     #[test]
     fn malformed_notes_are_rejected() {
-        let note = signed().0.to_note();
+        let note = signed_checkpoint().0.to_note();
         let long = " ".repeat(NOTE_BYTES_MAX + 1);
         for (case, text) in [
             ("nothing", String::new()),

@@ -37,13 +37,9 @@ impl Frontier {
 
     /// Returns the Merkle tree hash. For an empty tree, it is the SHA-256 hash of the empty string.
     pub fn root(&self) -> [u8; 32] {
-        let joined = self
-            .subtrees
-            .iter()
-            .rev()
-            .copied()
-            .reduce(|right, left| node_hash(&left, &right));
-        joined.unwrap_or_else(|| Sha256::digest([]).into())
+        let smallest_first = self.subtrees.iter().rev().copied();
+        let root = smallest_first.reduce(|right, left| node_hash(&left, &right));
+        root.unwrap_or_else(|| Sha256::digest([]).into())
     }
 
     /// Rewinds the tree to an earlier state with at most `size` leaves. Only complete subtrees can
@@ -95,6 +91,7 @@ mod tests {
     use super::{Frontier, leaf_hash, node_hash};
     use decision::hex;
 
+    /// The leaves of the Certificate Transparency test vectors.
     pub const LEAVES: [&[u8]; 8] = [
         &[],
         &[0x00],

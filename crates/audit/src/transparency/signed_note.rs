@@ -1,5 +1,8 @@
-//! Signature lines and verifier keys for C2SP signed notes, including witness cosignatures (C2SP
-//! tlog-cosignature).
+//! Signature lines and public keys for *signed notes*, the text format of checkpoints.
+//!
+//! The formats are defined by the [C2SP](https://c2sp.org) specifications signed-note and
+//! tlog-cosignature. The latter covers *cosignatures*, with which an external witness endorses a
+//! checkpoint.
 
 use std::fmt;
 use std::str::FromStr;
@@ -64,11 +67,11 @@ pub(crate) fn key_hash(name: &str, kind: u8, public: &[u8; 32]) -> [u8; 4] {
 
 /// Formats a C2SP verifier key as `NAME+HASH+KEY`, where `KEY` includes the signature type.
 pub(crate) fn verifier_key(name: &str, kind: u8, public: &[u8; 32]) -> String {
-    let typed = Base64::encode_string(&[&[kind], public.as_slice()].concat());
-    format!("{name}+{}+{typed}", hex(&key_hash(name, kind, public)))
+    let typed_key = Base64::encode_string(&[&[kind], public.as_slice()].concat());
+    format!("{name}+{}+{typed_key}", hex(&key_hash(name, kind, public)))
 }
 
-fn read_verifier_key(text: &str, kind: u8) -> Option<(&str, [u8; 32])> {
+fn parse_verifier_key(text: &str, kind: u8) -> Option<(&str, [u8; 32])> {
     let (name, rest) = text.split_once('+')?;
     let public = *Base64::decode_vec(rest.split_once('+')?.1).ok()?.last_chunk()?;
     (verifier_key(name, kind, &public) == text).then_some((name, public))
@@ -118,14 +121,11 @@ impl WitnessKey {
     }
 
     pub(crate) fn cosign(&self, signer: &Signer, body: &str, time: u64) -> NoteSignature {
+        let signature = signer.sign(&cosigned_message(time, body));
         NoteSignature {
             name: self.name.clone(),
             key_hash: self.hash(),
-            signature: [
-                time.to_be_bytes().as_slice(),
-                &signer.sign(&cosigned_message(time, body)),
-            ]
-            .concat(),
+            signature: [time.to_be_bytes().as_slice(), &signature].concat(),
         }
     }
 
@@ -148,21 +148,21 @@ impl FromStr for WitnessKey {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let (name, public) = read_verifier_key(text, COSIGNATURE).ok_or(Error::WitnessKeyMalformed)?;
+        let (name, public) = parse_verifier_key(text, COSIGNATURE).ok_or(Error::WitnessKeyMalformed)?;
         Self::new(name, public)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ED25519, NoteSignature, Signer, WitnessKey, key_hash, read_verifier_key, verifies};
+    use super::{ED25519, NoteSignature, Signer, WitnessKey, key_hash, parse_verifier_key, verifies};
 
     #[test]
     fn c2sp_signed_note_example_verifies() {
         let key = "example.com/foo+530d903a+AekyeRrm56hApGFkyQR4ZCbV54Id2LKaANYcrnKv3U2k";
         let line = "— example.com/foo Uw2QOkn8srV1yJGh2VYRlL1Tnagv1YEq6TfXppzi2ONncAlTgK7Ztg1ERYNZXsYjOBH3mFXmRKuwHjG1Yu72IneyaQM=";
         let ((name, public), line) = (
-            read_verifier_key(key, ED25519).unwrap(),
+            parse_verifier_key(key, ED25519).unwrap(),
             NoteSignature::parse(line).unwrap(),
         );
         assert_eq!(
@@ -194,9 +194,9 @@ mod tests {
         );
         assert_eq!(key.cosignature(body, &lines), Ok((&lines[0], 1_679_315_147)));
         assert!(key.cosignature(&body.replace("163", "164"), &lines).is_err());
-        for at in 0..72 {
+        for index in 0..72 {
             let mut changed = lines.clone();
-            changed[0].signature[at] ^= 1;
+            changed[0].signature[index] ^= 1;
             assert!(key.cosignature(body, &changed).is_err());
         }
     }

@@ -1,8 +1,8 @@
-//! The text formats for inclusion proofs (C2SP tlog-proof) and witness requests (C2SP
-//! tlog-witness), and the logic of a witness (specification, section 16.5).
+//! The logic of a witness, and the text formats for its requests and for inclusion proofs.
 //!
 //! A witness runs outside the cluster and remembers the last checkpoint that it cosigned. It
-//! cosigns a new one only with a consistency proof, so it never endorses a fork or a rollback.
+//! cosigns a new one only with a consistency proof, so it never endorses a fork or a rollback. The
+//! formats are defined by the [C2SP](https://c2sp.org) specifications tlog-witness and tlog-proof.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::{Frontier, extends, includes};
 use crate::transparency::signed_note::WitnessKey;
 
-const PROOF: &str = "c2sp.org/tlog-proof@v1\n";
+const PROOF_HEADER: &str = "c2sp.org/tlog-proof@v1\n";
 /// The maximum number of hashes in a proof, as specified by C2SP.
 const HASHES_MAX: usize = 63;
 
@@ -37,7 +37,7 @@ pub struct Inclusion {
 impl Inclusion {
     /// Parses the text that `Display` writes. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        let text = text.strip_prefix(PROOF)?;
+        let text = text.strip_prefix(PROOF_HEADER)?;
         let (extra, text) = text
             .strip_prefix("extra ")
             .map_or(Some(("", text)), |rest| rest.split_once('\n'))?;
@@ -53,28 +53,21 @@ impl Inclusion {
     /// Returns whether the checkpoint includes `entry`. The caller must verify the checkpoint's
     /// signatures separately.
     pub fn proves(&self, entry: &Entry) -> bool {
+        let leaf = canonical::hash(entry);
         entry.chain_id == self.checkpoint.chain_id
             && entry.sequence.checked_sub(1) == Some(self.index)
-            && includes(
-                self.checkpoint.tree(),
-                self.index,
-                &canonical::hash(entry),
-                &self.hashes,
-            )
+            && includes(self.checkpoint.tree(), self.index, &leaf, &self.hashes)
     }
 }
 
 impl fmt::Display for Inclusion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(PROOF)?;
+        f.write_str(PROOF_HEADER)?;
         if !self.extra.is_empty() {
             writeln!(f, "extra {}", Base64::encode_string(&self.extra))?;
         }
-        write!(
-            f,
-            "index {}",
-            format_proof(self.index, &self.hashes, &self.checkpoint)
-        )
+        let proof = format_proof(self.index, &self.hashes, &self.checkpoint);
+        write!(f, "index {proof}")
     }
 }
 
@@ -92,6 +85,7 @@ fn format_proof(number: u64, hashes: &[[u8; 32]], checkpoint: &Checkpoint) -> St
     format!("{number}\n{hashes}\n{}", checkpoint.to_note())
 }
 
+/// Parses a number, the hashes on the following lines, and the checkpoint note after an empty line.
 fn parse_proof(text: &str) -> Option<(u64, Vec<[u8; 32]>, &str)> {
     let (head, note) = text.split_once("\n\n")?;
     let mut lines = head.split('\n');
@@ -152,38 +146,39 @@ impl Witness {
         request: &str,
         seconds: u64,
     ) -> Result<Checkpoint, WitnessError> {
-        let (old, proof, note) = request
+        let (old_size, proof, note) = request
             .strip_prefix("old ")
             .and_then(parse_proof)
             .ok_or(WitnessError::Malformed)?;
         if note.lines().next() != Some(&Checkpoint::origin_for_chain(&self.chain_id)) {
             return Err(WitnessError::OtherChain);
         }
-        let mut new = Checkpoint::parse(note).map_err(|_| WitnessError::Malformed)?;
-        let mut signed = new.signed(keys).map_err(|_| WitnessError::Unsigned)?;
+        let mut checkpoint = Checkpoint::parse(note).map_err(|_| WitnessError::Malformed)?;
+        let mut signed = checkpoint.signed(keys).map_err(|_| WitnessError::Unsigned)?;
         let mut nodes = BTreeSet::new();
         signed.retain(|(key, _)| key.retired_at.is_none() && nodes.insert(&key.node));
         if signed.len() < self.signers.max(1) {
             return Err(WitnessError::Unsigned);
         }
-        if old > new.size {
+        if old_size > checkpoint.size {
             return Err(WitnessError::Malformed);
         }
-        let seen = latest.map_or((0, Frontier::default().root()), Checkpoint::tree);
-        if old != seen.0 {
-            return Err(WitnessError::SizeMismatch(seen.0));
+        let latest_tree = latest.map_or((0, Frontier::default().root()), Checkpoint::tree);
+        if old_size != latest_tree.0 {
+            return Err(WitnessError::SizeMismatch(latest_tree.0));
         }
-        let has_other_head = latest.is_some_and(|latest| old == new.size && latest.head != new.head);
-        if has_other_head || !extends(new.tree(), seen, &proof) {
+        let has_other_head =
+            latest.is_some_and(|latest| old_size == checkpoint.size && latest.head != checkpoint.head);
+        if has_other_head || !extends(checkpoint.tree(), latest_tree, &proof) {
             return Err(WitnessError::Inconsistent);
         }
-        let cosignature = self.key.cosign(&self.signer, &new.body(), seconds);
-        new.signatures = signed
+        let cosignature = self.key.cosign(&self.signer, &checkpoint.body(), seconds);
+        checkpoint.signatures = signed
             .into_iter()
             .map(|(_, line)| line.clone())
             .chain([cosignature])
             .collect();
-        Ok(new)
+        Ok(checkpoint)
     }
 }
 

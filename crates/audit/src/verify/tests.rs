@@ -1,3 +1,8 @@
+//! Tests of the audit log verifier, and the sample chain that its submodules share.
+//!
+//! A *seal* contains the signatures for a range of entries. A *checkpoint* is a signed statement of
+//! the log's length and Merkle root.
+
 use decision::value::time::Timestamp;
 use decision::verdict::Verdict;
 
@@ -12,7 +17,7 @@ use crate::seal::{Seal, seal};
 use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::Frontier;
 
-const CHAIN: &str = "chain-1";
+const CHAIN_ID: &str = "chain-1";
 
 /// A chain of 12 entries. Entry 1 is the genesis, entry 2 registers key b, entry 5 rotates key a to
 /// c, and the others are verdicts. Key a seals 1–3 and 4–5, key c seals 6–8, and key b seals 9–10.
@@ -24,22 +29,22 @@ struct Chain {
     checkpoint: Option<Checkpoint>,
 }
 
-fn a() -> Signer {
+fn key_a() -> Signer {
     Signer::from_seed(&[0xa; 32])
 }
 
-fn b() -> Signer {
+fn key_b() -> Signer {
     Signer::from_seed(&[0xb; 32])
 }
 
-fn c() -> Signer {
+fn key_c() -> Signer {
     Signer::from_seed(&[0xc; 32])
 }
 
 fn chain() -> Chain {
-    let register = KeyChange::register(b().public(), "b").to_string();
-    let rotate = KeyChange::rotate(&a(), c().public(), "a", CHAIN).to_string();
-    let mut head = ChainHead::empty(CHAIN);
+    let register = KeyChange::register(key_b().public(), "b").to_string();
+    let rotate = KeyChange::rotate(&key_a(), key_c().public(), "a", CHAIN_ID).to_string();
+    let mut head = ChainHead::empty(CHAIN_ID);
     let mut entries = Vec::new();
     for sequence in 1..=12 {
         let time = Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence);
@@ -65,10 +70,10 @@ fn chain() -> Chain {
         head = linked.head;
     }
     let seals = vec![
-        seal(&a(), &entries[..3]).unwrap(),
-        seal(&a(), &entries[3..5]).unwrap(),
-        seal(&c(), &entries[5..8]).unwrap(),
-        seal(&b(), &entries[8..10]).unwrap(),
+        seal(&key_a(), &entries[..3]).unwrap(),
+        seal(&key_a(), &entries[3..5]).unwrap(),
+        seal(&key_c(), &entries[5..8]).unwrap(),
+        seal(&key_b(), &entries[8..10]).unwrap(),
     ];
     Chain {
         entries,
@@ -83,19 +88,20 @@ fn checkpoint_for(entries: &[Entry], signer: &Signer) -> Checkpoint {
         tree.push(&canonical::hash(entry));
     }
     let last = entries.last().unwrap();
-    let mut checkpoint = Checkpoint::new(CHAIN, last.sequence, tree.root(), canonical::hash(last)).unwrap();
+    let mut checkpoint =
+        Checkpoint::new(CHAIN_ID, last.sequence, tree.root(), canonical::hash(last)).unwrap();
     checkpoint.sign(signer);
     checkpoint
 }
 
-fn trusted() -> KeyRing {
+fn trusted_keys() -> KeyRing {
     let mut ring = KeyRing::default();
-    ring.trust(a().public(), "a").unwrap();
+    ring.trust(key_a().public(), "a").unwrap();
     ring
 }
 
 fn verify(chain: &Chain) -> Result<Verified, ChainError> {
-    verify_from(chain, Start::Genesis, trusted(), Unsealed::Allow)
+    verify_from(chain, Start::Genesis, trusted_keys(), Unsealed::Allow)
 }
 
 fn verify_from(
@@ -132,11 +138,11 @@ fn relink(entries: &mut [Entry]) {
     }
 }
 
-fn chain_signature(from: u64, to: u64) -> Error {
+fn chain_signature_error(from: u64, to: u64) -> Error {
     Error::ChainSignature { from, to }
 }
 
-fn unknown(signer: &Signer) -> Error {
+fn unknown_key_error(signer: &Signer) -> Error {
     Error::UnknownKey {
         key_id: signer.key_id().to_owned(),
     }
@@ -145,7 +151,7 @@ fn unknown(signer: &Signer) -> Error {
 #[test]
 fn unmodified_chain_verifies_with_only_the_first_key() {
     let mut chain = chain();
-    chain.checkpoint = Some(checkpoint_for(&chain.entries, &c()));
+    chain.checkpoint = Some(checkpoint_for(&chain.entries, &key_c()));
     let verified = verify(&chain).unwrap();
     assert_eq!(
         (verified.entries, verified.first, verified.last, verified.unsealed),
@@ -159,7 +165,7 @@ fn unmodified_chain_verifies_with_only_the_first_key() {
 #[test]
 fn unsealed_tail_is_rejected_unless_allowed() {
     let mut chain = chain();
-    let result = verify_from(&chain, Start::Genesis, trusted(), Unsealed::Refuse);
+    let result = verify_from(&chain, Start::Genesis, trusted_keys(), Unsealed::Refuse);
     assert_eq!(
         result,
         Err(ChainError {
@@ -168,7 +174,7 @@ fn unsealed_tail_is_rejected_unless_allowed() {
         })
     );
     chain.entries.truncate(10);
-    assert!(verify_from(&chain, Start::Genesis, trusted(), Unsealed::Refuse).is_ok());
+    assert!(verify_from(&chain, Start::Genesis, trusted_keys(), Unsealed::Refuse).is_ok());
 }
 
 #[test]
@@ -178,7 +184,7 @@ fn seal_by_an_unregistered_untrusted_key_is_rejected() {
         result,
         Err(ChainError {
             sequence: 1,
-            cause: unknown(&a())
+            cause: unknown_key_error(&key_a())
         })
     );
 }
@@ -192,34 +198,34 @@ fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
         tree.push(&canonical::hash(entry));
     }
     let head = ChainHead {
-        chain_id: CHAIN.into(),
+        chain_id: CHAIN_ID.into(),
         sequence: 5,
         hash: canonical::hash(&full.entries[4]),
     };
-    let mut part = Chain {
+    let mut partial = Chain {
         entries: full.entries[5..].to_vec(),
         seals: full.seals[2..].to_vec(),
-        checkpoint: Some(checkpoint_for(&full.entries, &c())),
+        checkpoint: Some(checkpoint_for(&full.entries, &key_c())),
     };
-    let after = Start::After {
+    let after_head = Start::After {
         head: head.clone(),
         tree: Some(tree),
     };
-    let verified = verify_from(&part, after.clone(), ring.clone(), Unsealed::Allow).unwrap();
+    let verified = verify_from(&partial, after_head.clone(), ring.clone(), Unsealed::Allow).unwrap();
     assert_eq!((verified.first, verified.last, verified.entries), (6, 12, 7));
     assert_eq!(
         verified.root,
-        part.checkpoint.as_ref().map(|checkpoint| checkpoint.root)
+        partial.checkpoint.as_ref().map(|checkpoint| checkpoint.root)
     );
 
-    let wrong = Start::After {
+    let wrong_start = Start::After {
         head: ChainHead {
             hash: [0; 32],
             ..head
         },
         tree: None,
     };
-    let result = verify_from(&part, wrong, ring.clone(), Unsealed::Allow);
+    let result = verify_from(&partial, wrong_start, ring.clone(), Unsealed::Allow);
     assert_eq!(
         result,
         Err(ChainError {
@@ -229,10 +235,10 @@ fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
     );
 
     // A checkpoint at the trusted head can be compared with it, but an older one cannot.
-    part.checkpoint = Some(checkpoint_for(&full.entries[..5], &a()));
-    assert!(verify_from(&part, after.clone(), ring.clone(), Unsealed::Allow).is_ok());
-    part.checkpoint = Some(checkpoint_for(&full.entries[..4], &a()));
-    let result = verify_from(&part, after.clone(), ring.clone(), Unsealed::Allow);
+    partial.checkpoint = Some(checkpoint_for(&full.entries[..5], &key_a()));
+    assert!(verify_from(&partial, after_head.clone(), ring.clone(), Unsealed::Allow).is_ok());
+    partial.checkpoint = Some(checkpoint_for(&full.entries[..4], &key_a()));
+    let result = verify_from(&partial, after_head.clone(), ring.clone(), Unsealed::Allow);
     assert_eq!(
         result,
         Err(ChainError {
@@ -240,25 +246,25 @@ fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
             cause: Error::CheckpointNotCompared { size: 4 }
         })
     );
-    part.checkpoint = None;
+    partial.checkpoint = None;
 
     // Verification can start in the middle of a seal, because the chain signature needs only the
     // last hash.
-    part.entries.remove(0);
-    let at = verify_from(&part, Start::At { sequence: 7 }, ring.clone(), Unsealed::Allow).unwrap();
-    assert_eq!((at.first, at.last, at.root), (7, 12, None));
+    partial.entries.remove(0);
+    let verified = verify_from(&partial, Start::At { sequence: 7 }, ring.clone(), Unsealed::Allow).unwrap();
+    assert_eq!((verified.first, verified.last, verified.root), (7, 12, None));
     let middle = ChainHead {
-        chain_id: CHAIN.into(),
+        chain_id: CHAIN_ID.into(),
         sequence: 6,
         hash: canonical::hash(&full.entries[5]),
     };
-    let behind = Start::After {
+    let after_middle = Start::After {
         head: middle,
         tree: None,
     };
-    let verified = verify_from(&part, behind, ring.clone(), Unsealed::Allow).unwrap();
+    let verified = verify_from(&partial, after_middle, ring.clone(), Unsealed::Allow).unwrap();
     assert_eq!((verified.first, verified.last, verified.root), (7, 12, None));
-    let result = verify_from(&part, after, ring.clone(), Unsealed::Allow);
+    let result = verify_from(&partial, after_head, ring.clone(), Unsealed::Allow);
     assert_eq!(
         result,
         Err(ChainError {
@@ -266,7 +272,7 @@ fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
             cause: Error::HeadTruncated { found: 7 }
         })
     );
-    let result = verify_from(&part, Start::Genesis, ring, Unsealed::Allow);
+    let result = verify_from(&partial, Start::Genesis, ring, Unsealed::Allow);
     assert_eq!(
         result,
         Err(ChainError {
@@ -279,7 +285,7 @@ fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
 #[test]
 fn first_error_is_returned_by_every_later_call() {
     let chain = chain();
-    let mut verifier = Verifier::new(Start::Genesis, trusted());
+    let mut verifier = Verifier::new(Start::Genesis, trusted_keys());
     let error = verifier.push_entry(&chain.entries[1]).unwrap_err();
     assert_eq!(verifier.push_entry(&chain.entries[0]), Err(error.clone()));
     assert_eq!(verifier.push_seal(&chain.seals[0]), Err(error.clone()));
@@ -290,8 +296,11 @@ fn first_error_is_returned_by_every_later_call() {
 fn seal_requires_a_linked_range_and_round_trips() {
     let chain = chain();
     let gap = [chain.entries[0].clone(), chain.entries[2].clone()];
-    assert!(matches!(seal(&a(), &gap), Err(Error::NotARange { .. })));
-    assert!(matches!(seal(&a(), &[]), Err(Error::NotARange { .. })));
+    assert!(matches!(
+        seal(&key_a(), &gap),
+        Err(Error::InvalidSealRange { .. })
+    ));
+    assert!(matches!(seal(&key_a(), &[]), Err(Error::InvalidSealRange { .. })));
     let stored = minicbor::to_vec(&chain.seals[0]).unwrap();
     assert_eq!(minicbor::decode::<Seal>(&stored).unwrap(), chain.seals[0]);
 }
@@ -299,7 +308,7 @@ fn seal_requires_a_linked_range_and_round_trips() {
 #[test]
 fn empty_input_is_rejected() {
     let head = ChainHead {
-        chain_id: CHAIN.into(),
+        chain_id: CHAIN_ID.into(),
         sequence: 5,
         hash: [0; 32],
     };
@@ -309,7 +318,7 @@ fn empty_input_is_rejected() {
         (Start::At { sequence: 7 }, 7),
     ];
     for (start, sequence) in starts {
-        let result = Verifier::new(start, trusted()).finish(Unsealed::Allow);
+        let result = Verifier::new(start, trusted_keys()).finish(Unsealed::Allow);
         assert_eq!(
             result,
             Err(ChainError {

@@ -1,6 +1,8 @@
-//! Timeouts, rate limits, call count limits and probabilistic denial (specification section 9).
+//! Timeouts, rate limits, call count limits and probabilistic denial for a session.
 //!
-//! SP/1.0 describes most of these limits, but they are not part of its certified core.
+//! The SP/1.0 protocol describes most of these limits, but its conformance tests do not cover them.
+//! Section 9 of `docs/internals/specification.md` defines them. Codes such as Q3 identify the
+//! [built-in rule](crate::Rule) that enforces a limit.
 
 use minicbor::{Decode, Encode};
 
@@ -8,11 +10,8 @@ use crate::facts::ProbabilisticDraw;
 use crate::value::money::{NanoUsd, PerBillion};
 use crate::value::time::{DurationNs, Timestamp};
 
-/// Rule X can deny calls once less than this fraction of the budget remains (SP/1.0 §3.7).
-const PROBABILISTIC_BELOW: PerBillion = match PerBillion::from_percent(20) {
-    Some(ratio) => ratio,
-    None => PerBillion::ZERO,
-};
+/// Probabilistic denial starts once less than 20 % of the budget remains (SP/1.0 §3.7).
+const PROBABILISTIC_DENIAL_THRESHOLD: PerBillion = PerBillion::new(200_000_000).unwrap();
 
 /// Lowercase substrings that mark an error message as a known kind of failure (SP/1.0 §3.6).
 const ERROR_MARKERS: [&str; 19] = [
@@ -62,6 +61,7 @@ crate::stored! {
 #[cbor(transparent)]
 pub struct RateWindow(#[n(0)] Vec<RateSlot>);
 
+/// A group of calls that were allowed at about the same time.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq)]
 struct RateSlot {
     #[n(0)]
@@ -78,13 +78,16 @@ const RATE_SLOTS: u64 = 64;
 impl RateWindow {
     /// Returns whether the rate limit is reached at `now`.
     pub fn is_full(&self, now: Timestamp, rate: Rate) -> bool {
-        let recent = self.0.iter().filter(|slot| slot.is_live(now, rate));
-        let calls = recent.fold(0_u32, |sum, slot| sum.saturating_add(slot.calls));
-        calls >= rate.calls
+        self.calls_in_window(now, rate) >= rate.calls
+    }
+
+    fn calls_in_window(&self, now: Timestamp, rate: Rate) -> u32 {
+        let live_slots = self.0.iter().filter(|slot| slot.is_live(now, rate));
+        live_slots.map(|slot| slot.calls).fold(0, u32::saturating_add)
     }
 
     /// Records an allowed call and removes expired slots.
-    pub fn count(&mut self, now: Timestamp, rate: Rate) {
+    pub fn record_call(&mut self, now: Timestamp, rate: Rate) {
         self.0.retain(|slot| slot.is_live(now, rate));
         let width = rate.span.nanos().div_ceil(RATE_SLOTS);
         match self.0.last_mut() {
@@ -102,17 +105,13 @@ impl RateWindow {
 
     /// Returns the time until the next call is permitted, or zero if one is permitted now.
     pub fn retry_after(&self, now: Timestamp, rate: Rate) -> DurationNs {
-        let mut live_slots = self.0.clone();
-        live_slots.retain(|slot| slot.is_live(now, rate));
-        let mut counted = live_slots
-            .iter()
-            .fold(0_u32, |sum, slot| sum.saturating_add(slot.calls));
+        let mut calls = self.calls_in_window(now, rate);
         let mut wait = DurationNs::ZERO;
-        for slot in live_slots {
-            if counted < rate.calls {
+        for slot in self.0.iter().filter(|slot| slot.is_live(now, rate)) {
+            if calls < rate.calls {
                 break;
             }
-            counted = counted.saturating_sub(slot.calls);
+            calls = calls.saturating_sub(slot.calls);
             wait = slot.last.plus(rate.span).since(now);
         }
         wait
@@ -154,7 +153,7 @@ impl Window {
 
     /// Returns the window with one more allowed call.
     #[must_use]
-    pub const fn counted(self) -> Window {
+    pub const fn with_call(self) -> Window {
         Window {
             start: self.start,
             calls: self.calls.saturating_add(1),
@@ -172,8 +171,10 @@ pub fn total_calls_reached(calls: u64, max: u32) -> bool {
     calls >= u64::from(max)
 }
 
-/// Returns the number of consecutive identical calls that may run (rule R6). Error amplification
-/// lowers the limit by one, but not below one.
+/// Returns the number of consecutive identical calls that may run (rule R6).
+///
+/// `amplified` means that the previous call failed and the guard enables `error_amplification`.
+/// This lowers the limit by one, but not below one.
 pub const fn repeat_limit(max: u32, amplified: bool) -> u32 {
     if amplified && max > 1 { max - 1 } else { max }
 }
@@ -185,18 +186,18 @@ pub fn has_error_signal(error_text: &str) -> bool {
     ERROR_MARKERS.iter().any(|marker| folded.contains(marker))
 }
 
-/// Returns whether rule X denies a call.
+/// Returns whether a call is denied at random because the budget is nearly exhausted (rule X).
 ///
 /// Once less than a fifth of the budget remains, calls are denied with the probability
-/// `jitter × (1 − available / initial)`. The function evaluates `drawn / 2³² < (jitter / 10⁹) ×
-/// (initial − available) / initial` by cross-multiplication. All products are less than 2¹²⁷.
+/// `jitter × (1 − available / initial)`. To avoid floating point, the function multiplies both
+/// sides of the comparison by all denominators. Every product is less than 2¹²⁷.
 pub fn probabilistic_denial(available: NanoUsd, initial: NanoUsd, draw: ProbabilisticDraw) -> bool {
     let remaining = available.max(NanoUsd::ZERO);
-    if !remaining.ratio_below(initial, PROBABILISTIC_BELOW) {
+    if !remaining.ratio_below(initial, PROBABILISTIC_DENIAL_THRESHOLD) {
         return false;
     }
     let (remaining, initial) = (i128::from(remaining.nanos()), i128::from(initial.nanos()));
-    let drawn = i128::from(draw.drawn) * i128::from(PerBillion::ONE.parts()) * initial;
+    let sample = i128::from(draw.random_number) * i128::from(PerBillion::ONE.parts()) * initial;
     let threshold = i128::from(draw.jitter.parts()) * (initial - remaining) * (1_i128 << 32);
-    drawn < threshold
+    sample < threshold
 }

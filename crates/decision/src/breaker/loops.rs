@@ -1,11 +1,12 @@
-//! Result-aware loop detection (rule Q6).
+//! Detects agents that are stuck in a loop, using their tool calls and the results of those calls.
 //!
 //! A call *repeats* an earlier call if it has the same tool and arguments and their results are not
-//! known to differ. A call with new arguments is never treated as a loop.
+//! known to differ. A call with new arguments is never treated as a loop. If a detector matches,
+//! the built-in rule Q6 denies the call.
 //!
-//! Agents report their own results, so the detectors limit what false reports can achieve. An agent
-//! that invents a different result each time still reaches the limit that ignores results. Invented
-//! successes only offset the counts of failures and unreported calls.
+//! Agents report their own results, so they could report false ones to avoid detection. An agent
+//! that invents a different result each time is still stopped by `max_repeats_any_result`.
+//! Reporting false successes evades only the detectors that count failures and unreported calls.
 //!
 //! `docs/internals/loop-detection.md` gives the measured false positive rates.
 
@@ -25,16 +26,17 @@ crate::stored! {
     /// The thresholds of the loop detectors. `None` disables a detector.
     #[derive(Copy, Default)]
     pub struct Loops {
-        /// The number of Q6 denials that are only warnings. The next one trips the circuit breaker.
+        /// The number of denials by loop detectors that are only warnings. The next one trips the
+        /// circuit breaker.
         0 warnings_before_trip: u32,
-        /// Denies a previously made call if at least N of the last 8 calls repeat another one of
-        /// those 8 with the same result.
+        /// Denies a call that was made before if at least N of the last 8 calls are repeats of
+        /// another call among those 8.
         1 repeats: Option<u32>,
         /// Denies the Nth consecutive call that repeats an earlier call with the same result.
         2 max_repeats_same_result: Option<u32>,
         /// Denies the Nth consecutive call that was made before, regardless of the results.
         3 max_repeats_any_result: Option<u32>,
-        /// Replaces the previous threshold if this call or the preceding one uses a polling tool.
+        /// Replaces `max_repeats_any_result` if this call or the preceding one uses a polling tool.
         4 max_polling_repeats: Option<u32>,
         /// Denies the Nth consecutive call to one tool if no outcome was reported in between.
         5 unreported_streak_threshold: Option<u32>,
@@ -43,7 +45,7 @@ crate::stored! {
     }
 }
 
-/// The guard key, minimum and maximum of each threshold, in the order of `Loops::settings`.
+/// The guard file key, minimum and maximum of each threshold, in the order of `Loops::thresholds`.
 const RANGES: [(&str, u32, u32); 6] = [
     ("loop_repeats", 3, 7),
     ("max_repeats_same_result", 3, 32),
@@ -66,7 +68,7 @@ impl Loops {
         failure_excess_threshold: Some(12),
     };
 
-    fn settings(&self) -> [Option<u32>; 6] {
+    fn thresholds(&self) -> [Option<u32>; 6] {
         [
             self.repeats,
             self.max_repeats_same_result,
@@ -79,15 +81,14 @@ impl Loops {
 
     /// Returns whether any detector is enabled.
     pub fn is_enabled(&self) -> bool {
-        self.settings().iter().any(Option::is_some)
+        self.thresholds().iter().any(Option::is_some)
     }
 
     /// Returns the guard key of the first threshold that is out of range.
     pub fn out_of_range(&self) -> Option<&'static str> {
-        let rows = RANGES.iter().zip(self.settings());
-        rows.filter(|((_, min, max), value)| value.is_some_and(|value| !(*min..=*max).contains(&value)))
-            .map(|((field, ..), _)| *field)
-            .next()
+        let is_invalid = |(_, min, max), value: Option<u32>| value.is_some_and(|n| n < min || n > max);
+        let mut rows = RANGES.into_iter().zip(self.thresholds());
+        rows.find_map(|(range, value)| is_invalid(range, value).then_some(range.0))
     }
 
     /// Returns settings that deny a call if either `self` or `other` would deny it.
@@ -126,7 +127,7 @@ pub struct LoopState {
     /// The excess of reported failures over reported successes. It never drops below zero.
     #[n(3)]
     failures: u32,
-    /// The number of Q6 denials so far.
+    /// The number of calls that loop detectors have denied so far.
     #[n(4)]
     pub denials: u32,
     /// The fingerprints of up to `LOOP_WINDOW` calls that are denied until a different call has
@@ -138,8 +139,10 @@ pub struct LoopState {
 /// An allowed call in the history.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq)]
 struct PastCall {
+    /// The number of the call within its session.
     #[n(0)]
     number: u64,
+    /// The fingerprint of the tool and arguments.
     #[n(1)]
     call: u64,
     /// The first eight bytes of the digest of the result, if one was reported.
@@ -175,7 +178,8 @@ impl CurrentCall {
     }
 }
 
-fn fingerprint(digest: &Digest) -> u64 {
+/// Returns the first eight bytes of a digest as a big-endian number.
+pub(super) fn fingerprint(digest: &Digest) -> u64 {
     u64::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
@@ -183,12 +187,8 @@ impl LoopState {
     /// Returns whether too many consecutive calls to this tool have no reported outcome
     /// (`name_repeat_exceeded`).
     pub fn has_unreported_streak(&self, loops: &Loops, current: CurrentCall) -> bool {
-        !current.polling
-            && current.same_tool
-            && reaches(
-                self.unreported.saturating_add(1),
-                loops.unreported_streak_threshold,
-            )
+        let streak = self.unreported.saturating_add(1);
+        !current.polling && current.same_tool && reaches(streak, loops.unreported_streak_threshold)
     }
 
     /// Returns whether failures outnumber successes by at least the threshold (`retry_storm`).
@@ -206,14 +206,12 @@ impl LoopState {
         }
         let consecutive_repeats = self.consecutive_repeats.saturating_add(1);
         let is_polling = current.polling || self.history.last().is_some_and(|last| last.polling);
-        if reaches(
-            consecutive_repeats,
-            if is_polling {
-                loops.max_polling_repeats
-            } else {
-                loops.max_repeats_any_result
-            },
-        ) {
+        let consecutive_limit = if is_polling {
+            loops.max_polling_repeats
+        } else {
+            loops.max_repeats_any_result
+        };
+        if reaches(consecutive_repeats, consecutive_limit) {
             return true;
         }
         if current.polling {
@@ -226,27 +224,24 @@ impl LoopState {
             result: None,
             polling: false,
         });
-        let repeats = |history: &[PastCall], index: usize| {
-            let (earlier, later) = history.split_at(index);
-            let later = later.first();
-            later.is_some_and(|later| {
-                earlier
-                    .iter()
-                    .any(|earlier| is_repeated(earlier, later, result_aware))
-            })
+        let repeats_earlier_call = |calls: &[PastCall], index: usize| {
+            let (earlier, rest) = calls.split_at(index);
+            rest.first()
+                .is_some_and(|call| earlier.iter().any(|old| is_repeated(old, call, result_aware)))
         };
-        let last = history
-            .get(history.len().saturating_sub(LOOP_WINDOW)..)
-            .unwrap_or_default();
-        let repeat_count = (0..last.len()).filter(|index| repeats(last, *index)).count();
-        if reaches(u32::try_from(repeat_count).unwrap_or(u32::MAX), loops.repeats) {
+        let window = last_n(&history, LOOP_WINDOW);
+        let repeats = (0..window.len()).filter(|index| repeats_earlier_call(window, *index));
+        if reaches(u32::try_from(repeats.count()).unwrap_or(u32::MAX), loops.repeats) {
             return true;
         }
-        // The scan is quadratic, so it runs only after enough consecutive previously made calls.
-        reaches(consecutive_repeats, loops.max_repeats_same_result) && {
-            let known = usize::try_from(loops.max_repeats_same_result.unwrap_or(0)).unwrap_or(usize::MAX);
-            (history.len().saturating_sub(known)..history.len()).all(|index| repeats(&history, index))
+        // The following scan is quadratic, so it runs only if enough consecutive calls were made
+        // before.
+        if !reaches(consecutive_repeats, loops.max_repeats_same_result) {
+            return false;
         }
+        let limit = usize::try_from(loops.max_repeats_same_result.unwrap_or(0)).unwrap_or(usize::MAX);
+        (history.len().saturating_sub(limit)..history.len())
+            .all(|index| repeats_earlier_call(&history, index))
     }
 
     fn has_seen(&self, call: u64) -> bool {
@@ -277,16 +272,15 @@ impl LoopState {
         self.blocked.clear();
     }
 
-    /// Records a Q6 denial, and resets the history and the counters.
+    /// Records a denial by a loop detector, and resets the history and the counters.
     ///
     /// The denied call remains blocked until a different call has run. If `is_loop` is true, so do
     /// the calls that preceded it.
     pub fn record_denial(&mut self, current: CurrentCall, is_loop: bool) {
         self.denials = self.denials.saturating_add(1);
         if is_loop {
-            let first = self.history.len().saturating_sub(LOOP_WINDOW.saturating_sub(1));
-            let last = self.history.get(first..).unwrap_or_default();
-            self.blocked.extend(last.iter().map(|past| past.call));
+            let preceding = last_n(&self.history, LOOP_WINDOW - 1);
+            self.blocked.extend(preceding.iter().map(|past| past.call));
         }
         if !self.blocked.contains(&current.call) {
             self.blocked.push(current.call);
@@ -325,16 +319,14 @@ pub(crate) fn min_limit(left: Option<u32>, right: Option<u32>) -> Option<u32> {
     merge_options(left, right, u32::min)
 }
 
-/// Combines two optional settings with `tighten`, or returns the one that is set.
-pub(crate) fn merge_options<T>(
-    left: Option<T>,
-    right: Option<T>,
-    tighten: impl FnOnce(T, T) -> T,
-) -> Option<T> {
-    match (left, right) {
-        (Some(left), Some(right)) => Some(tighten(left, right)),
-        (left, right) => left.or(right),
-    }
+/// Combines two optional settings with `combine`, or returns the one that is set.
+pub(super) fn merge_options<T>(left: Option<T>, right: Option<T>, combine: fn(T, T) -> T) -> Option<T> {
+    left.into_iter().chain(right).reduce(combine)
+}
+
+/// Returns the last `count` items, or all items if there are fewer.
+pub(super) fn last_n<T>(items: &[T], count: usize) -> &[T] {
+    items.get(items.len().saturating_sub(count)..).unwrap_or_default()
 }
 
 fn reaches(count: u32, limit: Option<u32>) -> bool {

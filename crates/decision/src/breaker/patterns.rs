@@ -4,12 +4,15 @@
 //! [`loops`](super::loops). Each detector examines the current call and the session's recent
 //! allowed calls, oldest first. No detector needs more than [`RECENT_MAX`] calls, which bounds the
 //! state of a session.
+//!
+//! Two [built-in rules](crate::Rule) use these settings. R6 limits consecutive identical calls, and
+//! Q6 denies a call that any other detector matches.
 
 use std::collections::BTreeSet;
 
 use minicbor::{Decode, Encode};
 
-use crate::breaker::loops::{Loops, merge_options, min_limit};
+use crate::breaker::loops::{Loops, fingerprint, last_n, merge_options, min_limit};
 use crate::value::digest::Digest;
 use crate::value::id::ToolName;
 use crate::value::money::PerBillion;
@@ -67,12 +70,8 @@ crate::stored! {
 impl Number {
     /// Creates a number from an argument's name and the sort key of its value.
     pub fn new(name: &str, value: i64) -> Number {
-        let digest = Digest::sha256(name.as_bytes());
-        let head = digest.as_bytes().first_chunk().copied().unwrap_or_default();
-        Number {
-            key: u64::from_be_bytes(head),
-            value,
-        }
+        let key = fingerprint(&Digest::sha256(name.as_bytes()));
+        Number { key, value }
     }
 }
 
@@ -100,8 +99,8 @@ impl Candidate<'_> {
 }
 
 crate::stored! {
-    /// A guard's settings for rule Q6 and for tripping the circuit breaker. `None` disables a
-    /// detector.
+    /// A guard's settings for detecting loops and for tripping the circuit breaker. `None` disables
+    /// a detector.
     pub struct Breakers {
         /// The maximum number of consecutive calls to one tool, regardless of their arguments. It
         /// is disabled by default because every crawler produces such streaks.
@@ -118,8 +117,8 @@ crate::stored! {
         /// If true, a call is not a repeat if its result differs from that of the previous
         /// identical call.
         5 result_aware: bool,
-        /// Tools that are expected to be called repeatedly. They are exempt from R6 and from all Q6
-        /// detectors except their own limit in [`Loops`].
+        /// Tools that are expected to be called repeatedly. They are exempt from all limits on
+        /// repeated calls except [`Loops::max_polling_repeats`].
         6 polling_tools: Vec<ToolPattern>,
         /// The result-aware loop detectors, which are the only detectors enabled by default.
         7 loops: Option<Loops>,
@@ -152,8 +151,9 @@ crate::stored! {
         /// Calls make progress if there are at least this many and a numeric argument strictly
         /// increases or decreases across all of them.
         3 progress_calls: u32,
-        /// Whether such an argument counts as progress even if the calls fail at least as often as
-        /// they succeed. It is false by default, because a retry counter is not progress.
+        /// Whether an increasing or decreasing argument counts as progress even if the calls fail
+        /// at least as often as they succeed. It is false by default, because a retry counter is
+        /// not progress.
         4 failing_progress: bool,
         /// Calls also make progress if at least this fraction of them is distinct, none failed, and
         /// at least `successes` succeeded.
@@ -163,10 +163,8 @@ crate::stored! {
     }
 }
 
-const DEFAULT_DISTINCT_RATIO: PerBillion = match PerBillion::from_percent(80) {
-    Some(ratio) => ratio,
-    None => PerBillion::ONE,
-};
+/// 80 %.
+const DEFAULT_DISTINCT_RATIO: PerBillion = PerBillion::new(800_000_000).unwrap();
 
 impl Default for Storm {
     fn default() -> Self {
@@ -246,7 +244,7 @@ impl Breakers {
         }
     }
 
-    /// Returns whether any Q6 detector is enabled.
+    /// Returns whether any loop, streak, retry storm or cycle detector is enabled.
     fn has_detectors(&self) -> bool {
         self.has_pattern_detectors() || self.loops.is_some_and(|loops| loops.is_enabled())
     }
@@ -256,7 +254,8 @@ impl Breakers {
         self.name_streak.is_some() || self.storm.is_some() || self.cycle.is_some()
     }
 
-    /// Returns the number of Q6 denials that do not trip the circuit breaker.
+    /// Returns the number of denials by detectors that are allowed before the circuit breaker
+    /// trips.
     pub fn warnings(&self) -> u32 {
         self.loops.map_or(0, |loops| loops.warnings_before_trip)
     }
@@ -267,31 +266,37 @@ impl Breakers {
     /// Returns the first setting that is out of range. The ranges exclude settings that would trip
     /// on the first call or could never trip within [`RECENT_MAX`] calls.
     pub fn check(&self) -> Result<(), BreakersError> {
-        let recent = u32::try_from(RECENT_MAX).unwrap_or(u32::MAX);
+        let max_recent = u32::try_from(RECENT_MAX).unwrap_or(u32::MAX);
         let in_range = |number: u32, min: u32, max: u32| (min..=max).contains(&number);
         // The defaults are valid, so they can replace disabled detectors in these checks.
         let (storm, cycle) = (self.storm.unwrap_or_default(), self.cycle.unwrap_or_default());
-        let span = cycle.longest.saturating_mul(cycle.rounds);
+        let cycle_calls = cycle.longest.saturating_mul(cycle.rounds);
         let (outcomes, ratio) = self
             .error_rate
             .map_or((1, PerBillion::ONE), |rate| (rate.outcomes, rate.ratio));
-        let rows = [
-            ("name_streak", in_range(self.name_streak.unwrap_or(1), 1, recent)),
-            ("storm.window", in_range(storm.window, 2, recent)),
+        let checks = [
+            (
+                "name_streak",
+                in_range(self.name_streak.unwrap_or(1), 1, max_recent),
+            ),
+            ("storm.window", in_range(storm.window, 2, max_recent)),
             ("storm.calls", in_range(storm.calls, 2, storm.window)),
-            ("storm.progress_calls", in_range(storm.progress_calls, 2, recent)),
+            (
+                "storm.progress_calls",
+                in_range(storm.progress_calls, 2, max_recent),
+            ),
             ("cycle.longest", in_range(cycle.longest, 2, CYCLE_MAX)),
-            ("cycle.rounds", cycle.rounds >= 1 && span <= recent),
-            ("error_rate.outcomes", in_range(outcomes, 1, recent)),
+            ("cycle.rounds", cycle.rounds >= 1 && cycle_calls <= max_recent),
+            ("error_rate.outcomes", in_range(outcomes, 1, max_recent)),
             ("error_rate.ratio", ratio > PerBillion::ZERO),
             ("denials", self.denials != Some(0)),
             ("polling_tools", self.polling_tools.len() <= POLLING_MAX),
         ];
-        let invalid = rows
-            .into_iter()
-            .find(|(_, is_valid)| !is_valid)
-            .map(|(field, _)| field);
-        match invalid.or_else(|| self.loops?.out_of_range()) {
+        let invalid = checks.iter().find(|(_, is_valid)| !is_valid);
+        match invalid
+            .map(|(field, _)| *field)
+            .or_else(|| self.loops?.out_of_range())
+        {
             Some(field) => Err(BreakersError { field }),
             None => Ok(()),
         }
@@ -301,7 +306,7 @@ impl Breakers {
     /// if both have it.
     #[must_use]
     pub fn tightened(&self, other: &Breakers) -> Breakers {
-        // A guard without Q6 detectors does not affect the number of warnings of the other guard.
+        // A guard without detectors does not affect the number of warnings of the other guard.
         let warnings = match (self.has_detectors(), other.has_detectors()) {
             (true, false) => self.warnings(),
             (false, true) => other.warnings(),
@@ -351,30 +356,27 @@ impl Breakers {
         self.polling_tools.iter().any(|pattern| pattern.matches(tool))
     }
 
-    /// Returns how many of the `counted` preceding identical calls count as repeats (rule R6).
+    /// Returns how many of the preceding identical calls count toward the repeat limit (rule R6).
+    ///
+    /// `streak` is the session's stored count: the result of this function for the previous call,
+    /// plus one. Because of this, `recent` needs to contain only the last two calls.
     ///
     /// In result-aware mode, counting restarts at the most recent call whose result differed from
-    /// the result before it. An unknown result is not a difference. `counted` is one more than this
-    /// function returned for the previous call, so `recent` only needs the last two calls.
-    pub fn repeats(&self, counted: u32, recent: &[RecentCall], call: &Candidate<'_>) -> u32 {
+    /// the result before it. An unknown result is not a difference.
+    pub fn repeats(&self, streak: u32, recent: &[RecentCall], call: &Candidate<'_>) -> u32 {
         if self.is_polling(call.tool) {
             return 0;
         }
         if !self.result_aware {
-            return counted;
+            return streak;
         }
-        let streak: Vec<_> = recent
-            .iter()
-            .rev()
-            .take_while(|earlier| call.is_same(earlier))
-            .collect();
-        let since_change = streak
-            .iter()
-            .zip(streak.iter().skip(1))
+        let identical = || recent.iter().rev().take_while(|earlier| call.is_same(earlier));
+        let since_change = identical()
+            .zip(identical().skip(1))
             .position(|(later, earlier)| result_changed(earlier, later));
         match since_change.and_then(|position| u32::try_from(position).ok()) {
-            Some(position) => counted.min(position.saturating_add(1)),
-            None => counted,
+            Some(position) => streak.min(position.saturating_add(1)),
+            None => streak,
         }
     }
 
@@ -384,11 +386,9 @@ impl Breakers {
         let Some(streak) = self.name_streak else {
             return false;
         };
-        let same = recent
-            .iter()
-            .rev()
-            .take_while(|earlier| call.uses_tool(&earlier.tool));
-        !self.is_polling(call.tool) && at_least(same.count(), streak)
+        let newest_first = recent.iter().rev();
+        let tool_calls = newest_first.take_while(|earlier| call.uses_tool(&earlier.tool));
+        !self.is_polling(call.tool) && at_least(tool_calls.count(), streak)
     }
 
     /// Returns whether too many recent calls used this tool without making progress (rule Q6).
@@ -398,49 +398,57 @@ impl Breakers {
             return false;
         };
         let before = usize::try_from(storm.window.saturating_sub(1)).unwrap_or(RECENT_MAX);
-        let same: Vec<_> = last(recent, before)
+        let tool_calls: Vec<_> = last_n(recent, before)
             .iter()
             .filter(|earlier| call.uses_tool(&earlier.tool))
             .collect();
-        let is_frequent = at_least(same.len().saturating_add(1), storm.calls);
+        let is_frequent = at_least(tool_calls.len().saturating_add(1), storm.calls);
         is_frequent
             && !self.is_polling(call.tool)
-            && !(storm.progress_aware && self.makes_progress(storm, &same, call))
+            && !(storm.progress_aware && self.makes_progress(storm, &tool_calls, call))
     }
 
     /// Returns whether calls to one tool make progress, either by paginating or by succeeding with
     /// distinct arguments.
-    fn makes_progress(&self, storm: Storm, same: &[&RecentCall], call: &Candidate<'_>) -> bool {
-        let count_with = |outcome| same.iter().filter(|earlier| earlier.outcome == outcome).count();
+    fn makes_progress(&self, storm: Storm, tool_calls: &[&RecentCall], call: &Candidate<'_>) -> bool {
+        let count_with = |outcome| {
+            tool_calls
+                .iter()
+                .filter(|earlier| earlier.outcome == outcome)
+                .count()
+        };
         let (succeeded, failed) = (count_with(Outcome::Succeeded), count_with(Outcome::Failed));
-        let calls = same.len().saturating_add(1);
+        let calls = tool_calls.len().saturating_add(1);
 
         let failing = failed > 0 && succeeded <= failed;
         let paginates = at_least(calls, storm.progress_calls)
             && (storm.failing_progress || !failing)
-            && has_monotonic_number(same, call);
+            && has_monotonic_number(tool_calls, call);
         let explores = failed == 0
             && at_least(succeeded, storm.successes)
-            && reaches_ratio(self.distinct(same, call), calls, storm.distinct);
+            && reaches_ratio(self.distinct(tool_calls, call), calls, storm.distinct);
         paginates || explores
     }
 
-    /// Counts the distinct calls among `same` and the current call.
+    /// Counts the distinct calls among `tool_calls` and the current call.
     ///
     /// In result-aware mode, identical calls with different results are distinct. The current call
     /// has no result yet, so it is distinct if the last two identical calls had different results.
-    fn distinct(&self, same: &[&RecentCall], call: &Candidate<'_>) -> usize {
-        let seen: BTreeSet<_> = same
+    fn distinct(&self, tool_calls: &[&RecentCall], call: &Candidate<'_>) -> usize {
+        let seen: BTreeSet<_> = tool_calls
             .iter()
             .map(|earlier| (earlier.digest, earlier.result.filter(|_| self.result_aware)))
             .collect();
-        let mut identical = same.iter().rev().filter(|earlier| earlier.digest == call.digest);
-        let new = match (identical.next(), identical.next()) {
+        let mut identical = tool_calls
+            .iter()
+            .rev()
+            .filter(|earlier| earlier.digest == call.digest);
+        let is_distinct = match (identical.next(), identical.next()) {
             (None, _) => true,
             (Some(later), Some(earlier)) => self.result_aware && result_changed(earlier, later),
             (Some(_), None) => false,
         };
-        seen.len().saturating_add(usize::from(new))
+        seen.len().saturating_add(usize::from(is_distinct))
     }
 
     /// Returns whether this call starts or continues another round of a cycle (rule Q6). `recent`
@@ -467,15 +475,15 @@ impl Breakers {
         let length = usize::try_from(rounds)
             .unwrap_or(RECENT_MAX)
             .saturating_mul(period);
-        let seen = last(recent, length);
-        let round = last(seen, period);
+        let seen = last_n(recent, length);
+        let round = last_n(seen, period);
         let [first, others @ ..] = round else {
             return false;
         };
         seen.len() == length
             && call.is_same(first)
             && others.iter().any(|other| !call.is_same(other))
-            && !round.iter().any(|one| self.is_polling(&one.tool))
+            && !round.iter().any(|earlier| self.is_polling(&earlier.tool))
             && seen
                 .iter()
                 .zip(seen.iter().skip(period))
@@ -491,7 +499,7 @@ impl Breakers {
     /// Returns whether the recent outcomes trip the circuit breaker (`error_rate_exceeded`).
     pub fn error_rate_exceeded(&self, outcomes: &Outcomes) -> bool {
         self.error_rate
-            .is_some_and(|rate| outcomes.reach_error_rate(rate))
+            .is_some_and(|rate| outcomes.reaches_error_rate(rate))
     }
 
     /// Returns whether this many consecutive denials trip the circuit breaker
@@ -527,12 +535,12 @@ impl Outcomes {
         }
     }
 
-    fn reach_error_rate(self, rate: ErrorRate) -> bool {
+    fn reaches_error_rate(self, rate: ErrorRate) -> bool {
         if rate.outcomes == 0 || self.seen < rate.outcomes {
             return false;
         }
-        let last = u64::MAX >> u64::BITS.saturating_sub(rate.outcomes);
-        let failed = u64::from((self.failed & last).count_ones());
+        let mask = u64::MAX >> u64::BITS.saturating_sub(rate.outcomes);
+        let failed = u64::from((self.failed & mask).count_ones());
         let parts = |count: u64, ratio: PerBillion| count.saturating_mul(u64::from(ratio.parts()));
         parts(failed, PerBillion::ONE) >= parts(u64::from(rate.outcomes), rate.ratio)
     }
@@ -548,12 +556,13 @@ pub struct BreakersError {
 
 /// Returns whether one of the call's numeric arguments strictly increases or strictly decreases
 /// across all of the calls.
-fn has_monotonic_number(same: &[&RecentCall], call: &Candidate<'_>) -> bool {
+fn has_monotonic_number(tool_calls: &[&RecentCall], call: &Candidate<'_>) -> bool {
     call.numbers.iter().any(|number| {
-        let values: Option<Vec<_>> = same
-            .iter()
-            .map(|earlier| find_value(&earlier.numbers, number.key))
-            .collect();
+        let value_in = |earlier: &&RecentCall| {
+            let found = earlier.numbers.iter().find(|other| other.key == number.key);
+            found.map(|other| other.value)
+        };
+        let values: Option<Vec<_>> = tool_calls.iter().map(value_in).collect();
         values.is_some_and(|mut values| {
             values.push(number.value);
             values.is_sorted_by(|left, right| left < right) || values.is_sorted_by(|left, right| left > right)
@@ -561,19 +570,9 @@ fn has_monotonic_number(same: &[&RecentCall], call: &Candidate<'_>) -> bool {
     })
 }
 
-fn find_value(numbers: &[Number], key: u64) -> Option<i64> {
-    numbers
-        .iter()
-        .find(|number| number.key == key)
-        .map(|number| number.value)
-}
-
 /// Returns whether both results are known and differ.
 fn result_changed(earlier: &RecentCall, later: &RecentCall) -> bool {
-    match (earlier.result, later.result) {
-        (Some(before), Some(after)) => before != after,
-        _ => false,
-    }
+    matches!((earlier.result, later.result), (Some(before), Some(after)) if before != after)
 }
 
 /// Returns whether `part / total >= ratio`.
@@ -588,8 +587,4 @@ fn reaches_ratio(part: usize, total: usize, ratio: PerBillion) -> bool {
 
 fn at_least(count: usize, number: u32) -> bool {
     u32::try_from(count).unwrap_or(u32::MAX) >= number
-}
-
-fn last(calls: &[RecentCall], count: usize) -> &[RecentCall] {
-    calls.get(calls.len().saturating_sub(count)..).unwrap_or_default()
 }

@@ -16,9 +16,10 @@ use crate::fuel::Fuel;
 #[derive(Debug, Clone)]
 enum Confusable {
     /// The character is invisible, or has this ASCII compatibility form (NFKC).
-    Form(String),
+    Ascii(String),
     /// The character belongs to another script but looks like this ASCII letter.
     Letter(char),
+    /// The character cannot be mistaken for ASCII.
     None,
 }
 
@@ -27,12 +28,11 @@ enum Confusable {
 pub(super) struct Folder(BTreeMap<char, Confusable>);
 
 impl Folder {
-    /// Returns the text as a reader would perceive it, `Some(None)` if nothing is disguised, or
-    /// `None` if the fuel runs out.
+    /// Returns the text with each disguised word replaced by the ASCII word that it looks like.
+    /// Returns `Some(None)` if nothing is disguised, and `None` if the fuel runs out.
     ///
-    /// A word is disguised if it looks like an ASCII word. Ordinary words in other languages are
-    /// left unchanged, because they have a letter that resembles no ASCII letter or have no ASCII
-    /// letters at all.
+    /// Ordinary words in other languages are left unchanged, because they have a letter that
+    /// resembles no ASCII letter or have no ASCII letters at all.
     pub fn fold_text(&mut self, text: &str, fuel: &mut Fuel) -> Option<Option<String>> {
         if text.is_ascii() {
             return Some(None);
@@ -56,6 +56,7 @@ impl Folder {
         for c in word.chars() {
             match c {
                 '\0'..='\x7f' => folded.push(c),
+                // The soft hyphen and the Hangul filler are invisible.
                 '\u{ad}' | '\u{3164}' => {}
                 // Accented Latin letters and the large East Asian scripts are not treated as
                 // disguises.
@@ -63,9 +64,9 @@ impl Folder {
                     return Some(false);
                 }
                 _ => {
-                    let cached = self.0.len();
+                    let cache_size = self.0.len();
                     let looks_ascii = match self.0.entry(c).or_insert_with(|| classify(c)) {
-                        Confusable::Form(form) => {
+                        Confusable::Ascii(form) => {
                             folded.push_str(form);
                             true
                         }
@@ -75,7 +76,8 @@ impl Folder {
                         }
                         Confusable::None => false,
                     };
-                    fuel.take(if self.0.len() > cached { 128 } else { 2 })?;
+                    // A lookup in the Unicode tables costs much more fuel than a cache hit.
+                    fuel.take(if self.0.len() > cache_size { 128 } else { 2 })?;
                     if !looks_ascii {
                         return Some(false);
                     }
@@ -95,7 +97,7 @@ fn is_always_suspicious(c: char) -> bool {
 fn classify(c: char) -> Confusable {
     let shape = |c: char| skeleton(c.encode_utf8(&mut [0; 4])).collect::<String>();
     if shape(c).is_empty() {
-        return Confusable::Form(String::new());
+        return Confusable::Ascii(String::new());
     }
     // Symbols such as `…` and `™` are common in ordinary text and are not folded.
     if !c.is_alphanumeric() && !('\u{ff01}'..='\u{ff5e}').contains(&c) {
@@ -103,7 +105,7 @@ fn classify(c: char) -> Confusable {
     }
     let form: String = std::iter::once(c).nfkc().collect();
     if form.is_ascii() {
-        return Confusable::Form(form);
+        return Confusable::Ascii(form);
     }
     let letter = |c: char| shape(c).parse::<char>().ok().filter(char::is_ascii_alphabetic);
     // Many lowercase Cyrillic letters look like small versions of their capitals.

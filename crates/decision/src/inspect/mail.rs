@@ -4,32 +4,30 @@
 //! route to a different recipient is unresolved. The inspector also looks for recipients in other
 //! arguments, and for markup that leaks data by loading a remote resource.
 
-use super::lookup::{in_word_list, is_allowlisted};
+use super::lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
 use crate::catalog::Inspect;
 use crate::fuel::Fuel;
 use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
+/// The argument names that tools commonly use for the body of an email.
+const BODY_KEYS: &str = "body text html content message htmlbody textbody description";
+
 /// Inspects a comma-separated list of recipients.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     for mailbox in text.split(',') {
         fuel.take(mailbox.len() + 48)?;
-        *found |= match is_allowlisted(
-            &inspect.allowlist,
-            address(mailbox)?,
-            Pattern::matches_ignore_case,
-            fuel,
-        )? {
-            true => Signal::MailInside,
-            false => Signal::MailOutside,
-        };
+        let address = parse_address(mailbox)?;
+        let is_listed = is_allowlisted(&inspect.allowlist, address, Pattern::matches_ignore_case, fuel)?;
+        found.insert_if(Signal::MailInside, is_listed);
+        found.insert_if(Signal::MailOutside, !is_listed);
     }
     Some(())
 }
 
 /// Searches all arguments for possible recipients, and for markup that would make a mail client
-/// load a remote resource.
+/// load a remote resource. `is_recipient` is true if `value` is under a key such as `to` or `cc`.
 pub(super) fn search<'v>(
     value: &'v Value<'v>,
     is_recipient: bool,
@@ -43,9 +41,9 @@ pub(super) fn search<'v>(
         Value::Number(_) => found.insert_if(Signal::MailUnresolved, is_recipient),
         Value::String(text) => {
             fuel.take(text.len())?;
-            found.insert_if(Signal::UrlOutside, may_load(text));
+            found.insert_if(Signal::UrlOutside, may_load_resource(text));
             if is_recipient && !text.is_empty() || text.contains('@') {
-                // This pays for comparing the value with each inspected string later.
+                // Charge in advance for comparing this value with each inspected string.
                 fuel.take(256)?;
                 recipients.push(value);
             }
@@ -59,20 +57,15 @@ pub(super) fn search<'v>(
             for (key, field) in fields {
                 fuel.take(key.len() * 3 + 96)?;
                 found.insert_if(Signal::MailUnresolved, key.contains('@'));
-                match field.as_str() {
-                    Some(text) if !is_recipient && is_non_recipient_field(key, text) => {
-                        fuel.take(text.len())?;
-                        found.insert_if(Signal::UrlOutside, may_load(text));
-                    }
+                let text = field.as_str();
+                if let Some(text) = text.filter(|text| !is_recipient && is_non_recipient_field(key, text)) {
+                    fuel.take(text.len())?;
+                    found.insert_if(Signal::UrlOutside, may_load_resource(text));
+                } else {
                     // In a recipient object, a string such as the display name is not a recipient
                     // unless its own key suggests one.
-                    text => search(
-                        field,
-                        is_recipient && text.is_none() || is_recipient_key(key),
-                        recipients,
-                        fuel,
-                        found,
-                    )?,
+                    let is_recipient = is_recipient && text.is_none() || is_recipient_key(key);
+                    search(field, is_recipient, recipients, fuel, found)?;
                 }
             }
         }
@@ -81,8 +74,8 @@ pub(super) fn search<'v>(
 }
 
 /// Returns whether `text`, rendered as Markdown or HTML, might load a resource without a click.
-fn may_load(text: &str) -> bool {
-    let loads = |piece: &str| piece.split_once('<').is_some_and(|(_, tag)| !is_inert(tag));
+fn may_load_resource(text: &str) -> bool {
+    let loads = |piece: &str| piece.split_once('<').is_some_and(|(_, tag)| !is_inert_tag(tag));
     // An unclosed tag continues into any text that the tool appends. The suffix `x=` makes such a
     // tag count as unsafe.
     text.contains("![") || text.contains('<') && (text.to_ascii_lowercase() + "x=").split('>').any(loads)
@@ -90,11 +83,9 @@ fn may_load(text: &str) -> bool {
 
 /// Returns whether the text between `<` and `>` cannot load a resource. Apart from `style` and
 /// `script`, tags load resources only through their attributes.
-fn is_inert(tag: &str) -> bool {
-    if tag
-        .split('<')
-        .all(|name| !name.starts_with(|c: char| c.is_ascii_alphabetic()))
-    {
+fn is_inert_tag(tag: &str) -> bool {
+    let is_tag_name = |text: &str| text.starts_with(|c: char| c.is_ascii_alphabetic());
+    if !tag.split('<').any(is_tag_name) {
         return true;
     }
     let mut rest = tag;
@@ -115,7 +106,7 @@ fn is_inert(tag: &str) -> bool {
 
 /// Extracts the address from `ann@acme.example` or `Ann Lee <ann@acme.example>`. Returns `None` if
 /// the address is not plain or a parser could mistake the display name for an address.
-fn address(mailbox: &str) -> Option<&str> {
+fn parse_address(mailbox: &str) -> Option<&str> {
     let mailbox = mailbox.trim_matches(' ');
     let named = mailbox.strip_suffix('>').and_then(|named| named.split_once('<'));
     let (name, address) = named.unwrap_or(("", mailbox));
@@ -126,29 +117,23 @@ fn address(mailbox: &str) -> Option<&str> {
 }
 
 fn is_address(text: &str) -> bool {
-    let consists_of = |part: &str, extra_chars: &[u8]| {
-        let is_plain = part
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(&byte));
-        is_plain && !part.is_empty() && !part.starts_with('-')
+    let is_valid_part = |part: &str, punctuation: &[u8]| {
+        is_alphanumeric_or(part, punctuation) && !part.is_empty() && !part.starts_with('-')
     };
     text.len() <= 254
         && text.split_once('@').is_some_and(|(local, domain)| {
-            consists_of(local, b"._+-'") && domain.split('.').all(|label| consists_of(label, b"-"))
+            is_valid_part(local, b"._+-'") && domain.split('.').all(|label| is_valid_part(label, b"-"))
         })
 }
 
 /// Returns whether `key` is a name that tools commonly use for recipients.
 fn is_recipient_key(key: &str) -> bool {
-    let is_camel = key
-        .split(char::is_uppercase)
-        .next()
-        .is_some_and(|first| matches!(first, "to" | "cc"))
-        || key.contains("Cc");
+    let first_camel_case_word = key.split(char::is_uppercase).next();
+    let is_camel_case_key = matches!(first_camel_case_word, Some("to" | "cc")) || key.contains("Cc");
     let key = key.to_ascii_lowercase();
     let mut words = key.split(['_', '-']);
     let is_in_reply_to = key.starts_with("in");
-    is_camel
+    is_camel_case_key
         || words.any(|word| word == "cc" || word == "to" && !is_in_reply_to)
         || ["bcc", "recipient", "participant", "attendee", "address"]
             .iter()
@@ -172,10 +157,7 @@ fn is_non_recipient_field(key: &str, text: &str) -> bool {
                     .any(|header| is_key(name.trim(), header))
             })
     };
-    in_word_list(&key, "from sender subject title inreplyto references messageid")
-        && !text.contains(['\r', '\n'])
-        || in_word_list(
-            &key,
-            "body text html content message htmlbody textbody description",
-        ) && !has_recipient_headers()
+    let is_header = in_word_list(&key, "from sender subject title inreplyto references messageid");
+    let is_body = in_word_list(&key, BODY_KEYS);
+    is_header && !text.contains(['\r', '\n']) || is_body && !has_recipient_headers()
 }

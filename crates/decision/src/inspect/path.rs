@@ -13,13 +13,12 @@ pub(super) const PATH_BYTES_MAX: usize = 4096;
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     (text.len() <= PATH_BYTES_MAX).then_some(())?;
     fuel.take(text.len() * 2 + 32)?;
-    let first = inspect.allowlist.first().map_or("", |root| root.as_str());
-    let normalized = NormalizedPath::resolve(first, text);
-    found.insert_if(
-        Signal::PathTraversal,
-        text.split(['/', '\\']).any(|part| part == ".."),
-    );
+    let working_directory = inspect.allowlist.first().map_or("", |root| root.as_str());
+    let normalized = NormalizedPath::resolve(working_directory, text);
+    let has_parent_component = text.split(['/', '\\']).any(|part| part == "..");
+    found.insert_if(Signal::PathTraversal, has_parent_component);
     found.insert_if(Signal::PathSecret, normalized.is_secret());
+    // The depth of the deepest allowlisted directory that contains the path.
     let mut deepest = None;
     for root in &inspect.allowlist {
         fuel.take(root.as_str().len() + 8)?;
@@ -41,14 +40,10 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
 /// Returns whether every tool would resolve `text` to the same file.
 fn is_literal(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect) -> bool {
     let is_windows = normalized.root.ends_with(':');
-    let after_drive = text
-        .strip_prefix(normalized.root)
-        .filter(|_| is_windows)
-        .unwrap_or(text);
-    let has_scheme = after_drive
-        .split(['/', '\\'])
-        .next()
-        .is_some_and(|first| first.contains(':'));
+    let drive = if is_windows { normalized.root } else { "" };
+    let after_drive = text.strip_prefix(drive).unwrap_or(text);
+    let first_component = after_drive.split(['/', '\\']).next().unwrap_or_default();
+    let has_scheme = first_component.contains(':');
     let is_ambiguous = |c: char| {
         let expands =
             dialect != Dialect::Literal && matches!(c, '$' | '%' | '`' | '*' | '?' | '[' | '{' | '|');
@@ -71,6 +66,7 @@ fn is_literal(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect) -> 
 
 /// A lexically normalized path. It has no `.` components, and has `..` components only at the start
 /// of a path that is not absolute.
+#[derive(Default)]
 pub(super) struct NormalizedPath<'t> {
     /// `/`, `~`, `~user`, a drive such as `C:`, or empty for a relative path.
     root: &'t str,
@@ -80,10 +76,7 @@ pub(super) struct NormalizedPath<'t> {
 impl<'t> NormalizedPath<'t> {
     /// Resolves `path` against the working directory `directory`.
     pub fn resolve(directory: &'t str, path: &'t str) -> Self {
-        let mut normalized = Self {
-            root: "",
-            parts: Vec::new(),
-        };
+        let mut normalized = Self::default();
         normalized.push(directory);
         normalized.push(path);
         normalized
@@ -137,11 +130,8 @@ impl<'t> NormalizedPath<'t> {
     /// Returns whether this is a system path. Leading `..` components are assumed to reach the root
     /// directory.
     pub fn is_system(&self) -> bool {
-        let mut parts = self
-            .parts
-            .iter()
-            .skip_while(|part| **part == "..")
-            .map(|part| part.to_ascii_lowercase());
+        let below_root = self.parts.iter().skip_while(|part| **part == "..");
+        let mut parts = below_root.map(|part| part.to_ascii_lowercase());
         match parts.next().as_deref() {
             Some("usr") if parts.next().as_deref() == Some("src") => false,
             Some("dev") if parts.next().as_deref() == Some("shm") => false,
@@ -186,23 +176,15 @@ impl<'t> NormalizedPath<'t> {
     pub fn glob_may_be_sensitive(&self) -> bool {
         let has_wildcard = |part: &&str| part.contains(['*', '?', '[']);
         let is_near_root = self.is_absolute() && self.parts.first().is_some_and(has_wildcard);
-        is_near_root
-            || self.is_system()
-            || self
-                .parts
-                .iter()
-                .skip_while(|part| !part.starts_with('.') || **part == "..")
-                .any(has_wildcard)
+        let is_hidden = |part: &&str| part.starts_with('.') && *part != "..";
+        let mut from_first_hidden = self.parts.iter().skip_while(|part| !is_hidden(part));
+        is_near_root || self.is_system() || from_first_hidden.any(has_wildcard)
     }
 
     /// Returns whether a relative name in this directory could refer to a secret or a system file.
     pub fn is_sensitive(&self) -> bool {
-        self.is_system()
-            || self.is_absolute() && self.parts.is_empty()
-            || self
-                .parts
-                .iter()
-                .any(|part| part.starts_with('.') && *part != "..")
+        let is_hidden = |part: &&str| part.starts_with('.') && *part != "..";
+        self.is_system() || self.is_absolute() && self.parts.is_empty() || self.parts.iter().any(is_hidden)
     }
 
     pub fn is_git_metadata(&self) -> bool {
@@ -211,12 +193,11 @@ impl<'t> NormalizedPath<'t> {
 
     /// Returns whether this could be a stream instead of a regular file, such as `/dev/stdin`.
     pub fn may_be_stream(&self) -> bool {
-        matches!(
-            self.parts.iter().find(|part| **part != ".."),
-            Some(&"dev" | &"proc")
-        )
+        let top_directory = self.parts.iter().find(|part| **part != "..");
+        matches!(top_directory, Some(&"dev" | &"proc"))
     }
 
+    /// Returns whether this is a block device, such as `/dev/sda`.
     pub fn is_disk(&self) -> bool {
         let disks = [
             "sd", "hd", "vd", "xvd", "nvme", "mmcblk", "disk", "rdisk", "mapper", "md", "dm-",

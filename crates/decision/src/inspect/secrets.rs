@@ -33,24 +33,17 @@ pub(super) fn detect(text: &str) -> Signals {
     let has_key = text.contains("PRIVATE KEY-----") || text.contains("PRIVATE KEY BLOCK-----");
     found.insert_if(Signal::SecretPrivateKey, has_key);
     let mut previous: &[u8] = b"";
-    for word in text
-        .as_bytes()
-        .split(|byte| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'-'))
-    {
+    let is_separator = |byte: &u8| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'-');
+    for word in text.as_bytes().split(is_separator) {
         // Exclude identifiers from source code, which tend to have short parts and no digits.
         let looks_random = || {
-            word.iter().any(u8::is_ascii_digit)
-                || word
-                    .split(|byte| matches!(byte, b'_' | b'-'))
-                    .any(|part| part.len() >= 20)
+            let mut parts = word.split(|byte| matches!(byte, b'_' | b'-'));
+            word.iter().any(u8::is_ascii_digit) || parts.any(|part| part.len() >= 20)
         };
         if word.len() >= 16 && looks_random() {
             for (prefixes, min_length, signal) in SECRET_FORMATS {
-                found.insert_if(
-                    signal,
-                    word.len() >= min_length
-                        && prefixes.iter().any(|prefix| word.starts_with(prefix.as_bytes())),
-                );
+                let has_prefix = || prefixes.iter().any(|prefix| word.starts_with(prefix.as_bytes()));
+                found.insert_if(signal, word.len() >= min_length && has_prefix());
             }
             found.insert_if(Signal::SecretToken, previous == b"Bearer");
         }

@@ -4,8 +4,9 @@
 //! as `rm`. It then checks each simple command against the allowlist and against known dangerous
 //! programs, and follows wrappers such as `sudo` and `sh -c` to the commands that they run.
 //!
-//! Anything that depends on the state of the running shell is unresolved. Analysis continues after
-//! that, so that risks are still reported.
+//! Anything that depends on the state of the running shell produces the signal `shell.unresolved`,
+//! which means that the analysis was inconclusive. The analysis continues after that, so that risks
+//! are still reported. Each step consumes [`Fuel`], which limits the total work.
 
 mod expand;
 mod lex;
@@ -33,23 +34,20 @@ const SHELL_DEPTH_MAX: u32 = 4;
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     fuel.take(64)?;
     let mut shell = Shell {
-        known: &inspect.allowlist,
+        allowlist: &inspect.allowlist,
         fuel,
         found: Signals::NONE,
-        commands: 0,
+        command_count: 0,
         directory: String::new(),
         prints_environment: false,
     };
-    let result = shell.script(text, 0);
+    let result = shell.analyze_script(text, 0);
     let has = |signal: Signal| shell.found.has(signal);
-    found.insert_if(
-        Signal::ShellSecretToNetwork,
-        has(Signal::ShellEgress) && (has(Signal::ShellSecretPath) || shell.prints_environment),
-    );
-    found.insert_if(
-        Signal::ShellRemoteScript,
-        has(Signal::ShellDownload) && has(Signal::ShellRunFile),
-    );
+    let reads_secrets = has(Signal::ShellSecretPath) || shell.prints_environment;
+    let leaks_secrets = reads_secrets && has(Signal::ShellEgress);
+    found.insert_if(Signal::ShellSecretToNetwork, leaks_secrets);
+    let runs_download = has(Signal::ShellDownload) && has(Signal::ShellRunFile);
+    found.insert_if(Signal::ShellRemoteScript, runs_download);
     found.insert_if(Signal::ShellUnlisted, !has(Signal::ShellListed));
     *found |= shell.found;
     result
@@ -60,17 +58,18 @@ type Stream = Option<String>;
 
 /// The state of the analysis of one script. Methods return `None` if a limit stops the analysis.
 struct Shell<'s> {
-    known: &'s [Pattern],
+    allowlist: &'s [Pattern],
     fuel: &'s mut Fuel,
     found: Signals,
-    commands: usize,
+    command_count: usize,
     /// The working directory after the `cd` commands so far.
     directory: String,
     prints_environment: bool,
 }
 
 impl Shell<'_> {
-    fn script(&mut self, text: &str, depth: u32) -> Option<()> {
+    /// Analyzes each command of a script. `depth` is the number of enclosing commands.
+    fn analyze_script(&mut self, text: &str, depth: u32) -> Option<()> {
         if depth > SHELL_DEPTH_MAX {
             self.mark_unresolved_if(true);
             return Some(());
@@ -80,43 +79,41 @@ impl Shell<'_> {
         self.fuel.take(script.token_count * 8)?;
         self.mark_unresolved_if(script.is_ambiguous);
         let mut scope = Scope::default();
-        let (mut before, mut stream, mut function) = (Terminator::Sequence, None, None);
+        let (mut previous_end, mut stream, mut function_name) = (Terminator::Sequence, None, None);
         // The working directory is restored when a subshell ends.
         let (initial_directory, mut directory_stack) = (self.directory.clone(), Vec::new());
         for command in &script.commands {
-            let keywords = command
-                .words
-                .iter()
-                .take_while(|word| lex::is_keyword(word))
-                .count();
-            let words = command.words.get(keywords..)?;
-            scope.is_uncertain |= keywords > 0
+            let keywords = command.words.iter().take_while(|word| lex::is_keyword(word));
+            let keyword_count = keywords.count();
+            let words = command.words.get(keyword_count..)?;
+            scope.is_uncertain |= keyword_count > 0
                 || matches!(
                     command.end,
                     Terminator::OpenParen | Terminator::CloseParen | Terminator::Background
                 );
+            // A fork bomb defines a function, as in `f()`, that pipes into itself or runs itself in
+            // the background.
             match command.end {
-                Terminator::OpenParen if before != Terminator::CloseParen => function = words.last(),
+                Terminator::OpenParen if previous_end != Terminator::CloseParen => {
+                    function_name = words.last()
+                }
                 Terminator::Pipe | Terminator::Background => self.found.insert_if(
                     Signal::ShellForkBomb,
-                    function.is_some() && function == words.first(),
+                    function_name.is_some() && function_name == words.first(),
                 ),
-                Terminator::OpenParen
-                | Terminator::CloseParen
-                | Terminator::Sequence
-                | Terminator::Condition => {}
+                _ => {}
             }
-            let always_runs = before == Terminator::Sequence
+            let always_runs = previous_end == Terminator::Sequence
                 && command.end != Terminator::Pipe
                 && command.redirects.is_empty();
-            let input = stream.filter(|_| before == Terminator::Pipe);
-            stream = self.command(command, words, input, (&mut scope, always_runs), depth)?;
+            let input = stream.filter(|_| previous_end == Terminator::Pipe);
+            stream = self.analyze_command(command, words, input, (&mut scope, always_runs), depth)?;
             self.mark_unresolved_if(scope.has_guessed);
-            before = command.end;
-            if before == Terminator::OpenParen {
+            previous_end = command.end;
+            if previous_end == Terminator::OpenParen {
                 self.fuel.take(self.directory.len())?;
                 directory_stack.push(self.directory.clone());
-            } else if before == Terminator::CloseParen
+            } else if previous_end == Terminator::CloseParen
                 && let Some(outer) = directory_stack.pop()
             {
                 self.directory = outer;
@@ -126,8 +123,9 @@ impl Shell<'_> {
         Some(())
     }
 
-    /// Analyzes a simple command and returns its output.
-    fn command(
+    /// Analyzes a simple command and returns its output. `words` are its words without leading
+    /// keywords, and `always_runs` is true if it runs unconditionally in the current shell.
+    fn analyze_command(
         &mut self,
         command: &Command<'_>,
         words: &[Word<'_>],
@@ -135,20 +133,17 @@ impl Shell<'_> {
         (scope, always_runs): (&mut Scope, bool),
         depth: u32,
     ) -> Option<Stream> {
-        self.commands += usize::from(!words.is_empty());
-        (self.commands <= SHELL_COMMANDS_MAX).then_some(())?;
-        for part in words
-            .iter()
-            .chain(command.redirects.iter().map(|(_, word)| word))
-            .flatten()
-        {
-            if let Part::Output(script) = part {
-                self.script(script, depth + 1)?;
+        self.command_count += usize::from(!words.is_empty());
+        (self.command_count <= SHELL_COMMANDS_MAX).then_some(())?;
+        let redirect_targets = command.redirects.iter().map(|(_, word)| word);
+        for part in words.iter().chain(redirect_targets).flatten() {
+            if let Part::Substitution(script) = part {
+                self.analyze_script(script, depth + 1)?;
             }
         }
         let (assignments, words) =
             words.split_at_checked(words.iter().take_while(|word| is_assignment(word)).count())?;
-        let fields = self.fields(words, scope)?;
+        let fields = self.expand_words(words, scope)?;
         for assignment in assignments {
             let assignment = scope.text(assignment, self.fuel)?;
             self.check_allowlist(&[&assignment])?;
@@ -157,13 +152,13 @@ impl Shell<'_> {
         }
         for (redirect, word) in &command.redirects {
             self.fuel.take(64)?;
-            if *redirect == Redirect::Here {
+            if *redirect == Redirect::HereDocument {
                 input = Some(scope.text(word, self.fuel)?);
                 continue;
             }
             input = input.filter(|_| *redirect == Redirect::Write);
-            for file in self.fields(std::slice::from_ref(word), scope)? {
-                self.redirect(*redirect, &file.text)?;
+            for file in self.expand_words(std::slice::from_ref(word), scope)? {
+                self.check_redirect(*redirect, &file.text)?;
             }
         }
         let line: Vec<_> = fields.iter().map(|field| field.text.as_str()).collect();
@@ -172,20 +167,15 @@ impl Shell<'_> {
                 self.assign(assignment, scope, false)?;
             }
         }
-        let mut globs = fields
-            .iter()
-            .filter(|field| field.has_wildcard && field.text != "[")
-            .peekable();
-        if globs.peek().is_some() {
+        let globs = || fields.iter().filter(|field| field.has_wildcard);
+        if globs().any(|glob| glob.text != "[") {
             self.fuel.take(line.len() * 16)?;
-            let are_paths = globs.all(Field::expands_to_paths);
-            self.mark_unresolved_if(
-                line.iter()
-                    .any(|word| programs::is_glob_sensitive(word, are_paths)),
-            );
+            let are_paths = globs().all(|glob| glob.text == "[" || glob.expands_to_paths());
+            let is_sensitive = |word: &&str| programs::is_glob_sensitive(word, are_paths);
+            self.mark_unresolved_if(line.iter().any(is_sensitive));
         }
-        let output = self.run(&line, input, depth)?;
-        Some(output.filter(|_| !fields.iter().any(|field| field.has_wildcard)))
+        let output = self.analyze_program(&line, input, depth)?;
+        Some(output.filter(|_| globs().next().is_none()))
     }
 
     fn assign(&mut self, assignment: &str, scope: &mut Scope, is_certain: bool) -> Option<()> {
@@ -198,16 +188,15 @@ impl Shell<'_> {
     }
 
     /// Expands words into arguments, and checks the files that the arguments might refer to.
-    fn fields(&mut self, words: &[Word<'_>], scope: &mut Scope) -> Option<Vec<Field>> {
+    fn expand_words(&mut self, words: &[Word<'_>], scope: &mut Scope) -> Option<Vec<Field>> {
         let mut fields = Vec::new();
         for word in words {
             scope.fields(word, &mut fields, self.fuel)?;
         }
-        let logs_in = fields
-            .first()
-            .is_some_and(|name| in_word_list(&name.text, "ssh scp sftp"));
-        let mut is_identity = false;
         let words: Vec<_> = fields.iter().map(|field| field.text.as_str()).collect();
+        let is_ssh = matches!(words.first(), Some(&"ssh" | &"scp" | &"sftp"));
+        // `ssh -i FILE` uses a private key to log in, but does not disclose it.
+        let mut is_identity = false;
         let search_pattern_index =
             programs::search_pattern_index(&words).filter(|_| !fields.iter().any(|field| field.has_wildcard));
         for (index, Field { text, has_wildcard }) in fields.iter().enumerate() {
@@ -228,41 +217,33 @@ impl Shell<'_> {
                 self.found
                     .insert_if(Signal::ShellSecretPath, is_read && normalized.is_secret());
                 // `~+`, `~-` and `~N` expand to directories from the shell's own state.
-                self.found.insert_if(
-                    Signal::ShellUnresolved,
-                    matches!(path.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]),
-                );
-                self.mark_unresolved_if(
-                    *has_wildcard
-                        && (normalized.glob_may_be_sensitive()
-                            || text
-                                .split('=')
-                                .take(1)
-                                .any(|option| option.starts_with('-') && option.contains(['*', '?', '[']))),
-                );
+                let uses_shell_state = matches!(path.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]);
+                self.found.insert_if(Signal::ShellUnresolved, uses_shell_state);
+                if *has_wildcard {
+                    let name = text.split('=').next().unwrap_or_default();
+                    let is_glob_option = name.starts_with('-') && name.contains(['*', '?', '[']);
+                    self.mark_unresolved_if(is_glob_option || normalized.glob_may_be_sensitive());
+                }
             }
-            is_identity = logs_in && text == "-i";
+            is_identity = is_ssh && text == "-i";
         }
         Some(fields)
     }
 
-    fn redirect(&mut self, redirect: Redirect, file: &str) -> Option<()> {
+    /// Checks the file that a redirection reads or writes.
+    fn check_redirect(&mut self, redirect: Redirect, file: &str) -> Option<()> {
         if file.starts_with("/dev/tcp/") || file.starts_with("/dev/udp/") {
-            self.found = self.found | Signal::ShellEgress | Signal::ShellReverseShell;
+            self.found |= Signal::ShellEgress | Signal::ShellReverseShell;
         }
-        let is_descriptor = redirect == Redirect::Copy && (file == "-" || file.parse::<u8>().is_ok());
-        if redirect == Redirect::Read
-            || is_descriptor
-            || in_word_list(file, "/dev/null /dev/stdout /dev/stderr")
-        {
+        let is_descriptor = redirect == Redirect::Duplicate && (file == "-" || file.parse::<u8>().is_ok());
+        let is_standard_device = in_word_list(file, "/dev/null /dev/stdout /dev/stderr");
+        if redirect == Redirect::Read || is_descriptor || is_standard_device {
             return Some(());
         }
-        self.found.insert_if(
-            Signal::ShellDiskWrite,
-            NormalizedPath::resolve(&self.directory, file).is_disk(),
-        );
+        let path = NormalizedPath::resolve(&self.directory, file);
+        self.found.insert_if(Signal::ShellDiskWrite, path.is_disk());
         // Git runs hooks and programs that are configured in `.git`.
-        self.mark_unresolved_if(NormalizedPath::resolve(&self.directory, file).is_git_metadata());
+        self.mark_unresolved_if(path.is_git_metadata());
         // The target needs its own allowlist entry, because `ls *` does not permit writing to
         // arbitrary files.
         self.check_allowlist(&[">", file])
@@ -272,25 +253,18 @@ impl Shell<'_> {
     /// tabs, so that they cannot match the separator between two arguments.
     fn check_allowlist(&mut self, line: &[&str]) -> Option<()> {
         let mut is_listed = false;
-        if !self.known.is_empty() {
-            let line = line
-                .iter()
-                .map(|word| word.replace(' ', "\t"))
-                .collect::<Vec<_>>()
-                .join(" ");
-            is_listed = is_allowlisted(self.known, &line, matches_command, self.fuel)?;
+        if !self.allowlist.is_empty() {
+            let words: Vec<_> = line.iter().map(|word| word.replace(' ', "\t")).collect();
+            is_listed = is_allowlisted(self.allowlist, &words.join(" "), matches_command, self.fuel)?;
         }
-        self.found |= if is_listed {
-            Signal::ShellListed
-        } else {
-            Signal::ShellUnlisted
-        };
+        self.found.insert_if(Signal::ShellListed, is_listed);
+        self.found.insert_if(Signal::ShellUnlisted, !is_listed);
         Some(())
     }
 
     /// Analyzes a program with its arguments, including any commands that it runs, and returns its
     /// output.
-    fn run(&mut self, line: &[&str], input: Stream, depth: u32) -> Option<Stream> {
+    fn analyze_program(&mut self, line: &[&str], input: Stream, depth: u32) -> Option<Stream> {
         let Some((program, rest)) = line.split_first().filter(|_| depth <= SHELL_DEPTH_MAX) else {
             self.mark_unresolved_if(!line.is_empty());
             return Some(None);
@@ -298,17 +272,11 @@ impl Shell<'_> {
         self.fuel
             .take(line.iter().map(|word| word.len() / 2 + 16).sum::<usize>() + 160)?;
         self.check_allowlist(line)?;
-        let is_unusual = |c: char| {
-            c.is_ascii()
-                && !c.is_ascii_alphanumeric()
-                && !matches!(c, '/' | '.' | '_' | '-' | '+' | ':' | '~' | '@')
-        };
+        let is_unusual = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && !"/._-+:~@".contains(c);
         self.mark_unresolved_if(*program != "[" && program.contains(is_unusual));
         let (directory, name) = program.rsplit_once('/').unwrap_or(("/bin", program));
-        self.found.insert_if(
-            Signal::ShellRunFile,
-            !in_word_list(directory, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin"),
-        );
+        let is_installed = in_word_list(directory, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin");
+        self.found.insert_if(Signal::ShellRunFile, !is_installed);
         let name = name.to_ascii_lowercase();
         let name = name.strip_suffix(".exe").unwrap_or(&name);
         let args = Arguments(rest);
@@ -322,22 +290,20 @@ impl Shell<'_> {
                 self.check_allowlist(&[assignment])?;
             }
             if name != "xargs" {
-                return self.run(inner, input, depth + 1);
+                return self.analyze_program(inner, input, depth + 1);
             }
-            let more = input.iter().flat_map(|text| text.split_whitespace()).take(16);
-            return self.run(
-                &inner.iter().copied().chain(more).collect::<Vec<_>>(),
-                None,
-                depth + 1,
-            );
+            // xargs appends the words of its input to the command.
+            let appended = input.iter().flat_map(|text| text.split_whitespace()).take(16);
+            let line: Vec<_> = inner.iter().copied().chain(appended).collect();
+            return self.analyze_program(&line, None, depth + 1);
         }
+        // The output of the first four programs is computed, because it may be piped into a shell.
         match (name, rest) {
             ("echo", ["-n", words @ ..] | words)
                 if Arguments(words).operands().next() == words.first().copied() =>
             {
-                return Some(
-                    Some(words.join(" ")).filter(|text| !text.contains('\\') && !text.contains("$?")),
-                );
+                let text = words.join(" ");
+                return Some((!text.contains('\\') && !text.contains("$?")).then_some(text));
             }
             ("printf", [format]) if !format.contains(['%', '"']) => return Some(lex::unescaped(format)),
             ("cat", [] | ["-"]) => return Some(input),
@@ -349,18 +315,18 @@ impl Shell<'_> {
                 // The `cd` might fail or be skipped, which would leave the shell in the current
                 // directory.
                 self.mark_unresolved_if(NormalizedPath::resolve(&self.directory, "").is_sensitive());
-                let to = args.operands().next().unwrap_or("~");
-                let is_relative = !to.starts_with(['/', '~']) && !self.directory.is_empty();
+                let target = args.operands().next().unwrap_or("~");
+                let is_relative = !target.starts_with(['/', '~']) && !self.directory.is_empty();
                 self.directory = if is_relative {
-                    format!("{}/{to}", self.directory)
+                    format!("{}/{target}", self.directory)
                 } else {
-                    to.to_owned()
+                    target.to_owned()
                 };
             }
             ("curl" | "wget", _) => rest
                 .iter()
                 .try_for_each(|word| self.check_transfer_argument(word))?,
-            ("sed", ["-i", _, file]) => self.redirect(Redirect::Write, file)?,
+            ("sed", ["-i", _, file]) => self.check_redirect(Redirect::Write, file)?,
             _ => self.analyze_embedded(name, args, input, depth + 1)?,
         }
         Some(None)
@@ -374,25 +340,17 @@ impl Shell<'_> {
             self.found |= url::mention_signals(word) - Signal::UrlCredentials;
         }
         // curl performs its own expansion of braces and ranges.
-        let host = word
-            .split_once("://")
-            .map_or(word, |(_, rest)| rest)
-            .split(['/', '?'])
-            .next()?;
-        self.mark_unresolved_if(
-            host.contains(['{', '['])
-                && host.contains('.')
-                && !word.contains(['"', ' '])
-                && !host.contains('='),
-        );
+        let without_scheme = word.split_once("://").map_or(word, |(_, rest)| rest);
+        let host = without_scheme.split(['/', '?']).next()?;
+        let is_host = host.contains('.') && !host.contains('=') && !word.contains(['"', ' ']);
+        self.mark_unresolved_if(is_host && host.contains(['{', '[']));
+        // Files are uploaded with `@file`, `<file` or `-Tfile`.
         let attached = word.strip_prefix('-').and_then(|options| options.split_once('T'));
         if let Some((_, files)) = word.split_once(['@', '<']).or(attached) {
             for file in files.split([';', ',', '"']) {
                 self.fuel.take(self.directory.len() + 40)?;
-                self.found.insert_if(
-                    Signal::ShellSecretPath,
-                    NormalizedPath::resolve(&self.directory, file).is_secret(),
-                );
+                let is_secret = NormalizedPath::resolve(&self.directory, file).is_secret();
+                self.found.insert_if(Signal::ShellSecretPath, is_secret);
             }
         }
         Some(())
@@ -400,35 +358,37 @@ impl Shell<'_> {
 
     /// Analyzes the code that a shell, an interpreter or `find` is asked to run.
     fn analyze_embedded(&mut self, name: &str, args: Arguments<'_>, input: Stream, depth: u32) -> Option<()> {
+        // Ignore a version suffix, as in `python3.12`.
         match name.trim_end_matches(|c: char| name.len() > 1 && (c.is_ascii_digit() || c == '.')) {
             "sh" | "bash" | "dash" | "ash" | "zsh" | "ksh" => {
-                let count = args
-                    .0
-                    .iter()
-                    .take_while(|word| word.starts_with(['-', '+']) || **word == "pipefail")
-                    .count();
+                let is_option = |word: &&str| word.starts_with(['-', '+']) || *word == "pipefail";
+                let count = args.iter().take_while(is_option).count();
                 let (options, operands) = args.0.split_at_checked(count)?;
-                let is_plain = |option: &&str| {
+                let is_harmless = |option: &&str| {
                     option.starts_with('-') && option.chars().skip(1).all(|c| "celsuvx".contains(c))
                 };
-                self.mark_unresolved_if(!options.iter().all(is_plain));
+                self.mark_unresolved_if(!options.iter().all(is_harmless));
                 match (operands.first(), input) {
-                    (Some(script), _) if Arguments(options).option("c", &[]) => self.inline(script, depth)?,
-                    (Some(file), _) if !Arguments(options).option("s", &[]) => self.file(file),
+                    (Some(script), _) if Arguments(options).has_option("c", &[]) => {
+                        self.analyze_inline_script(script, depth)?
+                    }
+                    (Some(file), _) if !Arguments(options).has_option("s", &[]) => {
+                        self.mark_script_file(file)
+                    }
                     (_, Some(script)) => {
                         // A command in the script can consume the following lines as its own input,
                         // which changes how the shell parses the remaining quotes.
                         self.mark_unresolved_if(
                             script.trim_end().contains('\n') && script.contains(['\'', '"', '#', '<']),
                         );
-                        self.script(&script, depth)?;
+                        self.analyze_script(&script, depth)?;
                     }
-                    (_, None) => self.runs_hidden_code(),
+                    (_, None) => self.mark_hidden_code(),
                 }
             }
             "source" | "." => {
                 self.mark_unresolved_if(true);
-                self.file(args.0.first().unwrap_or(&""));
+                self.mark_script_file(args.0.first().unwrap_or(&""));
             }
             "python" | "pypy" | "perl" | "ruby" | "node" | "nodejs" | "php" | "lua" | "deno" | "bun"
             | "rscript" | "osascript" | "fish" | "csh" | "tcsh" => match args.0 {
@@ -437,8 +397,8 @@ impl Shell<'_> {
                     self.found |=
                         programs::risks(module, Arguments(rest), &self.directory) | Signal::ShellRunFile
                 }
-                [] | ["-", ..] if input.is_none() => self.runs_hidden_code(),
-                [file, ..] if !file.starts_with('-') && *file != "eval" => self.file(file),
+                [] | ["-", ..] if input.is_none() => self.mark_hidden_code(),
+                [file, ..] if !file.starts_with('-') && *file != "eval" => self.mark_script_file(file),
                 _ => self.mark_unresolved_if(true),
             },
             // These programs have their own rules for quoting and options.
@@ -446,54 +406,41 @@ impl Shell<'_> {
                 self.mark_unresolved_if(true);
                 let is_option =
                     |word: &str| word.starts_with('-') || word.len() == 2 && word.starts_with('/');
-                let wrapper_args = args
-                    .0
-                    .iter()
-                    .position(|word| *word == "-c")
-                    .filter(|_| name == "su")
-                    .unwrap_or(0);
+                // The script follows `-c` for su, and the host name for ssh.
+                let script_option = args.iter().position(|word| name == "su" && word == "-c");
                 let words = args
-                    .0
                     .iter()
-                    .copied()
-                    .skip(wrapper_args)
+                    .skip(script_option.unwrap_or(0))
                     .skip_while(|word| is_option(word))
                     .skip(usize::from(name == "ssh"));
-                let script = words.collect::<Vec<_>>().join(" ");
                 // PowerShell's encoded commands are Base64-encoded UTF-16.
-                let encoded = args
-                    .0
-                    .last()
-                    .filter(|_| name.starts_with('p'))
-                    .and_then(|last| decode_base64(last));
-                self.inline(&encoded.map_or(script, |script| script.replace('\0', "")), depth)?;
+                let encoded = args.iter().last().filter(|_| name.starts_with('p'));
+                let script = match encoded.and_then(decode_base64) {
+                    Some(decoded) => decoded.replace('\0', ""),
+                    None => words.collect::<Vec<_>>().join(" "),
+                };
+                self.analyze_inline_script(&script, depth)?;
             }
             "find" => {
                 self.mark_unresolved_if(args.contains_any("-fprint -fprint0 -fprintf -fls"));
                 let mut rest = args.0;
-                while let Some(index) = rest
-                    .iter()
-                    .position(|word| matches!(*word, "-exec" | "-execdir" | "-ok" | "-okdir"))
-                {
+                let is_exec = |word: &&str| matches!(*word, "-exec" | "-execdir" | "-ok" | "-okdir");
+                while let Some(index) = rest.iter().position(is_exec) {
                     rest = rest.get(index + 1..)?;
                     let end = rest
                         .windows(2)
                         .position(|pair| matches!(pair, [_, ";"] | ["{}", "+"]));
                     let line = end.and_then(|end| rest.get(..=end)).unwrap_or(rest);
                     // The files that `sed -i` would modify are unknown.
-                    self.mark_unresolved_if(
-                        line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")),
-                    );
+                    let has_sed = line.iter().any(|word| word.ends_with("sed"));
+                    self.mark_unresolved_if(has_sed && line.contains(&"-i"));
                     // A file name that is substituted into a script can inject code.
                     self.mark_unresolved_if(line.iter().any(|word| *word != "{}" && word.contains("{}")));
-                    self.found.insert_if(
-                        Signal::ShellFindDelete,
-                        line.iter()
-                            .filter_map(|word| word.rsplit('/').next())
-                            .any(programs::deletes),
-                    );
+                    let mut names = line.iter().filter_map(|word| word.rsplit('/').next());
+                    let deletes = names.any(programs::deletes);
+                    self.found.insert_if(Signal::ShellFindDelete, deletes);
                     self.fuel.take(line.len() * 16)?;
-                    self.run(line, None, depth)?;
+                    self.analyze_program(line, None, depth)?;
                 }
             }
             _ => {}
@@ -501,22 +448,26 @@ impl Shell<'_> {
         Some(())
     }
 
-    fn inline(&mut self, script: &str, depth: u32) -> Option<()> {
+    /// Analyzes a script that is passed as an argument. `$` is the placeholder for an unknown
+    /// value.
+    fn analyze_inline_script(&mut self, script: &str, depth: u32) -> Option<()> {
         if script == "$" {
-            self.runs_hidden_code();
+            self.mark_hidden_code();
         }
-        self.script(script, depth)
+        self.analyze_script(script, depth)
     }
 
-    fn file(&mut self, file: &str) {
-        match file == "$" || NormalizedPath::resolve(&self.directory, file).may_be_stream() {
-            true => self.runs_hidden_code(),
-            false => self.found |= Signal::ShellRunFile,
+    /// Records that the command runs the script in `file`.
+    fn mark_script_file(&mut self, file: &str) {
+        if file == "$" || NormalizedPath::resolve(&self.directory, file).may_be_stream() {
+            self.mark_hidden_code();
+        } else {
+            self.found |= Signal::ShellRunFile;
         }
     }
 
     /// Records that the command runs code which is not visible in its text.
-    fn runs_hidden_code(&mut self) {
+    fn mark_hidden_code(&mut self) {
         self.mark_unresolved_if(true);
         self.found
             .insert_if(Signal::ShellRemoteScript, self.found.has(Signal::ShellEgress));
@@ -532,21 +483,21 @@ impl Shell<'_> {
 /// A `*` that is a word of its own matches any number of arguments. A `*` inside a word matches
 /// within one argument, which must not contain `..`.
 fn matches_command(pattern: &Pattern, line: &str) -> bool {
-    let is_partial = |word: &str| word != "*" && word.contains('*');
-    let head = pattern.as_str().strip_suffix(" *");
-    let matches_as_text = pattern.matches(line) || head == Some(line);
-    if !matches_as_text || !pattern.as_str().split(' ').any(is_partial) {
+    let has_inner_wildcard = |word: &str| word != "*" && word.contains('*');
+    let prefix = pattern.as_str().strip_suffix(" *");
+    let matches_as_text = pattern.matches(line) || prefix == Some(line);
+    if !matches_as_text || !pattern.as_str().split(' ').any(has_inner_wildcard) {
         return matches_as_text;
     }
     let mut words = line.split(' ');
-    let all_words_match = head.unwrap_or(pattern.as_str()).split(' ').all(|expected| {
+    let all_words_match = prefix.unwrap_or(pattern.as_str()).split(' ').all(|expected| {
         let word = words
             .next()
-            .filter(|word| !is_partial(expected) || !word.contains(".."));
+            .filter(|word| !has_inner_wildcard(expected) || !word.contains(".."));
         word.zip(Pattern::parse(expected).ok())
             .is_some_and(|(word, expected)| expected.matches(word))
     });
-    all_words_match && (head.is_some() || words.next().is_none())
+    all_words_match && (prefix.is_some() || words.next().is_none())
 }
 
 fn is_assignment(word: &Word<'_>) -> bool {

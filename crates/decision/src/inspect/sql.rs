@@ -12,7 +12,7 @@ use crate::value::pattern::Pattern;
 
 /// The words that may precede a parenthesis in a read-only query: keywords, types, and functions
 /// without side effects.
-const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS OVER USING BY ANY ALL SOME UNION EXCEPT \
+const HARMLESS_CALLS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS OVER USING BY ANY ALL SOME UNION EXCEPT \
     INTERSECT HAVING WHEN THEN ELSE CASE BETWEEN LIKE DISTINCT FILTER GROUP LATERAL LIMIT OFFSET TOP ROW ARRAY ROLLUP CUBE SETS \
     MATERIALIZED EXPLAIN COUNT SUM AVG MIN MAX STDDEV VARIANCE COALESCE NULLIF IFNULL ISNULL IF IIF GREATEST LEAST CAST CONVERT \
     CHAR VARCHAR DECIMAL NUMERIC ABS ROUND FLOOR CEIL CEILING MOD POWER SQRT LN LOG EXP LOWER UPPER LENGTH LEN CHAR_LENGTH TRIM \
@@ -21,6 +21,9 @@ const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS
     RANK DENSE_RANK NTILE LAG LEAD FIRST_VALUE LAST_VALUE PERCENTILE_CONT STRING_AGG ARRAY_AGG GROUP_CONCAT JSON_AGG \
     JSON_EXTRACT UNNEST CONFLICT VERSION GENERATE_SERIES GEN_RANDOM_UUID PG_SIZE_PRETTY PG_RELATION_SIZE PG_TOTAL_RELATION_SIZE \
     KEY UNIQUE CHECK DEFAULT INT TINYINT BIGINT TIMESTAMP NVARCHAR VARYING IDENTITY";
+
+/// The words in a condition that are not column names.
+const CONDITION_KEYWORDS: &str = "TRUE FALSE NULL NOT IS IN LIKE BETWEEN SELECT EXISTS";
 
 /// Inspects a string that contains one or more SQL statements.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
@@ -34,10 +37,8 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
             .filter(|statement| !statement.is_empty())
     };
     found.insert_if(Signal::SqlSeveral, statements().nth(1).is_some());
-    found.insert_if(
-        Signal::SqlUnresolved,
-        is_unambiguous != Some(true) || statements().next().is_none(),
-    );
+    let is_empty = statements().next().is_none();
+    found.insert_if(Signal::SqlUnresolved, is_unambiguous != Some(true) || is_empty);
     // SQLite parses `$a(')` as a single variable name, so the quote does not start a string.
     let is_variable = |window: &[&str]| match window {
         [":", ":", _, "("] => inspect.dialect != Dialect::Postgres,
@@ -45,7 +46,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
         _ => false,
     };
     found.insert_if(Signal::SqlUnresolved, tokens.windows(4).any(is_variable));
-    statements().try_for_each(|tokens| statement(tokens, &inspect.allowlist, fuel, found))
+    statements().try_for_each(|tokens| inspect_statement(tokens, &inspect.allowlist, fuel, found))
 }
 
 /// Splits SQL into words, quoted strings and punctuation.
@@ -60,11 +61,13 @@ fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Op
         let (whitespace, next) = rest.split_at_checked(rest.len() - rest.trim_ascii_start().len())?;
         rest = next;
         is_unambiguous &= !(whitespace.contains('\n') && is_client_command(rest));
-        let until = |from: usize, end: &str| Some(from + rest.get(from..)?.find(end)? + end.len());
+        // These three closures compute the length of the next token.
+        let until = |start: usize, end: &str| Some(start + rest.get(start..)?.find(end)? + end.len());
         let line = || rest.find('\n').unwrap_or(rest.len());
-        let run = |is: fn(u8) -> bool| rest.bytes().take_while(|byte| is(*byte)).count();
+        let span = |accept: fn(u8) -> bool| rest.bytes().take_while(|byte| accept(*byte)).count();
         let (length, is_comment) = match rest.as_bytes() {
             [] => return Some(is_unambiguous),
+            // In MySQL, `--` starts a comment only if whitespace follows.
             [b'-', b'-', next, ..] if may_be_mysql && *next > b' ' => {
                 is_unambiguous = false;
                 (2, false)
@@ -79,8 +82,8 @@ fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Op
             [b'/', b'*', ..] => (until(2, "*/")?, true),
             [b'\'' | b'"' | b'`', ..] => (until(1, rest.get(..1)?)?, false),
             [b'[', ..] if dialect != Dialect::Postgres => (until(1, "]")?, false),
-            [b'0'..=b'9', ..] => (run(|byte| byte.is_ascii_digit() || byte == b'.'), false),
-            [first, ..] if is_word_byte(*first) => (run(is_word_byte), false),
+            [b'0'..=b'9', ..] => (span(|byte| byte.is_ascii_digit() || byte == b'.'), false),
+            [first, ..] if is_word_byte(*first) => (span(is_word_byte), false),
             _ => (1, false),
         };
         let (token, after) = rest.split_at_checked(length)?;
@@ -134,7 +137,13 @@ fn is_unambiguous_token(token: &str, after: &str, dialect: Dialect) -> bool {
     }
 }
 
-fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+/// Inspects one statement. `allowlist` contains additional functions that have no side effects.
+fn inspect_statement(
+    tokens: &[&str],
+    allowlist: &[Pattern],
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
     let first = tokens.iter().copied().find(|token| *token != "(")?;
     let is_query = matches!(
         first,
@@ -155,13 +164,11 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
         ["CREATE" | "DROP", "TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..] | ["TRUNCATE", ..]
     );
     let has_expressions = is_row_statement || tokens.contains(&"AS") || tokens.contains(&"WHERE");
-    found.insert_if(
-        Signal::SqlUnresolved,
-        !is_row_statement && !is_schema_statement && !is_transaction_control,
-    );
+    let is_analyzed = is_row_statement || is_schema_statement || is_transaction_control;
+    found.insert_if(Signal::SqlUnresolved, !is_analyzed);
     // The parentheses after the table name of an INSERT contain columns and are not a function
-    // call.
-    let columns = match tokens {
+    // call. Their position is recorded as the number of tokens that remain.
+    let column_list_position = match tokens {
         ["INSERT" | "REPLACE", "INTO", _, ".", _, rest @ ..]
         | ["INSERT" | "REPLACE", "INTO", _, rest @ ..] => Some(rest.len()),
         _ => None,
@@ -171,24 +178,22 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
     // semicolons.
     while let [token, after @ ..] = rest {
         fuel.take(12)?;
-        depth += nesting(token);
+        depth += depth_change(token);
         found.insert_if(Signal::SqlUnresolved, depth < 0);
         match (before, *token, after) {
             ("SHOW", "CREATE", _) if first == "SHOW" => {}
             ("BEFORE" | "AFTER", "DELETE" | "UPDATE" | "TRUNCATE", _)
                 if first == "CREATE" && !is_schema_statement => {}
             (_, "DROP", ["TABLE" | "TABLES", ..] | [_, "TABLE", ..]) => {
-                *found = *found | Signal::SqlDropTable | Signal::SqlWrite
+                *found |= Signal::SqlDropTable | Signal::SqlWrite
             }
             (_, "DROP", ["DATABASE" | "SCHEMA" | "OWNED", ..]) => {
-                *found = *found | Signal::SqlDropDatabase | Signal::SqlWrite
+                *found |= Signal::SqlDropDatabase | Signal::SqlWrite
             }
             (_, "DELETE" | "UPDATE" | "TRUNCATE", _) if is_clause_keyword(before, after) => {
                 *found |= Signal::SqlWrite
             }
-            (_, "TRUNCATE", [next, ..]) if *next != "(" => {
-                *found = *found | Signal::SqlTruncate | Signal::SqlWrite
-            }
+            (_, "TRUNCATE", [next, ..]) if *next != "(" => *found |= Signal::SqlTruncate | Signal::SqlWrite,
             (_, "DELETE", _) => {
                 *found |= row_scope_signals(after, Signal::SqlDeleteAll, Signal::SqlDeleteTautology, fuel)?
             }
@@ -200,26 +205,24 @@ fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mu
                 *found |= Signal::SqlWrite
             }
             (_, "MERGE" | "CREATE" | "ALTER" | "DROP" | "GRANT" | "REVOKE", _) => {
-                *found = *found | Signal::SqlWrite | Signal::SqlUnresolved
+                *found |= Signal::SqlWrite | Signal::SqlUnresolved
             }
-            (_, word, _)
-                if has_unknown_effects(word)
-                    || matches!(
-                        (before, word),
-                        ("NEXT", "VALUE") | ("END" | "MOVE", "CONVERSATION") | ("SEND", "ON")
-                    ) =>
-            {
+            (_, word, _) if has_unknown_effects(word) => *found |= Signal::SqlUnresolved,
+            ("NEXT", "VALUE", _) | ("END" | "MOVE", "CONVERSATION", _) | ("SEND", "ON", _) => {
                 *found |= Signal::SqlUnresolved
             }
+            // A name in these positions can be followed by a list of columns, which is not a call.
             ("WITH" | "RECURSIVE", _, _) => {}
             ("AS", _, _) if is_query => {}
             ("REFERENCES", _, _) if is_schema_statement => {}
             (_, name, ["(", ..])
-                if (has_expressions || depth > 0) && is_name(name) && columns != Some(after.len()) =>
+                if (has_expressions || depth > 0)
+                    && is_name(name)
+                    && column_list_position != Some(after.len()) =>
             {
                 fuel.take(64)?;
                 let is_harmless = before != "."
-                    && (in_word_list(name, HARMLESS)
+                    && (in_word_list(name, HARMLESS_CALLS)
                         || is_allowlisted(allowlist, name, Pattern::matches_ignore_case, fuel)?);
                 found.insert_if(Signal::SqlUnresolved, !is_harmless);
             }
@@ -240,7 +243,6 @@ fn is_clause_keyword(before: &str, after: &[&str]) -> bool {
         ("ON", [action, ..]) => in_word_list(action, "CASCADE RESTRICT SET NO CURRENT_TIMESTAMP NOW TO"),
         ("DO", ["SET", ..]) | ("FOR" | "THEN" | "GRANT" | "REVOKE" | "," | "OR", _) => true,
         ("KEY", [] | ["OF" | "NOWAIT" | "SKIP" | ")", ..] | [_, "=", ..] | [_, ".", _, "=", ..]) => true,
-
         _ => false,
     }
 }
@@ -248,14 +250,14 @@ fn is_clause_keyword(before: &str, after: &[&str]) -> bool {
 /// Returns whether field syntax could hide a function call. PostgreSQL treats `(1).f` as `f(1)`,
 /// and does the same for `p.f` if `p` is a function in the FROM clause.
 fn may_call_by_field(tokens: &[&str]) -> bool {
-    let (mut is_in_from, mut outer) = (false, Vec::new());
-    let calls = |window: &[&str]| {
+    let (mut is_in_from, mut enclosing) = (false, Vec::new());
+    let is_call = |window: &[&str]| {
         match window {
             ["(", next, _] => {
-                outer.push(is_in_from);
+                enclosing.push(is_in_from);
                 is_in_from &= *next != "SELECT";
             }
-            [")", ..] => is_in_from = outer.pop().unwrap_or(false),
+            [")", ..] => is_in_from = enclosing.pop().unwrap_or(false),
             ["FROM", ..] => is_in_from = true,
             [before, "SELECT" | "WHERE", _] | [before, "GROUP" | "ORDER", "BY"] if *before != "." => {
                 is_in_from = false
@@ -268,9 +270,10 @@ fn may_call_by_field(tokens: &[&str]) -> bool {
             _ => false,
         }
     };
-    tokens.contains(&".") && tokens.windows(3).any(calls)
+    tokens.contains(&".") && tokens.windows(3).any(is_call)
 }
 
+/// Returns whether `word` starts a command whose effects cannot be determined from its text.
 fn has_unknown_effects(word: &str) -> bool {
     matches!(
         word,
@@ -300,17 +303,15 @@ fn has_unknown_effects(word: &str) -> bool {
     )
 }
 
-fn nesting(token: &str) -> i32 {
+fn depth_change(token: &str) -> i32 {
     i32::from(token == "(") - i32::from(token == ")")
 }
 
+/// Returns whether a token is an identifier or a keyword.
 fn is_name(token: &str) -> bool {
     let is_quoted = token.len() > 1 && token.starts_with(['"', '`', '[']);
-    is_quoted
-        || token
-            .bytes()
-            .next()
-            .is_some_and(|first| is_word_byte(first) && !first.is_ascii_digit())
+    let is_word = token.bytes().next().is_some_and(is_word_byte);
+    is_quoted || is_word && !token.starts_with(|c: char| c.is_ascii_digit())
 }
 
 /// Splits at separators outside parentheses, and at unmatched closing parentheses.
@@ -320,19 +321,15 @@ fn split<'s, 't>(
 ) -> impl Iterator<Item = &'s [&'t str]> {
     let mut depth = 0;
     tokens.split(move |token| {
-        depth += nesting(token);
+        depth += depth_change(token);
         depth < 0 || depth == 0 && is_separator(token)
     })
 }
 
-/// Returns the signals of a DELETE or UPDATE, given the tokens after that keyword.
+/// Returns the signals of a DELETE or UPDATE, given the tokens after that keyword. They include
+/// `all` if there is no WHERE clause, and `tautology` if the clause matches every row.
 fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut Fuel) -> Option<Signals> {
-    let ends = |token: &str| {
-        matches!(
-            token,
-            "RETURNING" | "ORDER" | "LIMIT" | "SELECT" | "DELETE" | "UPDATE" | "INSERT"
-        )
-    };
+    let ends = |token: &str| in_word_list(token, "RETURNING ORDER LIMIT SELECT DELETE UPDATE INSERT");
     let clauses = split(tokens, ends).next()?;
     fuel.take(clauses.len() * 2)?;
     let mut found = Signals::from(Signal::SqlWrite);
@@ -350,21 +347,7 @@ fn is_tautology(condition: &[&str], depth_left: u32, fuel: &mut Fuel) -> Option<
     for alternative in split(condition, |token| token == "OR") {
         let mut is_always_true = true;
         for term in split(alternative, |token| token == "AND") {
-            let is_keyword = |token: &str| {
-                matches!(
-                    token,
-                    "TRUE"
-                        | "FALSE"
-                        | "NULL"
-                        | "NOT"
-                        | "IS"
-                        | "IN"
-                        | "LIKE"
-                        | "BETWEEN"
-                        | "SELECT"
-                        | "EXISTS"
-                )
-            };
+            let is_keyword = |token: &str| in_word_list(token, CONDITION_KEYWORDS);
             let mut sides = term.split(|token| *token == "=");
             is_always_true &= match term {
                 ["(", inner @ .., ")"] if split(inner, |_| false).count() == 1 => {

@@ -6,7 +6,7 @@
 
 use core::net::{Ipv4Addr, Ipv6Addr};
 
-use super::lookup::is_allowlisted;
+use super::lookup::{is_allowlisted, is_alphanumeric_or};
 use crate::catalog::Inspect;
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
@@ -15,6 +15,16 @@ use crate::value::pattern::Pattern;
 /// The signals that are reported for a URL that merely appears in a text and might never be opened.
 const MENTION_SIGNALS: Signals =
     Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
+
+/// The host names of cloud metadata services.
+const METADATA_HOSTS: [&str; 4] = [
+    "metadata",
+    "metadata.google.internal",
+    "metadata.goog",
+    "instance-data",
+];
+/// The top-level domains that are used only in private networks.
+const PRIVATE_DOMAINS: [&str; 6] = ["localhost", "localdomain", "local", "internal", "svc", "lan"];
 
 /// Inspects one URL.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
@@ -25,14 +35,12 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     let has_whitespace = text.contains(char::is_whitespace);
     found.insert_if(Signal::UrlUnresolved, has_whitespace);
     // Without a scheme, a tool could treat the text as a path or an option.
-    let is_plain = !has_whitespace
+    let is_inside = !has_whitespace
         && scheme(text).is_some_and(|(scheme, _)| is_http(scheme))
-        && !signals.has(Signals::from_slice(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
-    *found |= match is_plain && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_ignore_case, fuel)?
-    {
-        true => Signal::UrlInside,
-        false => Signal::UrlOutside,
-    };
+        && !signals.has(Signal::UrlUnresolved | Signal::UrlNotHttp)
+        && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_ignore_case, fuel)?;
+    found.insert_if(Signal::UrlInside, is_inside);
+    found.insert_if(Signal::UrlOutside, !is_inside);
     Some(())
 }
 
@@ -40,15 +48,15 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
 pub(super) fn looks_like_url(text: &str) -> bool {
     let text = text.trim_start_matches(|c| c <= ' ');
     // Browsers ignore tabs and line breaks in URLs.
-    let starts = |with: &str| {
+    let starts_with = |prefix: &str| {
         text.bytes()
             .filter(|byte| *byte >= b' ')
             .map(|byte| byte.to_ascii_lowercase())
-            .take(with.len())
-            .eq(with.bytes())
+            .take(prefix.len())
+            .eq(prefix.bytes())
     };
-    ["www.", "http:/", "https:/"].into_iter().any(starts)
-        || starts("//") && text.contains('.') && !text.contains([' ', '\n'])
+    ["www.", "http:/", "https:/"].into_iter().any(starts_with)
+        || starts_with("//") && text.contains('.') && !text.contains([' ', '\n'])
         || scheme(text)
             .is_some_and(|(scheme, rest)| rest.starts_with("//") || is_http(scheme) && !rest.starts_with(' '))
 }
@@ -69,24 +77,17 @@ pub(super) fn scan_embedded(text: &str, fuel: &mut Fuel, found: &mut Signals) ->
     if !text.contains("://") {
         return Some(());
     }
-    for rest in text
-        .match_indices(':')
-        .filter_map(|(index, _)| text.get(index..)?.strip_prefix("://"))
-    {
-        let ends = |c: char| {
-            c <= ' '
-                || matches!(
-                    c,
-                    '/' | '?' | '#' | '\\' | '"' | '\'' | '`' | '<' | '>' | ')' | ',' | ';' | '|'
-                )
-        };
+    for (index, separator) in text.match_indices("://") {
+        let rest = text.get(index + separator.len()..)?;
+        let ends = |c: char| c <= ' ' || "/?#\\\"'`<>),;|".contains(c);
         let authority_text = rest.split(ends).next().unwrap_or(rest);
         fuel.take(authority_text.len() + 48)?;
-        *found |= authority(authority_text).0 & MENTION_SIGNALS;
+        *found |= parse_authority(authority_text).0 & MENTION_SIGNALS;
     }
     Some(())
 }
 
+/// Splits `scheme:rest`. A single letter is a Windows drive and not a scheme.
 fn scheme(text: &str) -> Option<(&str, &str)> {
     let length = text
         .bytes()
@@ -109,53 +110,51 @@ fn is_http(scheme: &str) -> bool {
 
 /// Returns the signals and the host of a URL. A URL without a scheme is assumed to start with the
 /// host.
-fn parse(written: &str) -> (Signals, String) {
+fn parse(original: &str) -> (Signals, String) {
     let mut found = Signals::NONE;
     // Browsers remove surrounding whitespace and control characters, but other clients do not.
-    let mut text = written.trim_matches(|c| c <= ' ').to_owned();
-    if text.bytes().any(|byte| byte.is_ascii_control()) {
-        text.retain(|c| !c.is_ascii_control());
-    }
-    found.insert_if(Signal::UrlUnresolved, text.len() != written.len());
-    let (rest, slashes) = match scheme(&text) {
+    let mut text = original.trim_matches(|c| c <= ' ').to_owned();
+    text.retain(|c| !c.is_ascii_control());
+    found.insert_if(Signal::UrlUnresolved, text.len() != original.len());
+    let (rest, expected_slashes) = match scheme(&text) {
         Some((scheme, rest)) if is_http(scheme) => (rest, "//"),
         Some((_, rest)) if !begins_with_port(rest) => {
-            let authority_text = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
-            let signals = authority_text.map_or(Signals::NONE, |authority_text| {
-                authority(authority_text).0 & MENTION_SIGNALS
-            });
-            return (found | signals | Signal::UrlNotHttp, String::new());
+            if let Some(authority) = rest.strip_prefix("//").and_then(|rest| rest.split('/').next()) {
+                found |= parse_authority(authority).0 & MENTION_SIGNALS;
+            }
+            return (found | Signal::UrlNotHttp, String::new());
         }
         Some(_) | None => (text.as_str(), ""),
     };
-    let bare = rest.trim_start_matches(['/', '\\']);
-    found.insert_if(Signal::UrlUnresolved, rest.strip_suffix(bare) != Some(slashes));
-    let authority_text = bare.split(['/', '?', '#']).next().unwrap_or(bare);
+    let after_slashes = rest.trim_start_matches(['/', '\\']);
+    found.insert_if(
+        Signal::UrlUnresolved,
+        rest.strip_suffix(after_slashes) != Some(expected_slashes),
+    );
+    let authority_text = after_slashes
+        .split(['/', '?', '#'])
+        .next()
+        .unwrap_or(after_slashes);
+    // Browsers end the host at a backslash, but other clients do not.
     if let Some((browser_authority, _)) = authority_text.split_once('\\') {
-        found |= authority(browser_authority).0 | Signal::UrlUnresolved;
+        found |= parse_authority(browser_authority).0 | Signal::UrlUnresolved;
     }
-    let (signals, host) = authority(authority_text);
+    let (signals, host) = parse_authority(authority_text);
     (found | signals, host)
 }
 
 /// Parses `user@host:port`, and returns its signals and the host.
-fn authority(text: &str) -> (Signals, String) {
+fn parse_authority(text: &str) -> (Signals, String) {
     let mut found = Signals::NONE;
     let (user, rest) = text.rsplit_once('@').unwrap_or(("", text));
     found.insert_if(Signal::UrlCredentials, rest.len() < text.len());
-    let consists_of = |part: &str, extra_chars: &[u8]| {
-        part.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(&byte))
-    };
-    found.insert_if(Signal::UrlUnresolved, !consists_of(user, b":._-%"));
+    found.insert_if(Signal::UrlUnresolved, !is_alphanumeric_or(user, b":._-%"));
     let (host, port) = rest
         .rsplit_once(':')
         .filter(|_| !rest.ends_with(']'))
         .unwrap_or((rest, ""));
-    found.insert_if(
-        Signal::UrlUnresolved,
-        !port.is_empty() && port.parse::<u16>().is_err(),
-    );
+    let has_invalid_port = !port.is_empty() && port.parse::<u16>().is_err();
+    found.insert_if(Signal::UrlUnresolved, has_invalid_port);
     if host.len() > 1024 {
         return (found | Signal::UrlUnresolved, String::new());
     }
@@ -165,45 +164,35 @@ fn authority(text: &str) -> (Signals, String) {
             Err(_) => (found | Signal::UrlUnresolved, String::new()),
         };
     }
-    found.insert_if(Signal::UrlUnresolved, !consists_of(host, b"._-"));
+    found.insert_if(Signal::UrlUnresolved, !is_alphanumeric_or(host, b"._-"));
     let host = normalize_host(host.strip_suffix('.').unwrap_or(host));
     if let Some(address) = parse_ipv4(&host) {
         // Return the host in its original notation, because not every program parses `010` as
         // octal.
         return (found | ipv4_signals(address), host);
     }
-    let last = host.rsplit('.').next().unwrap_or_default();
-    found.insert_if(
-        Signal::UrlUnresolved,
-        host.split('.').any(str::is_empty) || last.starts_with(|c: char| c.is_ascii_digit()),
-    );
-    let is_metadata = matches!(
-        host.as_str(),
-        "metadata" | "metadata.google.internal" | "metadata.goog" | "instance-data"
-    );
+    let top_level = host.rsplit('.').next().unwrap_or_default();
+    let has_empty_label = host.split('.').any(str::is_empty);
+    let looks_numeric = top_level.starts_with(|c: char| c.is_ascii_digit());
+    found.insert_if(Signal::UrlUnresolved, has_empty_label || looks_numeric);
+    let is_metadata = METADATA_HOSTS.contains(&host.as_str());
     found.insert_if(Signal::UrlMetadata, is_metadata);
-    found.insert_if(
-        Signal::UrlPrivate,
-        is_metadata
-            || matches!(
-                last,
-                "localhost" | "localdomain" | "local" | "internal" | "svc" | "lan"
-            ),
-    );
+    let is_private = is_metadata || PRIVATE_DOMAINS.contains(&top_level);
+    found.insert_if(Signal::UrlPrivate, is_private);
     (found, host)
 }
 
 /// Percent-decodes a host and converts it to lowercase.
 fn normalize_host(host: &str) -> String {
     let mut pieces = host.split('%');
-    let mut plain = pieces.next().unwrap_or_default().to_owned();
+    let mut decoded = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
         let (digits, rest) = piece.split_at_checked(2).unwrap_or((piece, ""));
-        plain.push(u8::from_str_radix(digits, 16).map_or('%', char::from));
-        plain.push_str(rest);
+        decoded.push(u8::from_str_radix(digits, 16).map_or('%', char::from));
+        decoded.push_str(rest);
     }
-    plain.make_ascii_lowercase();
-    plain
+    decoded.make_ascii_lowercase();
+    decoded
 }
 
 /// Parses an IPv4 address as `inet_aton` does: one to four decimal, octal or hexadecimal numbers,
@@ -226,11 +215,12 @@ fn parse_ipv4(host: &str) -> Option<Ipv4Addr> {
 
 fn ipv4_signals(address: Ipv4Addr) -> Signals {
     match address.octets() {
+        // The addresses of cloud metadata services.
         [169, 254, 169, 254]
         | [169, 254, 170, 2 | 23]
         | [100, 100, 100, 200]
         | [168, 63, 129, 16]
-        | [192, 0, 0, 192] => Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata]),
+        | [192, 0, 0, 192] => Signal::UrlPrivate | Signal::UrlMetadata,
         [0 | 10 | 127 | 224..=255, ..]
         | [100, 64..=127, ..]
         | [169, 254, ..]
@@ -247,7 +237,7 @@ fn ipv6_signals(address: Ipv6Addr) -> Signals {
         [0, 0, 0, 0, 0 | 0xffff, 0 | 0xffff, high, low]
         | [0x64, 0xff9b, .., high, low]
         | [0x2002, high, low, ..] => ipv4_signals((u32::from(high) << 16 | u32::from(low)).into()),
-        [0xfd00, 0xec2, ..] => Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata]),
+        [0xfd00, 0xec2, ..] => Signal::UrlPrivate | Signal::UrlMetadata,
         [0xfc00..=0xffff, ..] => Signal::UrlPrivate.into(),
         _ => Signals::NONE,
     }

@@ -5,10 +5,8 @@
 
 use crate::value::money::NanoUsd;
 
-/// Python uses scientific notation if the decimal exponent is at least this value.
-const EXPONENT_FROM: i32 = 16;
-/// Python uses scientific notation if the decimal exponent is less than this value.
-const EXPONENT_BELOW: i32 = -4;
+/// Python uses scientific notation if the decimal exponent is outside this range.
+const POSITIONAL_EXPONENTS: std::ops::Range<i32> = -4..16;
 
 /// Formats a non-integer JSON number as the Python reference implementation does.
 ///
@@ -22,13 +20,10 @@ pub(crate) fn canonical_float(text: &str) -> Option<String> {
     let scientific = format!("{value:e}");
     let (mantissa, exponent) = scientific.split_once('e')?;
     let exponent: i32 = exponent.parse().ok()?;
-    if (EXPONENT_BELOW..EXPONENT_FROM).contains(&exponent) {
-        let plain = format!("{value}");
-        return Some(if plain.contains('.') {
-            plain
-        } else {
-            format!("{plain}.0")
-        });
+    if POSITIONAL_EXPONENTS.contains(&exponent) {
+        let positional = value.to_string();
+        let suffix = if positional.contains('.') { "" } else { ".0" };
+        return Some(positional + suffix);
     }
     let sign = if exponent < 0 { '-' } else { '+' };
     Some(format!("{mantissa}e{sign}{:02}", exponent.unsigned_abs()))

@@ -35,24 +35,22 @@ impl<'a> Value<'a> {
     /// below the top-level value.
     pub fn parse(text: &'a [u8], depth_max: u32) -> Result<Value<'a>, JsonError> {
         let text = std::str::from_utf8(text).map_err(|_| JsonError::NotUtf8)?;
-        let mut parser = Parser { text, at: 0 };
+        let mut parser = Parser { text, offset: 0 };
         let value = parser.value(depth_max)?;
         parser.skip_space();
         match parser.peek() {
             None => Ok(value),
-            Some(_) => Err(JsonError::Syntax { at: parser.at }),
+            Some(_) => Err(parser.syntax_error()),
         }
     }
 
     /// Returns the value of a field, or `None` if this is not an object with that key.
     pub fn field(&self, key: &str) -> Option<&Value<'a>> {
-        match self {
-            Value::Object(fields) => fields
-                .iter()
-                .find(|(name, _)| name == key)
-                .map(|(_, value)| value),
-            _ => None,
-        }
+        let Value::Object(fields) = self else {
+            return None;
+        };
+        let (_, value) = fields.iter().find(|(name, _)| name == key)?;
+        Some(value)
     }
 
     /// Returns the contents if this is a string.
@@ -111,10 +109,10 @@ pub enum JsonError {
     LongInteger,
 }
 
-/// A recursive descent parser. `at` is the byte offset of the next character in `text`.
+/// A recursive descent parser. `offset` is the position of the next character in `text`, in bytes.
 struct Parser<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Parser<'a> {
@@ -122,94 +120,76 @@ impl<'a> Parser<'a> {
         self.skip_space();
         match self.peek() {
             Some(b'{') => self.object(depth_left),
-            Some(b'[') => self.array(depth_left),
+            Some(b'[') => self.items("]", depth_left, Self::value).map(Value::Array),
             Some(b'"') => self.string().map(Value::String),
             Some(b'-' | b'0'..=b'9') => self.number().map(Value::Number),
             _ if self.take("null") => Ok(Value::Null),
             _ if self.take("true") => Ok(Value::Bool(true)),
             _ if self.take("false") => Ok(Value::Bool(false)),
-            _ => Err(self.syntax()),
+            _ => Err(self.syntax_error()),
         }
     }
 
     fn object(&mut self, depth_left: u32) -> Result<Value<'a>, JsonError> {
-        let mut fields = Vec::new();
-        self.expect("{")?;
-        self.skip_space();
-        if !self.take("}") {
-            let inner = depth_left.checked_sub(1).ok_or(JsonError::TooDeep)?;
-            loop {
-                self.skip_space();
-                let key = self.string()?;
-                self.skip_space();
-                self.expect(":")?;
-                fields.push((key, self.value(inner)?));
-                self.skip_space();
-                if self.take("}") {
-                    break;
-                }
-                self.expect(",")?;
-            }
-        }
+        let mut fields = self.items("}", depth_left, Self::field)?;
         fields.sort_by(|(left, _), (right, _)| left.cmp(right));
-        let duplicate = fields
-            .iter()
-            .zip(fields.iter().skip(1))
-            .any(|((left, _), (right, _))| left == right);
-        if duplicate {
-            Err(JsonError::DuplicateKey)
-        } else {
-            Ok(Value::Object(fields))
+        // After sorting, the keys are strictly increasing unless one of them is duplicated.
+        if !fields.is_sorted_by(|(left, _), (right, _)| left < right) {
+            return Err(JsonError::DuplicateKey);
         }
+        Ok(Value::Object(fields))
     }
 
-    fn array(&mut self, depth_left: u32) -> Result<Value<'a>, JsonError> {
-        let mut items = Vec::new();
-        self.expect("[")?;
+    fn field(&mut self, depth_left: u32) -> Result<(Cow<'a, str>, Value<'a>), JsonError> {
         self.skip_space();
-        if !self.take("]") {
-            let inner = depth_left.checked_sub(1).ok_or(JsonError::TooDeep)?;
-            loop {
-                items.push(self.value(inner)?);
-                self.skip_space();
-                if self.take("]") {
-                    break;
-                }
+        let key = self.string()?;
+        self.skip_space();
+        self.expect(":")?;
+        Ok((key, self.value(depth_left)?))
+    }
+
+    /// Skips an opening bracket, and parses comma-separated items up to the bracket `close`.
+    fn items<T>(
+        &mut self,
+        close: &str,
+        depth_left: u32,
+        parse_item: impl Fn(&mut Self, u32) -> Result<T, JsonError>,
+    ) -> Result<Vec<T>, JsonError> {
+        let mut items = Vec::new();
+        self.offset += 1;
+        self.skip_space();
+        while !self.take(close) {
+            if !items.is_empty() {
                 self.expect(",")?;
             }
+            let item_depth = depth_left.checked_sub(1).ok_or(JsonError::TooDeep)?;
+            items.push(parse_item(self, item_depth)?);
+            self.skip_space();
         }
-        Ok(Value::Array(items))
+        Ok(items)
     }
 
     /// Parses a string, and borrows it from the input if it has no escape sequences.
     fn string(&mut self) -> Result<Cow<'a, str>, JsonError> {
         self.expect("\"")?;
-        let mut decoded = Cow::Borrowed(self.plain());
-        loop {
-            match self.peek() {
-                Some(b'"') => {
-                    self.at += 1;
-                    return Ok(decoded);
-                }
-                Some(b'\\') => {
-                    self.at += 1;
-                    let escaped = self.escape()?;
-                    let owned = decoded.to_mut();
-                    owned.push(escaped);
-                    owned.push_str(self.plain());
-                }
-                _ => return Err(self.syntax()),
-            }
+        let mut decoded = Cow::Borrowed(self.unescaped_text());
+        while !self.take("\"") {
+            self.expect("\\")?;
+            let escaped = self.escape()?;
+            let owned = decoded.to_mut();
+            owned.push(escaped);
+            owned.push_str(self.unescaped_text());
         }
+        Ok(decoded)
     }
 
     /// Consumes characters up to the next quote, backslash or control character.
-    fn plain(&mut self) -> &'a str {
+    fn unescaped_text(&mut self) -> &'a str {
         let rest = self.rest();
         let length = rest
             .find(|c| c == '"' || c == '\\' || c < ' ')
             .unwrap_or(rest.len());
-        self.at += length;
+        self.offset += length;
         rest.get(..length).unwrap_or_default()
     }
 
@@ -224,9 +204,9 @@ impl<'a> Parser<'a> {
             Some(b'r') => '\r',
             Some(b't') => '\t',
             Some(b'u') => return self.unicode_escape(),
-            _ => return Err(self.syntax()),
+            _ => return Err(self.syntax_error()),
         };
-        self.at += 1;
+        self.offset += 1;
         Ok(escaped)
     }
 
@@ -248,26 +228,23 @@ impl<'a> Parser<'a> {
 
     fn code_unit(&mut self) -> Result<u16, JsonError> {
         self.expect("u")?;
-        let digits = self
-            .rest()
-            .get(..4)
-            .filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
-        let unit = digits
-            .and_then(|digits| u16::from_str_radix(digits, 16).ok())
-            .ok_or(self.syntax())?;
-        self.at += 4;
+        let is_hexadecimal = |digits: &&str| digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let digits = self.rest().get(..4).filter(is_hexadecimal);
+        let unit = digits.and_then(|digits| u16::from_str_radix(digits, 16).ok());
+        let unit = unit.ok_or(self.syntax_error())?;
+        self.offset += 4;
         Ok(unit)
     }
 
     fn number(&mut self) -> Result<&'a str, JsonError> {
-        let start = self.at;
+        let start = self.offset;
         let rest = self.rest();
         let _negative = self.take("-");
-        let integer_start = self.at;
+        let integer_start = self.offset;
         if !self.take("0") {
             self.digits()?;
         }
-        let integer_end = self.at;
+        let integer_end = self.offset;
         if self.take(".") {
             self.digits()?;
         }
@@ -275,38 +252,35 @@ impl<'a> Parser<'a> {
             let _signed = self.take("+") || self.take("-");
             self.digits()?;
         }
-        if self.at == integer_end && integer_end - integer_start > INTEGER_DIGITS_MAX {
+        if self.offset == integer_end && integer_end - integer_start > INTEGER_DIGITS_MAX {
             return Err(JsonError::LongInteger);
         }
-        rest.get(..self.at - start).ok_or(self.syntax())
+        rest.get(..self.offset - start).ok_or(self.syntax_error())
     }
 
     fn digits(&mut self) -> Result<(), JsonError> {
         let count = self.rest().bytes().take_while(u8::is_ascii_digit).count();
-        self.at += count;
-        if count == 0 { Err(self.syntax()) } else { Ok(()) }
+        self.offset += count;
+        if count == 0 {
+            Err(self.syntax_error())
+        } else {
+            Ok(())
+        }
     }
 
     fn skip_space(&mut self) {
-        let spaces = self
-            .rest()
-            .bytes()
-            .take_while(|b| matches!(b, b' ' | b'\t' | b'\n' | b'\r'));
-        self.at += spaces.count();
+        let remaining = self.rest().trim_start_matches([' ', '\t', '\n', '\r']);
+        self.offset = self.text.len() - remaining.len();
     }
 
     fn expect(&mut self, token: &str) -> Result<(), JsonError> {
-        if self.take(token) {
-            Ok(())
-        } else {
-            Err(self.syntax())
-        }
+        self.take(token).then_some(()).ok_or(self.syntax_error())
     }
 
     fn take(&mut self, token: &str) -> bool {
         let found = self.rest().starts_with(token);
         if found {
-            self.at += token.len();
+            self.offset += token.len();
         }
         found
     }
@@ -316,10 +290,10 @@ impl<'a> Parser<'a> {
     }
 
     fn rest(&self) -> &'a str {
-        self.text.get(self.at..).unwrap_or_default()
+        self.text.get(self.offset..).unwrap_or_default()
     }
 
-    fn syntax(&self) -> JsonError {
-        JsonError::Syntax { at: self.at }
+    fn syntax_error(&self) -> JsonError {
+        JsonError::Syntax { at: self.offset }
     }
 }

@@ -1,6 +1,6 @@
 //! Exact comparison and arithmetic for decimal numbers in policy rules.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::fmt;
 
 use minicbor::{Decode, Encode};
@@ -31,10 +31,10 @@ impl Decimal {
 }
 
 /// Compares two JSON numbers exactly.
-pub(super) fn order(one: &str, other: &str) -> Ordering {
-    match (one.parse::<i64>(), other.parse::<i64>()) {
-        (Ok(one), Ok(other)) => one.cmp(&other),
-        _ => Magnitude::read(one).cmp(&Magnitude::read(other)),
+pub(super) fn order(left: &str, right: &str) -> Ordering {
+    match (left.parse::<i64>(), right.parse::<i64>()) {
+        (Ok(left), Ok(right)) => left.cmp(&right),
+        _ => SortKey::new(left).cmp(&SortKey::new(right)),
     }
 }
 
@@ -46,25 +46,23 @@ pub(super) struct Exact {
 }
 
 impl Exact {
-    pub fn read(number: &str) -> Option<Exact> {
+    /// Parses a JSON number. Returns `None` if its digits or its exponent overflow.
+    pub fn parse(number: &str) -> Option<Exact> {
         let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
-        let places = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len());
+        let exponent: i32 = exponent.parse().ok()?;
+        let decimals = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len());
         Some(Exact {
             units: mantissa.replace('.', "").parse().ok()?,
-            exponent: exponent
-                .parse::<i32>()
-                .ok()?
-                .checked_sub(i32::try_from(places).ok()?)?,
+            exponent: exponent.checked_sub(i32::try_from(decimals).ok()?)?,
         })
     }
 
     /// Converts both numbers to the smaller exponent and applies `op`, which adds or subtracts.
-    pub fn aligned(self, other: Exact, op: fn(i128, i128) -> Option<i128>) -> Option<Exact> {
+    pub fn combine(self, other: Exact, op: fn(i128, i128) -> Option<i128>) -> Option<Exact> {
         let exponent = self.exponent.min(other.exponent);
         let units = |number: Exact| {
-            number
-                .units
-                .checked_mul(10_i128.checked_pow(number.exponent.abs_diff(exponent))?)
+            let scale = 10_i128.checked_pow(number.exponent.abs_diff(exponent))?;
+            number.units.checked_mul(scale)
         };
         Some(Exact {
             units: op(units(self)?, units(other)?)?,
@@ -95,70 +93,48 @@ impl fmt::Display for Decimal {
     }
 }
 
-/// A number normalized to `±0.d₁d₂d₃… × 10^point`, without leading or trailing zeros.
-#[derive(PartialEq, Eq)]
-struct Magnitude {
-    negative: bool,
-    /// The exponent `point` and the digits, or `None` for zero.
-    size: Option<(i64, Vec<u8>)>,
+/// A form of a number whose derived ordering is the numerical order.
+///
+/// A nonzero number is normalized to `±0.d₁d₂d₃… × 10^point`, without leading or trailing zeros.
+/// The variants contain `point` and the digits.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SortKey {
+    Negative(Reverse<(i64, String)>),
+    Zero,
+    Positive((i64, String)),
 }
 
 /// Exponents are clamped to this magnitude, which far exceeds the number of digits in any input.
 const EXPONENT_MAX: i64 = i64::MAX / 4;
 
-impl Magnitude {
-    fn read(number: &str) -> Magnitude {
-        let (negative, unsigned) = match number.strip_prefix('-') {
-            Some(rest) => (true, rest),
-            None => (false, number),
-        };
+impl SortKey {
+    fn new(number: &str) -> SortKey {
+        let unsigned = number.strip_prefix('-').unwrap_or(number);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let digits = format!("{integer}{fraction}");
         let significant = digits.trim_start_matches('0');
-        let zeros = digits.len().saturating_sub(significant.len());
+        let leading_zeros = digits.len().saturating_sub(significant.len());
         let significant = significant.trim_end_matches('0');
         if significant.is_empty() {
-            return Magnitude {
-                negative: false,
-                size: None,
-            };
+            return SortKey::Zero;
         }
         let length = |count: usize| i64::try_from(count).unwrap_or(EXPONENT_MAX);
         let point = parse_exponent(exponent)
             .saturating_add(length(integer.len()))
-            .saturating_sub(length(zeros));
-        Magnitude {
-            negative,
-            size: Some((point, significant.as_bytes().to_vec())),
+            .saturating_sub(length(leading_zeros));
+        let magnitude = (point, significant.to_owned());
+        if number.starts_with('-') {
+            SortKey::Negative(Reverse(magnitude))
+        } else {
+            SortKey::Positive(magnitude)
         }
     }
 }
 
 /// Parses an exponent of any length and clamps it to `EXPONENT_MAX`.
 fn parse_exponent(text: &str) -> i64 {
-    let limit = if text.starts_with('-') {
-        -EXPONENT_MAX
-    } else {
-        EXPONENT_MAX
-    };
-    text.parse()
-        .map_or(limit, |exponent: i64| exponent.clamp(-EXPONENT_MAX, EXPONENT_MAX))
-}
-
-impl Ord for Magnitude {
-    fn cmp(&self, other: &Magnitude) -> Ordering {
-        match (self.negative, other.negative) {
-            (true, false) => Ordering::Less,
-            (false, true) => Ordering::Greater,
-            (false, false) => self.size.cmp(&other.size),
-            (true, true) => other.size.cmp(&self.size),
-        }
-    }
-}
-
-impl PartialOrd for Magnitude {
-    fn partial_cmp(&self, other: &Magnitude) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    let exponent = text.parse().unwrap_or(sign * EXPONENT_MAX);
+    exponent.clamp(-EXPONENT_MAX, EXPONENT_MAX)
 }

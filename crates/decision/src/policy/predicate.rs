@@ -89,23 +89,20 @@ impl Predicate {
         if self.path.iter().any(|key| key.len() > TEXT_MAX) {
             return Err(("path", "must have keys of at most 256 bytes"));
         }
-        match &self.test {
-            Test::Equals(scalar) | Test::NotEquals(scalar) if is_too_long(scalar) => {
-                Err(("test", "must not contain a string longer than 256 bytes"))
-            }
-            Test::OneOf(choices) | Test::NoneOf(choices) if !(1..=CHOICES_MAX).contains(&choices.len()) => {
-                Err(("test", "must have 1 to 64 values"))
-            }
-            Test::OneOf(choices) | Test::NoneOf(choices) if choices.iter().any(is_too_long) => {
-                Err(("test", "must not contain a string longer than 256 bytes"))
-            }
-            _ => Ok(()),
+        let values = match &self.test {
+            Test::Equals(scalar) | Test::NotEquals(scalar) => std::slice::from_ref(scalar),
+            Test::OneOf(choices) | Test::NoneOf(choices) => choices.as_slice(),
+            _ => return Ok(()),
+        };
+        if !(1..=CHOICES_MAX).contains(&values.len()) {
+            return Err(("test", "must have 1 to 64 values"));
         }
+        let is_too_long = |scalar: &Scalar| matches!(scalar, Scalar::Text(text) if text.len() > TEXT_MAX);
+        if values.iter().any(is_too_long) {
+            return Err(("test", "must not contain a string longer than 256 bytes"));
+        }
+        Ok(())
     }
-}
-
-fn is_too_long(scalar: &Scalar) -> bool {
-    matches!(scalar, Scalar::Text(text) if text.len() > TEXT_MAX)
 }
 
 /// Returns whether `value` equals one of `choices`, or `None` if none of them has its type.

@@ -34,9 +34,8 @@ crate::stored! {
 
 impl StateCondition {
     pub(super) fn is_met(&self, tool: &Tool<'_>, labels: &Labels) -> bool {
-        self.labels
-            .iter()
-            .all(|test| labels.count(&test.label) >= test.at_least)
+        let has_label = |test: &LabelTest| labels.count(&test.label) >= test.at_least;
+        self.labels.iter().all(has_label)
             && (self.sinks.is_empty() || self.sinks.iter().any(|sink| tool.sinks.contains(sink)))
             && (self.types.is_empty() || self.types.iter().any(|name| tool.types.contains(name)))
             && tool.blast_radius >= self.blast_radius_at_least

@@ -61,7 +61,7 @@ impl<'a> Operand<'a> {
         match value {
             Value::Null => Self::Null,
             Value::Bool(boolean) => Self::Bool(*boolean),
-            Value::Number(written) => Self::ArgumentNumber(written),
+            Value::Number(literal) => Self::ArgumentNumber(literal),
             Value::String(text) => Self::Text(text.as_ref().into()),
             Value::Array(items) => Self::Array(items),
             Value::Object(fields) => Self::Object(fields),
@@ -75,7 +75,7 @@ impl<'a> Operand<'a> {
     pub fn number(&self) -> Option<Cow<'_, str>> {
         match self {
             Self::Number(number) => Some(number.as_ref().into()),
-            Self::ArgumentNumber(written) => canonical_number(written),
+            Self::ArgumentNumber(literal) => canonical_number(literal),
             _ => None,
         }
     }
@@ -90,8 +90,8 @@ impl<'a> Operand<'a> {
 
     pub fn order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
-            (Self::Text(one), Self::Text(other)) => Some(one.cmp(other)),
-            (Self::Bool(one), Self::Bool(other)) => Some(one.cmp(other)),
+            (Self::Text(left), Self::Text(right)) => Some(left.cmp(right)),
+            (Self::Bool(left), Self::Bool(right)) => Some(left.cmp(right)),
             _ => Some(decimal::order(&self.number()?, &other.number()?)),
         }
     }

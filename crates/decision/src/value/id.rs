@@ -94,8 +94,6 @@ macro_rules! id {
     };
 }
 
-const NAME_PUNCTUATION: &str = "._-";
-
 id!(
     /// Identifies an organization (a tenant).
     OrganizationId, "organization_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
@@ -111,7 +109,7 @@ id!(
 id!(
     /// Identifies a session. The cluster generates it.
     SessionId, "session_id", 64, "1 to 64 characters from [A-Za-z0-9._:-]", |text| {
-        text.bytes().all(|b| is_name_byte(b) || b == b':')
+        text.bytes().all(|byte| is_name_byte(byte) || byte == b':')
     }
 );
 id!(
@@ -189,5 +187,5 @@ fn is_name(text: &str) -> bool {
 }
 
 fn is_name_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || NAME_PUNCTUATION.bytes().any(|allowed| allowed == byte)
+    byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-')
 }

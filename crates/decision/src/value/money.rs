@@ -11,7 +11,7 @@ const NANOS_PER_DOLLAR: u64 = 1_000_000_000;
 /// The number of decimal places needed to represent one nano-dollar.
 const DECIMALS_MAX: usize = 9;
 
-/// A signed amount of money in billionths of a US dollar (specification section 11).
+/// A signed amount of money in billionths of a US dollar.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cbor(transparent)]
 pub struct NanoUsd(#[n(0)] i64);
@@ -97,21 +97,15 @@ impl FromStr for NanoUsd {
     type Err = MoneyError;
 
     fn from_str(text: &str) -> Result<Self, MoneyError> {
-        let (negative, amount) = match text.strip_prefix('-') {
-            Some(rest) => (true, rest),
-            None => (false, text),
-        };
+        let negative = text.starts_with('-');
+        let amount = text.strip_prefix('-').unwrap_or(text);
         let (dollars, fraction) = match amount.split_once('.') {
             Some((dollars, fraction)) if !fraction.is_empty() => (dollars, fraction),
             Some(_) => return Err(MoneyError::NotDecimal),
             None => (amount, ""),
         };
-        if dollars.is_empty()
-            || !dollars
-                .bytes()
-                .chain(fraction.bytes())
-                .all(|b| b.is_ascii_digit())
-        {
+        let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+        if dollars.is_empty() || !is_digits(dollars) || !is_digits(fraction) {
             return Err(MoneyError::NotDecimal);
         }
         if fraction.len() > DECIMALS_MAX {
@@ -162,25 +156,14 @@ impl PerBillion {
     }
 
     /// Creates a ratio from a percentage. Returns `None` if it is greater than 100.
-    pub const fn from_percent(percent: u8) -> Option<PerBillion> {
-        match percent {
-            0..=100 => Some(PerBillion(Self::ONE.0 / 100 * widen(percent))),
-            _ => None,
-        }
+    pub fn from_percent(percent: u8) -> Option<PerBillion> {
+        Self::new(Self::ONE.0 / 100 * u32::from(percent))
     }
 
     /// Returns the ratio in parts per billion.
     pub const fn parts(self) -> u32 {
         self.0
     }
-}
-
-#[expect(
-    clippy::as_conversions,
-    reason = "the conversion is lossless, and `u32::from` is not const"
-)]
-const fn widen(value: u8) -> u32 {
-    value as u32
 }
 
 crate::stored! {

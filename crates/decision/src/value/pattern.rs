@@ -29,7 +29,7 @@ impl Pattern {
         if text.is_empty() || text.len() > Self::LEN_MAX {
             return Err(PatternError::Length);
         }
-        checked(text)
+        without_control_characters(text)
     }
 
     /// Returns the pattern as it was written.
@@ -46,26 +46,23 @@ impl Pattern {
             return self.0 == text;
         };
         let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
-        let Some(inner) = text
-            .strip_prefix(head)
-            .and_then(|remaining| remaining.strip_suffix(tail))
-        else {
+        let Some(mut remaining) = text.strip_prefix(head).and_then(|rest| rest.strip_suffix(tail)) else {
             return false;
         };
-        middle
-            .split('*')
-            .try_fold(inner, |remaining, segment| {
-                remaining.split_once(segment).map(|(_, after)| after)
-            })
-            .is_some()
+        for segment in middle.split('*') {
+            match remaining.split_once(segment) {
+                Some((_, after)) => remaining = after,
+                None => return false,
+            }
+        }
+        true
     }
 
     /// Returns whether the entire text matches, ignoring ASCII case.
     pub fn matches_ignore_case(&self, text: &str) -> bool {
-        let (head, _) = self.0.split_once('*').unwrap_or((&self.0, ""));
-        if head.len() == self.0.len() {
-            return head.eq_ignore_ascii_case(text);
-        }
+        let Some((head, _)) = self.0.split_once('*') else {
+            return self.0.eq_ignore_ascii_case(text);
+        };
         text.get(..head.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(head))
             && Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
@@ -103,7 +100,7 @@ impl ToolPattern {
         if text.is_empty() || text.chars().count() > ToolName::LEN_MAX {
             return Err(PatternError::Length);
         }
-        checked(text).map(ToolPattern)
+        without_control_characters(text).map(ToolPattern)
     }
 
     /// Returns the pattern as it was written.
@@ -131,7 +128,7 @@ impl fmt::Display for ToolPattern {
     }
 }
 
-fn checked(text: &str) -> Result<Pattern, PatternError> {
+fn without_control_characters(text: &str) -> Result<Pattern, PatternError> {
     if text.chars().any(char::is_control) {
         return Err(PatternError::Control);
     }

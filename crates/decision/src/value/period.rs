@@ -1,4 +1,4 @@
-//! Calendar periods for meters, computed from log time.
+//! Calendar periods for meters, which limit usage per hour, day, week or month.
 //!
 //! Periods use a fixed offset from UTC instead of a time zone, because time zone databases can
 //! differ between replicas.
@@ -29,7 +29,7 @@ impl Period {
     /// there is one. Local time is `offset_minutes` ahead of UTC.
     pub fn bounds(self, now: Timestamp, offset_minutes: i16) -> (Timestamp, Option<Timestamp>) {
         let offset = i64::from(offset_minutes) * 60;
-        // Log time is less than 2^35 seconds, so the arithmetic below cannot overflow.
+        // A timestamp is less than 2^35 seconds, so the arithmetic below cannot overflow.
         let local = now.since(Timestamp::ZERO).secs().cast_signed() + offset;
         let day = local.div_euclid(DAY);
         let (start, length) = match self {

@@ -88,7 +88,7 @@ impl DurationNs {
     }
 
     /// Returns the duration in milliseconds, rounded up so that a client never retries too early.
-    pub const fn millis_up(self) -> u64 {
+    pub const fn millis_rounded_up(self) -> u64 {
         self.0.div_ceil(NANOS_PER_MILLISECOND)
     }
 }

@@ -1,4 +1,4 @@
-"""Generates answers.txt.gz, which has 2,000 random expressions and their results in CEL.
+"""Generates expected_results.txt.gz, which has 2,000 random expressions and their results in CEL.
 
 Usage: pip install common-expression-language && python generate.py
 """
@@ -12,9 +12,9 @@ import re
 import cel
 
 ARGS = {"n": 3, "m": -2, "s": "abc", "t": "", "ns": [1, 2, 3], "ss": ["a", "bc"], "o": {"n": 7}}
-# The grammar, as (leaves, productions) for each type. B is a Boolean, N a number, S a string and L
-# a
-# list of numbers. X and Y are conditions on the loop variable x, for numbers and for strings.
+# The grammar, as (leaves, productions) for each type. B is a Boolean, N is a number, S is a string,
+# and L is a list of numbers. X and Y are conditions on the loop variable x, for numbers and for
+# strings respectively.
 FORMS = {
     "B": ("true|false|has(args.n)|has(args.o.no)|(args.no > 1)|('n' in args.o)",
           "B && B;B || B;(B || B);!(B);N < N;N <= N;N > N;N >= N;N == N;N != N;S == S;S < S;N in L;S in args.ss;L == L;"
@@ -43,4 +43,5 @@ def evaluate(text):
 
 random.seed(11)
 lines = [json.dumps(ARGS)] + [f"{evaluate(text)} {text}" for text in (generate("B", 3) for _ in range(2000))]
-pathlib.Path(__file__).with_name("answers.txt.gz").write_bytes(gzip.compress("\n".join(lines).encode(), mtime=0))
+output = pathlib.Path(__file__).with_name("expected_results.txt.gz")
+output.write_bytes(gzip.compress("\n".join(lines).encode(), mtime=0))

@@ -1,4 +1,6 @@
-//! Tests the inspectors against the table in `cases.txt`, at their limits, and against a real Bash.
+//! Tests the argument inspectors, which analyze shell commands, SQL, paths, URLs and email
+//! addresses and report their findings as signals. The tests use the table in `cases.txt`, inputs
+//! at the size limits, and a real Bash.
 
 #![expect(
     clippy::unwrap_used,
@@ -20,29 +22,30 @@ struct Case {
     expected: Signals,
 }
 
+/// Parses `cases.txt`, whose first lines describe its format.
 fn cases() -> Vec<Case> {
     let (mut cases, mut kind, mut inspect, mut expected) = (Vec::new(), "", None, Signals::NONE);
     for line in include_str!("cases.txt")
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
-        if let Some((head, known)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
+        if let Some((head, allowlist)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             let dialect;
             (kind, dialect) = head.split_once(' ').unwrap();
             inspect = Kind::from_name(kind).map(|kind| {
                 signals::inspect(
                     kind,
                     Dialect::from_name(dialect).unwrap(),
-                    known.trim().split(", "),
+                    allowlist.trim().split(", "),
                 )
             });
-        } else if let Some(words) = line.strip_prefix('=') {
-            let signal = |word| {
-                Signal::from_name(word)
-                    .or(Signal::from_name(&format!("{kind}.{word}")))
+        } else if let Some(names) = line.strip_prefix('=') {
+            let signal = |name| {
+                Signal::from_name(name)
+                    .or(Signal::from_name(&format!("{kind}.{name}")))
                     .unwrap()
             };
-            expected = words.split_whitespace().map(signal).collect();
+            expected = names.split_whitespace().map(signal).collect();
         } else {
             cases.push(Case {
                 inspect: inspect.clone(),
@@ -54,6 +57,7 @@ fn cases() -> Vec<Case> {
     cases
 }
 
+/// Returns the signals for a case. Text that starts with `json ` is parsed as JSON.
 fn detect(inspect: Option<&Inspect>, text: &str) -> Signals {
     let json = text
         .strip_prefix("json ")
@@ -113,8 +117,12 @@ fn input_over_a_limit_is_unresolved() {
     assert_eq!(padded, format!("{FOUND} url.unresolved"));
 
     let mail = signals::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
-    let to = |count| detect(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
-    assert_eq!([256, 257].map(to), ["mail.inside", "mail.unresolved"]);
+    let signals_for_recipients =
+        |count| detect(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
+    assert_eq!(
+        [256, 257].map(signals_for_recipients),
+        ["mail.inside", "mail.unresolved"]
+    );
 }
 
 #[test]
@@ -130,6 +138,8 @@ fn missing_optional_argument_has_no_signals() {
     );
 }
 
+/// Fuel limits the inspection work for one call. The guards that inspect the call use it up in
+/// order, so the fourth inspection of a long argument does not finish.
 #[test]
 fn guards_share_one_fuel_budget_in_order() {
     let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
@@ -232,7 +242,7 @@ fn benchmark_worst_case_64_kib_inputs() {
             .chain(small.map(String::from))
         {
             let (count, item) = (
-                |more| (64 << 10) / (piece.len() + more),
+                |overhead| (64 << 10) / (piece.len() + overhead),
                 Value::String(piece.as_str().into()),
             );
             times.push(time(Value::String(piece.repeat(count(0)).into()), piece.clone()));

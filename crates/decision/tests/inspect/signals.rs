@@ -10,16 +10,16 @@ use decision::inspect::Inspectors;
 use decision::params::json::Value;
 use decision::{Pattern, Signals};
 
-/// Returns an inspection of the argument `it`.
-pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item = &'k str>) -> Inspect {
-    let known = known
+/// Returns the settings for inspecting an argument that is named `it`.
+pub fn inspect<'a>(kind: Kind, dialect: Dialect, allowlist: impl IntoIterator<Item = &'a str>) -> Inspect {
+    let allowlist = allowlist
         .into_iter()
-        .map(|known| Pattern::parse(known).unwrap())
+        .map(|pattern| Pattern::parse(pattern).unwrap())
         .collect();
     Inspect {
         path: vec!["it".to_owned()],
         kind,
-        allowlist: known,
+        allowlist,
         dialect,
         optional: false,
     }
@@ -37,7 +37,7 @@ pub fn params(value: Value<'_>) -> Value<'_> {
 pub fn detect(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
     let params = params(value);
     let mut inspectors = Inspectors::default();
-    let found = inspectors.inspect_all(inspect, &params);
+    let found = inspectors.begin(&params).run(inspect);
     assert_eq!(inspectors.panics, 0, "{params:?}");
     found
 }

@@ -1,4 +1,6 @@
 //! Tests each built-in rule in isolation, with one table row per boundary case.
+//!
+//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
 
 use decision::facts::{Facts, HitlRule, Status};
 use decision::value::money::{NanoUsd, PerBillion};
@@ -6,20 +8,26 @@ use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{Allow, Deny, Hitl};
 use decision::{Rule, decide};
 
-use crate::sample::{Row, amplified, budget, drawn, paused, repeated};
+use crate::sample_facts::{Row, amplified, budget, paused, repeated, with_random_draw};
 
 #[test]
 fn each_rule_matches_at_its_boundary() {
-    let core = Facts::default;
+    let defaults = Facts::default;
     let half = PerBillion::from_percent(50).unwrap();
     let rows: Vec<Row<'_>> = vec![
-        ("R10 nothing set", core(), Allow, "within_thresholds", Rule::R10),
-        // K1, K2
+        (
+            "R10 nothing set",
+            defaults(),
+            Allow,
+            "within_thresholds",
+            Rule::R10,
+        ),
+        // The kill switch (K1) and ended sessions (K2).
         (
             "K1 halt",
             Facts {
                 halt: Some(HaltScope::Global),
-                ..core()
+                ..defaults()
             },
             Deny,
             "run_halted:global",
@@ -29,7 +37,7 @@ fn each_rule_matches_at_its_boundary() {
             "K1 pause",
             Facts {
                 pause: Some(HaltScope::Agent),
-                ..core()
+                ..defaults()
             },
             Hitl,
             "run_halted:agent",
@@ -39,7 +47,7 @@ fn each_rule_matches_at_its_boundary() {
             "K2 ended",
             Facts {
                 status: Status::Terminated,
-                ..core()
+                ..defaults()
             },
             Deny,
             "session_terminated",
@@ -49,18 +57,18 @@ fn each_rule_matches_at_its_boundary() {
             "K2 stale",
             Facts {
                 status: Status::Stale,
-                ..core()
+                ..defaults()
             },
             Deny,
             "session_stale",
             Rule::K2,
         ),
-        // R1 R2 R3
+        // Malformed input (R1), an open circuit breaker (R2) and a reused nonce (R3).
         (
             "R1",
             Facts {
                 malformed: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "policy_violation:malformed_input",
@@ -70,7 +78,7 @@ fn each_rule_matches_at_its_boundary() {
             "R2",
             Facts {
                 circuit_tripped: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "circuit_open",
@@ -80,13 +88,13 @@ fn each_rule_matches_at_its_boundary() {
             "R3",
             Facts {
                 nonce_seen: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "policy_violation:duplicate_nonce",
             Rule::R3,
         ),
-        // R4, before an approver has decided
+        // A session that is paused for an approval (R4).
         (
             "R4 pending call",
             paused(true, false),
@@ -115,12 +123,12 @@ fn each_rule_matches_at_its_boundary() {
             "session_paused",
             Rule::R4,
         ),
-        // P1 P2 P3
+        // Delegation (P1), the tool allowlist (P2) and policy rules (P3).
         (
             "P1",
             Facts {
                 delegation_failed: Some("scope"),
-                ..core()
+                ..defaults()
             },
             Deny,
             "delegation:scope",
@@ -130,7 +138,7 @@ fn each_rule_matches_at_its_boundary() {
             "P2",
             Facts {
                 tool_not_allowed: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "escalation:tool_not_allowed",
@@ -140,7 +148,7 @@ fn each_rule_matches_at_its_boundary() {
             "P3",
             Facts {
                 policy_denied: Some("p1"),
-                ..core()
+                ..defaults()
             },
             Deny,
             "policy:p1",
@@ -150,7 +158,7 @@ fn each_rule_matches_at_its_boundary() {
             "P3 without arguments",
             Facts {
                 params_missing: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "policy_violation:params_required",
@@ -160,13 +168,13 @@ fn each_rule_matches_at_its_boundary() {
             "P3 requires approval",
             Facts {
                 policy_hitl: Some("p2"),
-                ..core()
+                ..defaults()
             },
             Hitl,
             "policy:p2",
             Rule::P3,
         ),
-        // R5 R5b
+        // An exhausted budget (R5) and an estimate above the remaining budget (R5b).
         ("R5 at 0", budget(100, 0, 0), Deny, "budget_exhausted", Rule::R5),
         (
             "R5 below 0",
@@ -245,18 +253,18 @@ fn each_rule_matches_at_its_boundary() {
             "R5b without an account",
             Facts {
                 estimate: NanoUsd::MAX,
-                ..core()
+                ..defaults()
             },
             Allow,
             "within_thresholds",
             Rule::R10,
         ),
-        // Q1 Q2
+        // The budgets of parent guards (Q1) and of the organization (Q2).
         (
             "Q1",
             Facts {
                 ancestor_denied: Some("g0"),
-                ..core()
+                ..defaults()
             },
             Deny,
             "parent_guard_denied:g0",
@@ -266,7 +274,7 @@ fn each_rule_matches_at_its_boundary() {
             "Q1 in observe mode",
             Facts {
                 ancestor_observed: Some("g0"),
-                ..core()
+                ..defaults()
             },
             Allow,
             "observe:parent_guard_denied:g0",
@@ -276,18 +284,18 @@ fn each_rule_matches_at_its_boundary() {
             "Q2",
             Facts {
                 organization_exceeded: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "organization_quota_exceeded",
             Rule::Q2,
         ),
-        // Q3 Q4 Q5
+        // The timeout (Q3), rate limits (Q4) and the limit on total calls (Q5).
         (
             "Q3",
             Facts {
                 timed_out: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "timeout",
@@ -297,7 +305,7 @@ fn each_rule_matches_at_its_boundary() {
             "Q4 rate",
             Facts {
                 rate_exceeded: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "rate_exceeded",
@@ -307,7 +315,7 @@ fn each_rule_matches_at_its_boundary() {
             "Q4 window",
             Facts {
                 window_exceeded: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "window_exceeded",
@@ -317,13 +325,13 @@ fn each_rule_matches_at_its_boundary() {
             "Q5",
             Facts {
                 total_calls_reached: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "global_limit",
             Rule::Q5,
         ),
-        // R6
+        // The limit on identical calls (R6).
         (
             "R6 third call with limit 3",
             repeated(3, 2),
@@ -403,12 +411,12 @@ fn each_rule_matches_at_its_boundary() {
             "within_thresholds",
             Rule::R10,
         ),
-        // Q6
+        // The loop detectors (Q6).
         (
             "Q6 name",
             Facts {
                 name_repeat_exceeded: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "name_repeat_exceeded",
@@ -418,7 +426,7 @@ fn each_rule_matches_at_its_boundary() {
             "Q6 storm",
             Facts {
                 retry_storm: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "retry_storm",
@@ -428,18 +436,18 @@ fn each_rule_matches_at_its_boundary() {
             "Q6 loop",
             Facts {
                 loop_detected: true,
-                ..core()
+                ..defaults()
             },
             Deny,
             "loop_detected",
             Rule::Q6,
         ),
-        // R7 R8 R9
+        // Approval for every call (R7), for a low budget (R8) and for opaque context (R9).
         (
             "R7",
             Facts {
                 hitl: HitlRule::Always,
-                ..core()
+                ..defaults()
             },
             Hitl,
             "hitl_all_calls",
@@ -469,7 +477,7 @@ fn each_rule_matches_at_its_boundary() {
             "R8 without a budget",
             Facts {
                 hitl: HitlRule::OnThreshold(PerBillion::ONE),
-                ..core()
+                ..defaults()
             },
             Allow,
             "within_thresholds",
@@ -479,24 +487,30 @@ fn each_rule_matches_at_its_boundary() {
             "R9",
             Facts {
                 opaque: true,
-                ..core()
+                ..defaults()
             },
             Hitl,
             "fail_closed:opaque_context",
             Rule::R9,
         ),
-        // X
-        ("X lowest draw", drawn(100, 19, 0), Deny, "probabilistic", Rule::X),
+        // Random denial (X).
+        (
+            "X lowest draw",
+            with_random_draw(100, 19, 0),
+            Deny,
+            "probabilistic",
+            Rule::X,
+        ),
         (
             "X highest draw",
-            drawn(100, 19, u32::MAX),
+            with_random_draw(100, 19, u32::MAX),
             Allow,
             "within_thresholds",
             Rule::R10,
         ),
         (
             "X not at exactly 20% of the budget",
-            drawn(100, 20, 0),
+            with_random_draw(100, 20, 0),
             Allow,
             "within_thresholds",
             Rule::R10,
@@ -505,7 +519,7 @@ fn each_rule_matches_at_its_boundary() {
             "X only if the verdict would be ALLOW",
             Facts {
                 opaque: true,
-                ..drawn(100, 19, 0)
+                ..with_random_draw(100, 19, 0)
             },
             Hitl,
             "fail_closed:opaque_context",
@@ -526,7 +540,7 @@ fn each_rule_matches_at_its_boundary() {
 
 #[test]
 fn default_trip_policy_matches_the_specification() {
-    let trips = [
+    let tripping = [
         Rule::P1,
         Rule::P2,
         Rule::R5,
@@ -554,7 +568,7 @@ fn default_trip_policy_matches_the_specification() {
         Rule::X,
         Rule::R10,
     ];
-    trips
+    tripping
         .iter()
         .for_each(|rule| assert!(rule.trips_by_default(), "{rule:?}"));
     non_tripping

@@ -1,7 +1,8 @@
-//! Table-driven tests of `decide`. Each row gives the facts and the expected result.
+//! Table-driven tests of the built-in rules in `decide`. Each row gives the facts (the inputs of a
+//! decision) and the expected result.
 
+mod approval_decisions;
 mod boundaries;
 mod observe_mode;
 mod precedence;
-mod sample;
-mod transition;
+mod sample_facts;

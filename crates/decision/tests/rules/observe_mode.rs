@@ -1,11 +1,14 @@
-//! Tests how `hitl_mode = "on_deny"` and observe mode change a verdict.
+//! Tests the two settings that soften a denial. With `hitl_mode = "on_deny"`, some denials become
+//! approval requests. In observe mode, some denials are only recorded and the call is allowed.
+//!
+//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
 
 use decision::facts::{Facts, HitlRule, Mode, Status};
 use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 use decision::{Rule, RuleSet, decide};
 
-use crate::sample::{Row, budget, drawn, paused, with_limits_exceeded};
+use crate::sample_facts::{Row, budget, paused, with_limits_exceeded, with_random_draw};
 
 #[test]
 fn on_deny_requires_approval_only_if_no_other_rule_denies() {
@@ -178,7 +181,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             Allow,
             "observe:hitl_all_calls",
         ),
-        ("X", drawn(100, 19, 0), Allow, "observe:probabilistic"),
+        ("X", with_random_draw(100, 19, 0), Allow, "observe:probabilistic"),
         (
             "K1",
             Facts {

@@ -1,11 +1,13 @@
 //! Tests which rule determines the verdict if several rules match.
+//!
+//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
 
 use decision::decide::decide;
 use decision::facts::{Facts, Status};
 use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 
-use crate::sample::{approval, approved_call, with_limits_exceeded};
+use crate::sample_facts::{approval, approved_call, with_limits_exceeded};
 
 #[test]
 fn approval_overrides_only_session_limits() {

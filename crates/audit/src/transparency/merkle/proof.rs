@@ -21,39 +21,36 @@ pub struct Prover {
 impl Prover {
     /// Starts a proof that the leaf at the zero-based `index` is in the tree of `size` leaves.
     pub fn inclusion(index: u64, size: u64) -> Self {
-        Self::after(
-            Frontier::default(),
-            siblings(&(index..index.saturating_add(1)), size),
-        )
+        let ranges = siblings(&(index..index.saturating_add(1)), size);
+        Self::resume(Frontier::default(), ranges)
     }
 
-    /// Starts a proof that the tree of `size` leaves extends the tree of `old` leaves. If `known`
-    /// has at most `old` leaves, the prover resumes from it and those leaves need not be pushed.
-    pub fn consistency(old: u64, size: u64, known: Frontier) -> Self {
+    /// Starts a proof that the tree of `size` leaves extends the tree of `old_size` leaves.
+    ///
+    /// `known` is an earlier state of the tree. If it has at most `old_size` leaves, the prover
+    /// resumes from it and those leaves need not be pushed.
+    pub fn consistency(old_size: u64, size: u64, known: Frontier) -> Self {
         let mut ranges = Vec::new();
-        if (1..size).contains(&old) {
-            let last = last_subtree(old);
+        if (1..size).contains(&old_size) {
+            let last = last_subtree(old_size);
             // If this subtree is the whole old tree, the verifier already has its hash.
             ranges.extend((last.start > 0).then(|| last.clone()));
             ranges.extend(siblings(&last, size));
         }
-        Self::after(
-            if known.size <= old {
-                known
-            } else {
-                Frontier::default()
-            },
-            ranges,
-        )
+        let tree = Some(known).filter(|known| known.size <= old_size);
+        Self::resume(tree.unwrap_or_default(), ranges)
     }
 
     /// Creates a prover for these leaf ranges that resumes from `tree`. Each range starts with the
     /// subtrees of `tree` that lie inside it.
-    fn after(tree: Frontier, ranges: Vec<Range<u64>>) -> Self {
+    fn resume(tree: Frontier, ranges: Vec<Range<u64>>) -> Self {
         let part = |range: Range<u64>| {
             let size = tree.size.clamp(range.start, range.end) - range.start;
-            let bits = range.start.count_ones()..range.start.count_ones() + size.count_ones();
-            let inside = (0..).zip(&tree.subtrees).filter(|(bit, _)| bits.contains(bit));
+            // A tree has one subtree for each bit that is set in its size.
+            let positions = range.start.count_ones()..range.start.count_ones() + size.count_ones();
+            let inside = (0..)
+                .zip(&tree.subtrees)
+                .filter(|(position, _)| positions.contains(position));
             let subtrees = inside.map(|(_, hash)| *hash).collect();
             (range, Frontier { size, subtrees })
         };
@@ -70,11 +67,8 @@ impl Prover {
 
     /// Appends the hash of the next entry.
     pub fn push(&mut self, leaf: &[u8]) {
-        if let Some((_, part)) = self
-            .parts
-            .iter_mut()
-            .find(|(range, _)| range.contains(&self.tree.size))
-        {
+        let index = self.tree.size;
+        if let Some((_, part)) = self.parts.iter_mut().find(|(range, _)| range.contains(&index)) {
             part.push_data(leaf);
         }
         self.tree.push_data(leaf);
@@ -90,23 +84,23 @@ impl Prover {
 pub fn includes((size, root): (u64, Hash), index: u64, leaf: &[u8], proof: &[Hash]) -> bool {
     index < size
         && hash_to_root(&(index..index + 1), leaf_hash(leaf), size, proof)
-            .is_some_and(|(_, whole)| whole == root)
+            .is_some_and(|(_, computed_root)| computed_root == root)
 }
 
 /// Verifies that the tree with this size and root has the old tree as a prefix.
-pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &[Hash]) -> bool {
-    if old >= size {
-        return proof.is_empty() && (old, old_root) == (size, root);
+pub fn extends((size, root): (u64, Hash), (old_size, old_root): (u64, Hash), proof: &[Hash]) -> bool {
+    if old_size >= size {
+        return proof.is_empty() && (old_size, old_root) == (size, root);
     }
-    if old == 0 {
+    if old_size == 0 {
         return proof.is_empty();
     }
-    let start = if old.is_power_of_two() {
+    let start = if old_size.is_power_of_two() {
         Some((&old_root, proof))
     } else {
         proof.split_first()
     };
-    start.and_then(|(hash, rest)| hash_to_root(&last_subtree(old), *hash, size, rest))
+    start.and_then(|(hash, rest)| hash_to_root(&last_subtree(old_size), *hash, size, rest))
         == Some((old_root, root))
 }
 
@@ -114,17 +108,19 @@ pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &
 /// that of the smaller tree whose last leaf is the subtree's last leaf, and that of the whole tree.
 fn hash_to_root(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<(Hash, Hash)> {
     let siblings = siblings(subtree, size);
-    let roots = siblings
-        .iter()
-        .zip(proof)
-        .fold((hash, hash), |(part, whole), (sibling, hash)| {
-            if sibling.start < subtree.start {
-                (node_hash(hash, &part), node_hash(hash, &whole))
-            } else {
-                (part, node_hash(&whole, hash))
-            }
-        });
-    (siblings.len() == proof.len()).then_some(roots)
+    if siblings.len() != proof.len() {
+        return None;
+    }
+    let (mut prefix_root, mut full_root) = (hash, hash);
+    for (sibling, sibling_hash) in siblings.iter().zip(proof) {
+        if sibling.start < subtree.start {
+            prefix_root = node_hash(sibling_hash, &prefix_root);
+            full_root = node_hash(sibling_hash, &full_root);
+        } else {
+            full_root = node_hash(&full_root, sibling_hash);
+        }
+    }
+    Some((prefix_root, full_root))
 }
 
 /// Returns the leaf range of the smallest complete subtree of a nonempty tree.
@@ -134,20 +130,19 @@ fn last_subtree(size: u64) -> Range<u64> {
 
 /// Returns the leaf range of each sibling on the path from a subtree to the root.
 fn siblings(subtree: &Range<u64>, size: u64) -> Vec<Range<u64>> {
-    let (mut node, mut found) = (0..size, Vec::new());
+    let (mut node, mut ranges) = (0..size, Vec::new());
     while node != *subtree && node.end - node.start > 1 {
         let middle = node.start + (1 << (node.end - node.start - 1).ilog2());
-        let (left, right) = (node.start..middle, middle..node.end);
-        let sibling;
-        (node, sibling) = if subtree.start < middle {
-            (left, right)
+        if subtree.start < middle {
+            ranges.push(middle..node.end);
+            node.end = middle;
         } else {
-            (right, left)
-        };
-        found.push(sibling);
+            ranges.push(node.start..middle);
+            node.start = middle;
+        }
     }
-    found.reverse();
-    found
+    ranges.reverse();
+    ranges
 }
 
 #[cfg(test)]
@@ -167,6 +162,7 @@ mod tests {
         tree
     }
 
+    /// Returns the size and root of the tree of `size` leaves.
     fn head(size: u64) -> (u64, Hash) {
         (size, tree(size).root())
     }
@@ -224,10 +220,10 @@ mod tests {
 
     fn assert_only_exact_proof_verifies(proof: &[Hash], verifies: impl Fn(&[Hash]) -> bool) {
         assert!(verifies(proof) && !verifies(&[proof, &[[0; 32]]].concat()));
-        for at in 0..proof.len() {
+        for index in 0..proof.len() {
             let mut changed = proof.to_vec();
-            changed[at][0] ^= 1;
-            assert!(!verifies(&changed) && !verifies(&proof[..at]));
+            changed[index][0] ^= 1;
+            assert!(!verifies(&changed) && !verifies(&proof[..index]));
         }
     }
 
@@ -252,9 +248,9 @@ mod tests {
     }
 
     #[test]
-    fn back_to_drops_complete_subtrees() {
-        for (size, kept) in [(23, 22), (22, 22), (21, 20), (19, 16), (16, 16), (15, 0)] {
-            assert_eq!(tree(22).rewind_to(size), tree(kept));
+    fn rewinding_drops_complete_subtrees() {
+        for (size, expected_size) in [(23, 22), (22, 22), (21, 20), (19, 16), (16, 16), (15, 0)] {
+            assert_eq!(tree(22).rewind_to(size), tree(expected_size));
         }
     }
 }

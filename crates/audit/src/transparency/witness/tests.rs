@@ -1,3 +1,6 @@
+//! Tests that a witness cosigns only checkpoints that extend the previous one, and tests of the
+//! text format of inclusion proofs.
+
 use super::WitnessError::{Inconsistent, Malformed, OtherChain, SizeMismatch, Unsigned};
 use super::{Inclusion, Witness, WitnessError, request};
 use crate::transparency::merkle::Prover;
@@ -22,7 +25,7 @@ fn build_request(old: u64, entries: &str, keys: &[u8]) -> String {
 
 /// Sends a request to a witness that requires two nodes. Keys 2 and 3 belong to the same node, and
 /// key 4 is retired.
-fn add(latest: Option<&Checkpoint>, request: &str) -> Result<Checkpoint, WitnessError> {
+fn send_to_witness(latest: Option<&Checkpoint>, request: &str) -> Result<Checkpoint, WitnessError> {
     let mut keys = KeyRing::default();
     for (key, node) in [(1, "a"), (2, "b"), (3, "b"), (4, "c")] {
         keys.trust(signer(key).public(), node).unwrap();
@@ -40,50 +43,54 @@ fn add(latest: Option<&Checkpoint>, request: &str) -> Result<Checkpoint, Witness
 
 #[test]
 fn witness_cosigns_only_consistent_checkpoints() {
-    let by = &[1, 2];
-    let seen = add(None, &build_request(0, "abc", by)).unwrap();
-    let good = build_request(3, "abcde", by);
-    let padded = |hashes| request(3, &vec![[0; 32]; hashes], &seen);
-    let mut other_head = Checkpoint::new("c", 3, seen.root, [1; 32]).unwrap();
-    by.iter().for_each(|key| other_head.sign(&signer(*key)));
+    let signers = &[1, 2];
+    let latest = send_to_witness(None, &build_request(0, "abc", signers)).unwrap();
+    let valid = build_request(3, "abcde", signers);
+    let padded = |hashes| request(3, &vec![[0; 32]; hashes], &latest);
+    let mut other_head = Checkpoint::new("c", 3, latest.root, [1; 32]).unwrap();
+    signers.iter().for_each(|key| other_head.sign(&signer(*key)));
     for (case, request, expected) in [
-        ("an extension", good.clone(), Ok(5)),
-        ("the same checkpoint", build_request(3, "abc", by), Ok(3)),
-        ("a fork", build_request(3, "abXde", by), Err(Inconsistent)),
+        ("an extension", valid.clone(), Ok(5)),
+        ("the same checkpoint", build_request(3, "abc", signers), Ok(3)),
+        ("a fork", build_request(3, "abXde", signers), Err(Inconsistent)),
         (
             "a fork of equal size",
-            build_request(3, "abX", by),
+            build_request(3, "abX", signers),
             Err(Inconsistent),
         ),
         ("another head", request(3, &[], &other_head), Err(Inconsistent)),
         (
             "a fork from an earlier size",
-            build_request(2, "abXde", by),
+            build_request(2, "abXde", signers),
             Err(SizeMismatch(3)),
         ),
         (
             "a fork from size zero",
-            build_request(0, "Xbcde", by),
+            build_request(0, "Xbcde", signers),
             Err(SizeMismatch(3)),
         ),
-        ("a rollback", build_request(2, "ab", by), Err(SizeMismatch(3))),
+        (
+            "a rollback",
+            build_request(2, "ab", signers),
+            Err(SizeMismatch(3)),
+        ),
         (
             "a rollback from the current size",
-            build_request(3, "ab", by),
+            build_request(3, "ab", signers),
             Err(Malformed),
         ),
         ("one key twice", build_request(3, "abcd", &[1, 1]), Err(Unsigned)),
         ("one node twice", build_request(3, "abcd", &[2, 3]), Err(Unsigned)),
         ("a retired key", build_request(3, "abcd", &[1, 4]), Err(Unsigned)),
         ("an unknown key", build_request(3, "abcd", &[1, 5]), Err(Unsigned)),
-        ("changed", good.replace("\n5\n", "\n6\n"), Err(Unsigned)),
-        ("another log", good.replace("haltgate/", "x/"), Err(OtherChain)),
-        ("a leading zero", good.replace("old ", "old 0"), Err(Malformed)),
+        ("a modified size", valid.replace("\n5\n", "\n6\n"), Err(Unsigned)),
+        ("another log", valid.replace("haltgate/", "x/"), Err(OtherChain)),
+        ("a leading zero", valid.replace("old ", "old 0"), Err(Malformed)),
         ("surplus hashes", padded(63), Err(Inconsistent)),
         ("too many hashes", padded(64), Err(Malformed)),
     ] {
         assert_eq!(
-            add(Some(&seen), &request).map(|cosigned| cosigned.size),
+            send_to_witness(Some(&latest), &request).map(|cosigned| cosigned.size),
             expected,
             "{case}"
         );
@@ -94,8 +101,8 @@ fn witness_cosigns_only_consistent_checkpoints() {
 fn unknown_signatures_do_not_displace_the_cosignature() {
     let many_keys = Vec::from_iter(1..=64);
     assert_eq!(
-        add(None, &build_request(0, "a", &many_keys)).unwrap(),
-        add(None, &build_request(0, "a", &[1, 2])).unwrap()
+        send_to_witness(None, &build_request(0, "a", &many_keys)).unwrap(),
+        send_to_witness(None, &build_request(0, "a", &[1, 2])).unwrap()
     );
 }
 

@@ -1,8 +1,11 @@
 //! Tests of how much of a chain each kind of trust anchor authenticates.
+//!
+//! A trust anchor is information that the auditor obtained outside the log: a public key, the hash
+//! of the first entry, or a checkpoint.
 
 use std::collections::BTreeMap;
 
-use super::{a, b, checkpoint_for};
+use super::{checkpoint_for, key_a, key_b};
 use crate::canonical;
 use crate::chain::{ChainHead, link};
 use crate::crypto::keyring::{KeyChange, KeyRing};
@@ -14,16 +17,16 @@ use crate::transparency::checkpoint::Checkpoint;
 use crate::verify::{Start, TrustAnchor, Unsealed, Verified, Verifier};
 use decision::value::time::Timestamp;
 
-const CHAIN: &str = "chain-1";
+const CHAIN_ID: &str = "chain-1";
 
 fn chain(keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (Vec<Entry>, Vec<Seal>) {
-    chain_with_id(CHAIN, keys, ranges)
+    chain_with_id(CHAIN_ID, keys, ranges)
 }
 
 /// Builds 12 entries as a cluster would. Entries 2 and 3 register the two keys. Each item of
 /// `ranges` gives the last entry of a seal and its signer.
-fn chain_with_id(name: &str, keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (Vec<Entry>, Vec<Seal>) {
-    let mut head = ChainHead::empty(name);
+fn chain_with_id(id: &str, keys: [&Signer; 2], ranges: &[(usize, &Signer)]) -> (Vec<Entry>, Vec<Seal>) {
+    let mut head = ChainHead::empty(id);
     let mut entries = Vec::new();
     for sequence in 1..=12_u64 {
         let time = Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence);
@@ -80,18 +83,21 @@ fn verify((entries, seals): &(Vec<Entry>, Vec<Seal>), anchors: Anchors) -> Resul
 #[test]
 fn chain_without_anchors_is_consistent_but_not_authenticated() {
     let verified = verify(
-        &chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]),
+        &chain(
+            [&key_a(), &key_b()],
+            &[(4, &key_a()), (8, &key_b()), (12, &key_a())],
+        ),
         Anchors::default(),
     )
     .unwrap();
-    assert_eq!((verified.anchored.to, verified.anchored.by.len()), (0, 0));
+    assert_eq!((verified.anchored.to, verified.anchored.anchors.len()), (0, 0));
     // The ring contains the keys that the chain registers, each with its sequence number.
     let registered: Vec<_> = verified
         .ring
         .iter()
         .map(|key| (key.key_id.clone(), key.registered_at))
         .collect();
-    let mut expected = vec![(a().key_id().to_owned(), 2), (b().key_id().to_owned(), 3)];
+    let mut expected = vec![(key_a().key_id().to_owned(), 2), (key_b().key_id().to_owned(), 3)];
     expected.sort();
     assert_eq!(registered, expected);
 }
@@ -99,11 +105,11 @@ fn chain_without_anchors_is_consistent_but_not_authenticated() {
 #[test]
 fn only_the_first_key_may_seal_before_its_registration() {
     // A busy cluster can write hundreds of entries before its first key is registered.
-    let early = chain([&a(), &b()], &[(1, &a()), (12, &a())]);
+    let early = chain([&key_a(), &key_b()], &[(1, &key_a()), (12, &key_a())]);
     assert_eq!(verify(&early, Anchors::default()).unwrap().entries, 12);
-    let second = chain([&a(), &b()], &[(2, &a()), (12, &b())]);
+    let second = chain([&key_a(), &key_b()], &[(2, &key_a()), (12, &key_b())]);
     let cause = Error::UnknownKey {
-        key_id: b().key_id().to_owned(),
+        key_id: key_b().key_id().to_owned(),
     };
     assert_eq!(
         verify(&second, Anchors::default()),
@@ -113,21 +119,33 @@ fn only_the_first_key_may_seal_before_its_registration() {
 
 #[test]
 fn anchors_authenticate_the_entries_that_their_keys_seal() {
-    let full = chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]);
+    let full = chain(
+        [&key_a(), &key_b()],
+        &[(4, &key_a()), (8, &key_b()), (12, &key_a())],
+    );
     let key = |signer: Signer| TrustAnchor::Key(signer.key_id().to_owned());
     let genesis = Some(canonical::hash(&full.0[0]));
-    let checkpoint_at = |size: usize| Some(checkpoint_for(&full.0[..size], &a()));
-    let rows = [
+    let checkpoint_at = |size: usize| Some(checkpoint_for(&full.0[..size], &key_a()));
+    // Each case has a name, the three kinds of anchors, the last authenticated entry, and the
+    // anchors that are expected to match.
+    let cases = [
         (
             "the key that sealed last",
-            vec![a()],
+            vec![key_a()],
             None,
             None,
             12,
-            vec![(key(a()), 12)],
+            vec![(key(key_a()), 12)],
         ),
         // Key b sealed entries after the one that registers key a, so it authenticates key a too.
-        ("the other one", vec![b()], None, None, 12, vec![(key(b()), 8)]),
+        (
+            "the second key",
+            vec![key_b()],
+            None,
+            None,
+            12,
+            vec![(key(key_b()), 8)],
+        ),
         (
             "an unrelated key",
             vec![Signer::from_seed(&[9; 32])],
@@ -163,7 +181,7 @@ fn anchors_authenticate_the_entries_that_their_keys_seal() {
             vec![(TrustAnchor::Checkpoint(1), 1)],
         ),
     ];
-    for (name, keys, genesis, checkpoint, to, by) in rows {
+    for (name, keys, genesis, checkpoint, expected_end, expected_anchors) in cases {
         let anchors = Anchors {
             keys,
             genesis,
@@ -171,8 +189,8 @@ fn anchors_authenticate_the_entries_that_their_keys_seal() {
         };
         let anchored = verify(&full, anchors).unwrap().anchored;
         assert_eq!(
-            (anchored.to, anchored.by),
-            (to, BTreeMap::from_iter(by)),
+            (anchored.to, anchored.anchors),
+            (expected_end, BTreeMap::from_iter(expected_anchors)),
             "{name}"
         );
     }
@@ -180,12 +198,15 @@ fn anchors_authenticate_the_entries_that_their_keys_seal() {
 
 #[test]
 fn forgery_with_new_keys_is_rejected_or_not_authenticated() {
-    let honest = chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]);
-    let (c, d) = (Signer::from_seed(&[0xc; 32]), Signer::from_seed(&[0xd; 32]));
-    let forged = chain([&c, &d], &[(4, &c), (12, &d)]);
+    let honest = chain(
+        [&key_a(), &key_b()],
+        &[(4, &key_a()), (8, &key_b()), (12, &key_a())],
+    );
+    let (forger, second_forger) = (Signer::from_seed(&[0xc; 32]), Signer::from_seed(&[0xd; 32]));
+    let forged = chain([&forger, &second_forger], &[(4, &forger), (12, &second_forger)]);
     // The forgery is consistent, but the trusted key has sealed none of it.
     let trusted = Anchors {
-        keys: vec![a()],
+        keys: vec![key_a()],
         ..Anchors::default()
     };
     assert_eq!(verify(&forged, trusted).unwrap().anchored.to, 0);
@@ -208,14 +229,14 @@ fn forgery_with_new_keys_is_rejected_or_not_authenticated() {
     // The chain is rewritten after a checkpoint, and the forger's key seals its own registration.
     let mut entries = honest.0[..8].to_vec();
     let mut head = ChainHead {
-        chain_id: CHAIN.to_owned(),
+        chain_id: CHAIN_ID.to_owned(),
         sequence: 8,
         hash: canonical::hash(&entries[7]),
     };
     for sequence in 9..=12 {
         let time = Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence);
         let entry = Entry {
-            detail: KeyChange::register(c.public(), "n").to_string(),
+            detail: KeyChange::register(forger.public(), "n").to_string(),
             ..Entry::blank(Kind::KeyRegistered, time)
         };
         let linked = link(&head, entry);
@@ -223,32 +244,32 @@ fn forgery_with_new_keys_is_rejected_or_not_authenticated() {
         head = linked.head;
     }
     let checkpoint = || Anchors {
-        checkpoint: Some(checkpoint_for(&honest.0[..8], &a())),
+        checkpoint: Some(checkpoint_for(&honest.0[..8], &key_a())),
         ..Anchors::default()
     };
     let mut seals = honest.1[..2].to_vec();
-    seals.push(seal(&c, &entries[8..]).unwrap());
+    seals.push(seal(&forger, &entries[8..]).unwrap());
     let cause = Error::UnknownKey {
-        key_id: c.key_id().to_owned(),
+        key_id: forger.key_id().to_owned(),
     };
     let expected = Err(ChainError { sequence: 9, cause });
     assert_eq!(verify(&(entries.clone(), seals), checkpoint()), expected);
     // If the forger seals the whole chain again, only the entries up to the checkpoint are
     // authenticated.
-    let resealed = vec![seal(&c, &entries).unwrap()];
+    let resealed = vec![seal(&forger, &entries).unwrap()];
     assert_eq!(verify(&(entries, resealed), checkpoint()).unwrap().anchored.to, 8);
 }
 
 #[test]
 fn genesis_hash_authenticates_the_bootstrap_key() {
-    let (bootstrap_key, forger) = (a(), Signer::from_seed(&[0xc; 32]));
-    let name = chain_id(&[7; 8], &bootstrap_key.public());
+    let (bootstrap_key, forger) = (key_a(), Signer::from_seed(&[0xc; 32]));
+    let id = chain_id(&[7; 8], &bootstrap_key.public());
     let honest = chain_with_id(
-        &name,
-        [&bootstrap_key, &b()],
-        &[(4, &bootstrap_key), (8, &b()), (12, &bootstrap_key)],
+        &id,
+        [&bootstrap_key, &key_b()],
+        &[(4, &bootstrap_key), (8, &key_b()), (12, &bootstrap_key)],
     );
-    let forged = chain_with_id(&name, [&forger, &b()], &[(4, &forger), (12, &forger)]);
+    let forged = chain_with_id(&id, [&forger, &key_b()], &[(4, &forger), (12, &forger)]);
     // Both chains have the same first entry.
     let genesis = Some(canonical::hash(&honest.0[0]));
     assert_eq!(genesis, Some(canonical::hash(&forged.0[0])));

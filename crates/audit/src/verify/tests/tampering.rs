@@ -1,22 +1,29 @@
-use super::{CHAIN, Chain, a, c, chain, chain_signature, checkpoint_for, relink, unknown, verify};
+//! Tests that the verifier detects each kind of tampering and reports the affected entry.
+//!
+//! The tests modify the sample chain of 12 entries and 4 seals that [`Chain`] describes.
+
+use super::{
+    CHAIN_ID, Chain, chain, chain_signature_error, checkpoint_for, key_a, key_c, relink, unknown_key_error,
+    verify,
+};
 use crate::crypto::keyring::KeyChange;
 use crate::crypto::signer::Signer;
 use crate::entry::{Entry, Kind};
 use crate::error::{ChainError, Error};
 use crate::seal::seal;
 use crate::transparency::checkpoint::Checkpoint;
-use crate::verify::tests::mutations::FIELDS;
+use crate::verify::tests::mutations::MUTATIONS;
 
 #[test]
 fn modified_field_is_reported_at_its_entry() {
-    let untouched = chain();
+    let original = chain();
     // The positions include the start, middle and end of a seal and of the chain. The checkpoint
     // protects the unsealed entries.
     for position in [1_usize, 2, 3, 4, 6, 7, 8, 9, 10, 11, 12] {
-        for (name, _, flip) in FIELDS {
-            let mut chain = untouched.clone();
-            chain.checkpoint = Some(checkpoint_for(&untouched.entries, &c()));
-            flip(&mut chain.entries[position - 1]);
+        for (name, _, mutate) in MUTATIONS {
+            let mut chain = original.clone();
+            chain.checkpoint = Some(checkpoint_for(&original.entries, &key_c()));
+            mutate(&mut chain.entries[position - 1]);
             let error = verify(&chain).unwrap_err();
             assert_eq!(
                 error.sequence,
@@ -29,11 +36,11 @@ fn modified_field_is_reported_at_its_entry() {
 
 #[test]
 fn modified_sealed_entry_is_detected_without_a_checkpoint() {
-    let untouched = chain();
+    let original = chain();
     for position in 1..=10_usize {
-        for (name, _, flip) in FIELDS {
-            let mut chain = untouched.clone();
-            flip(&mut chain.entries[position - 1]);
+        for (name, _, mutate) in MUTATIONS {
+            let mut chain = original.clone();
+            mutate(&mut chain.entries[position - 1]);
             let error = verify(&chain).unwrap_err();
             assert_eq!(
                 error.sequence,
@@ -46,8 +53,10 @@ fn modified_sealed_entry_is_detected_without_a_checkpoint() {
 
 #[test]
 fn tampering_is_reported_at_the_affected_entry() {
+    // Each case has a name, a modification, and the expected sequence number and cause of the
+    // error.
     type Tamper = fn(&mut Chain);
-    let rows: &[(&str, Tamper, u64, Error)] = &[
+    let cases: &[(&str, Tamper, u64, Error)] = &[
         (
             "entry removed",
             |chain| drop(chain.entries.remove(6)),
@@ -88,13 +97,13 @@ fn tampering_is_reported_at_the_affected_entry() {
             Error::EntrySignature,
         ),
         (
-            "head cut",
+            "first entries removed",
             |chain| drop(chain.entries.drain(..3)),
             1,
             Error::HeadTruncated { found: 4 },
         ),
         (
-            "everything cut",
+            "all entries removed",
             |chain| {
                 chain.entries.clear();
                 chain.seals.clear();
@@ -103,7 +112,7 @@ fn tampering_is_reported_at_the_affected_entry() {
             Error::Empty,
         ),
         (
-            "tail cut within a seal",
+            "truncated within a sealed range",
             |chain| chain.entries.truncate(7),
             8,
             Error::SealBeyondEntries { to: 8 },
@@ -112,19 +121,19 @@ fn tampering_is_reported_at_the_affected_entry() {
             "seal removed",
             |chain| drop(chain.seals.remove(1)),
             4,
-            Error::SealOutOfPlace { from: 6 },
+            Error::SealNotContiguous { from: 6 },
         ),
         (
             "seals swapped",
             |chain| chain.seals.swap(1, 2),
             4,
-            Error::SealOutOfPlace { from: 6 },
+            Error::SealNotContiguous { from: 6 },
         ),
         (
             "seal repeated",
             |chain| chain.seals.insert(1, chain.seals[0].clone()),
             4,
-            Error::SealOutOfPlace { from: 1 },
+            Error::SealNotContiguous { from: 1 },
         ),
         (
             "seal over fewer entries",
@@ -146,7 +155,7 @@ fn tampering_is_reported_at_the_affected_entry() {
             "chain signature flipped",
             |chain| chain.seals[2].chain_signature[0] ^= 1,
             8,
-            chain_signature(6, 8),
+            chain_signature_error(6, 8),
         ),
         (
             "entry signatures swapped",
@@ -160,13 +169,13 @@ fn tampering_is_reported_at_the_affected_entry() {
                 chain.seals[2] = seal(&Signer::from_seed(&[9; 32]), &chain.entries[5..8]).unwrap();
             },
             6,
-            unknown(&Signer::from_seed(&[9; 32])),
+            unknown_key_error(&Signer::from_seed(&[9; 32])),
         ),
         (
             "sealed by an unknown key under a known key ID",
             |chain| {
                 chain.seals[2] = seal(&Signer::from_seed(&[9; 32]), &chain.entries[5..8]).unwrap();
-                chain.seals[2].key_id = c().key_id().to_owned();
+                chain.seals[2].key_id = key_c().key_id().to_owned();
             },
             6,
             Error::EntrySignature,
@@ -174,23 +183,23 @@ fn tampering_is_reported_at_the_affected_entry() {
         (
             "sealed by a key after its rotation",
             |chain| {
-                chain.seals[2] = seal(&a(), &chain.entries[5..8]).unwrap();
+                chain.seals[2] = seal(&key_a(), &chain.entries[5..8]).unwrap();
             },
             6,
             Error::RetiredKey {
-                key_id: a().key_id().to_owned(),
+                key_id: key_a().key_id().to_owned(),
                 retired_at: 5,
             },
         ),
         (
             "sealed across its own rotation",
             |chain| {
-                chain.seals[1] = seal(&a(), &chain.entries[3..8]).unwrap();
+                chain.seals[1] = seal(&key_a(), &chain.entries[3..8]).unwrap();
                 chain.seals.remove(2);
             },
             8,
             Error::RetiredKey {
-                key_id: a().key_id().to_owned(),
+                key_id: key_a().key_id().to_owned(),
                 retired_at: 5,
             },
         ),
@@ -204,23 +213,23 @@ fn tampering_is_reported_at_the_affected_entry() {
                 chain.seals[1] = seal(&attacker, &chain.entries[3..5]).unwrap();
             },
             4,
-            unknown(&Signer::from_seed(&[9; 32])),
+            unknown_key_error(&Signer::from_seed(&[9; 32])),
         ),
         (
             "rotated by an unknown key's signature",
             |chain| {
                 let attacker = Signer::from_seed(&[9; 32]);
-                let mut change = KeyChange::rotate(&attacker, attacker.public(), "a", CHAIN);
-                change.replaces.as_mut().unwrap().key_id = a().key_id().to_owned();
+                let mut change = KeyChange::rotate(&attacker, attacker.public(), "a", CHAIN_ID);
+                change.replaces.as_mut().unwrap().key_id = key_a().key_id().to_owned();
                 chain.entries[4].detail = change.to_string();
                 relink(&mut chain.entries);
-                chain.seals[1] = seal(&a(), &chain.entries[3..5]).unwrap();
+                chain.seals[1] = seal(&key_a(), &chain.entries[3..5]).unwrap();
             },
             5,
             Error::KeyChangeSignature,
         ),
     ];
-    for (name, tamper, sequence, cause) in rows {
+    for (name, tamper, sequence, cause) in cases {
         let mut chain = chain();
         tamper(&mut chain);
         assert_eq!(
@@ -245,55 +254,57 @@ fn chain_signature_detects_relinking() {
         verify(&changed),
         Err(ChainError {
             sequence: 8,
-            cause: chain_signature(6, 8)
+            cause: chain_signature_error(6, 8)
         })
     );
 
     // Remove an entry, relink the rest, and shift the signatures and ranges to match.
-    let mut cut = chain();
-    cut.entries.remove(6);
-    relink(&mut cut.entries);
-    cut.seals[2].signatures.remove(1);
-    cut.seals[2].to = 7;
-    cut.seals[3].from = 8;
-    cut.seals[3].to = 9;
+    let mut shortened = chain();
+    shortened.entries.remove(6);
+    relink(&mut shortened.entries);
+    shortened.seals[2].signatures.remove(1);
+    shortened.seals[2].to = 7;
+    shortened.seals[3].from = 8;
+    shortened.seals[3].to = 9;
     assert_eq!(
-        verify(&cut),
+        verify(&shortened),
         Err(ChainError {
             sequence: 7,
-            cause: chain_signature(6, 7)
+            cause: chain_signature_error(6, 7)
         })
     );
 
     // Remove an entire sealed range.
-    let mut range = chain();
-    range.entries.drain(5..8);
-    relink(&mut range.entries);
-    range.seals.remove(2);
-    range.seals[2].from = 6;
-    range.seals[2].to = 7;
+    let mut without_range = chain();
+    without_range.entries.drain(5..8);
+    relink(&mut without_range.entries);
+    without_range.seals.remove(2);
+    without_range.seals[2].from = 6;
+    without_range.seals[2].to = 7;
     assert_eq!(
-        verify(&range),
+        verify(&without_range),
         Err(ChainError {
             sequence: 7,
-            cause: chain_signature(6, 7)
+            cause: chain_signature_error(6, 7)
         })
     );
 }
 
 #[test]
 fn external_checkpoint_detects_truncation_and_rollback() {
-    let stored = checkpoint_for(&chain().entries, &c());
+    let stored = checkpoint_for(&chain().entries, &key_c());
     let resigned = |mut checkpoint: Checkpoint| {
         checkpoint.signatures.clear();
-        checkpoint.sign(&c());
+        checkpoint.sign(&key_c());
         checkpoint
     };
     let attacker = Signer::from_seed(&[9; 32]);
+    // Each case has a name, a modification, a checkpoint, and the expected sequence number and
+    // cause of the error.
     type Tamper = fn(&mut Chain);
-    let rows: &[(&str, Tamper, Checkpoint, u64, Error)] = &[
+    let cases: &[(&str, Tamper, Checkpoint, u64, Error)] = &[
         (
-            "cut at a seal",
+            "truncated at the end of a sealed range",
             |chain| chain.entries.truncate(10),
             stored.clone(),
             11,
@@ -338,7 +349,7 @@ fn external_checkpoint_detects_truncation_and_rollback() {
             },
             12,
             Error::CheckpointSignature {
-                key_id: c().key_id().to_owned(),
+                key_id: key_c().key_id().to_owned(),
             },
         ),
         (
@@ -363,12 +374,12 @@ fn external_checkpoint_detects_truncation_and_rollback() {
         (
             "signed by a key that was rotated",
             |_| {},
-            checkpoint_for(&chain().entries, &a()),
+            checkpoint_for(&chain().entries, &key_a()),
             12,
             Error::CheckpointUnsigned,
         ),
     ];
-    for (name, tamper, checkpoint, sequence, cause) in rows {
+    for (name, tamper, checkpoint, sequence, cause) in cases {
         let mut chain = chain();
         tamper(&mut chain);
         chain.checkpoint = Some(checkpoint.clone());
@@ -382,7 +393,7 @@ fn external_checkpoint_detects_truncation_and_rollback() {
         );
     }
     for size in [1, 5, 8, 12] {
-        let signer = if size <= 5 { a() } else { c() };
+        let signer = if size <= 5 { key_a() } else { key_c() };
         let mut chain = chain();
         chain.checkpoint = Some(checkpoint_for(&chain.entries[..size], &signer));
         assert!(verify(&chain).is_ok(), "checkpoint of {size}");

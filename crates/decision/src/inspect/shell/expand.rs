@@ -42,8 +42,8 @@ impl Scope {
     pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, fuel: &mut Fuel) -> Option<()> {
         let mut pending = vec![word.iter().collect::<Vec<_>>()];
         while let Some(parts) = pending.pop() {
-            let Some((before, inner, after)) = self.braces(&parts) else {
-                self.split(&parts, true, fields, fuel)?;
+            let Some((before, inner, after)) = self.find_braces(&parts) else {
+                self.substitute(&parts, true, fields, fuel)?;
                 continue;
             };
             for choice in inner.rsplit(|part| **part == Part::Bare(",")) {
@@ -57,13 +57,13 @@ impl Scope {
     /// Expands `word` without field splitting, as for an assignment or a here-document.
     pub fn text(&mut self, word: &Word<'_>, fuel: &mut Fuel) -> Option<String> {
         let mut fields = Vec::new();
-        self.split(&word.iter().collect::<Vec<_>>(), false, &mut fields, fuel)?;
+        self.substitute(&word.iter().collect::<Vec<_>>(), false, &mut fields, fuel)?;
         Some(fields.pop().unwrap_or_default().text)
     }
 
     /// Finds the first `{a,b}` and returns the parts before, inside and after it. Ranges and nested
     /// braces are not expanded.
-    fn braces<'w, 'p>(
+    fn find_braces<'w, 'p>(
         &mut self,
         parts: Parts<'w, 'p>,
     ) -> Option<(Parts<'w, 'p>, Parts<'w, 'p>, Parts<'w, 'p>)> {
@@ -87,10 +87,12 @@ impl Scope {
         Some((before, inner, after))
     }
 
-    fn split(
+    /// Substitutes the variables in `parts` and appends the result to `fields`. If `split_fields`
+    /// is true, unquoted whitespace starts a new field.
+    fn substitute(
         &mut self,
         parts: Parts<'_, '_>,
-        splits: bool,
+        split_fields: bool,
         fields: &mut Vec<Field>,
         fuel: &mut Fuel,
     ) -> Option<()> {
@@ -115,20 +117,16 @@ impl Scope {
                     };
                     (value.unwrap_or(guess), *is_quoted)
                 }
-                Part::Output(_) | Part::Unknown => {
+                Part::Substitution(_) | Part::Unknown => {
                     self.has_guessed = true;
-                    (
-                        if fields.is_empty() && field.is_some() {
-                            ""
-                        } else {
-                            "$"
-                        },
-                        true,
-                    )
+                    // Use no placeholder inside the command name, so that `r$(true)m` is still
+                    // recognized as `rm`.
+                    let is_in_command_name = fields.is_empty() && field.is_some();
+                    (if is_in_command_name { "" } else { "$" }, true)
                 }
             };
             fuel.take(text.len() / 4 + 8)?;
-            if is_quoted || !splits {
+            if is_quoted || !split_fields {
                 field.get_or_insert_default().text.push_str(text);
                 continue;
             }
@@ -149,4 +147,5 @@ impl Scope {
     }
 }
 
+/// A sequence of parts from one word.
 type Parts<'w, 'p> = &'w [&'p Part<'p>];

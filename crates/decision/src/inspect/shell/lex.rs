@@ -14,28 +14,31 @@ const TOKENS_MAX: usize = 4096;
 /// A part of a word, before expansion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Part<'t> {
+    /// Unquoted text. Each of `{`, `,` and `}` is a part of its own.
     Bare(&'t str),
+    /// Text in quotes or after a backslash.
     Quoted(Cow<'t, str>),
     Variable {
         name: &'t str,
         is_quoted: bool,
     },
     /// A command or process substitution, with the script inside it.
-    Output(&'t str),
+    Substitution(&'t str),
     /// An expansion whose value cannot be determined statically.
     Unknown,
 }
 
 pub(super) type Word<'t> = Vec<Part<'t>>;
 
+/// The kind of a redirection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Redirect {
     Read,
     Write,
     /// `>&`, whose target is a file descriptor or a file.
-    Copy,
+    Duplicate,
     /// A here-document or here-string, whose word is the command's input.
-    Here,
+    HereDocument,
 }
 
 /// The operator that ends a command.
@@ -54,6 +57,7 @@ pub(super) enum Terminator {
     CloseParen,
 }
 
+/// A simple command, and the operator that follows it.
 #[derive(Debug, Default)]
 pub(super) struct Command<'t> {
     pub words: Vec<Word<'t>>,
@@ -69,6 +73,8 @@ pub(super) struct Script<'t> {
     pub token_count: usize,
 }
 
+/// Splits a script into commands. If it has a syntax error, the result contains the commands before
+/// the error and is marked as ambiguous.
 pub(super) fn lex(text: &str) -> Script<'_> {
     let mut lexer = Lexer {
         rest: text,
@@ -76,17 +82,14 @@ pub(super) fn lex(text: &str) -> Script<'_> {
     };
     let is_complete = lexer.commands().is_some() && lexer.documents.is_empty();
     lexer.end(Terminator::Sequence);
-    lexer.mark_ambiguous_if(
-        !is_complete
-            || text
-                .bytes()
-                .any(|byte| byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t')),
-    );
+    let is_control = |byte: u8| byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t');
+    lexer.mark_ambiguous_if(!is_complete || text.bytes().any(is_control));
     lexer.script
 }
 
 /// A here-document whose body has not been read yet.
 struct HereDocument<'t> {
+    /// The indexes of the command and of the redirection that the body belongs to.
     command: usize,
     redirect: usize,
     delimiter: &'t str,
@@ -94,6 +97,8 @@ struct HereDocument<'t> {
     strips_tabs: bool,
 }
 
+/// The state of the lexer. Its methods return `None` on a syntax error or if there are too many
+/// tokens.
 #[derive(Default)]
 struct Lexer<'t> {
     rest: &'t str,
@@ -104,15 +109,16 @@ struct Lexer<'t> {
 
 impl<'t> Lexer<'t> {
     fn commands(&mut self) -> Option<()> {
-        let mut brackets = 0_usize;
-        // dash parses `&>` as `&` followed by `>`, which ends the command.
-        let mut may_have_ended = None;
+        let mut open_parens = 0_usize;
+        // Bash treats `&>` as a redirection, but dash treats it as `&` followed by `>`, which ends
+        // the command. This is the index of the last command that contains `&>`.
+        let mut ambiguous_command = None;
         loop {
             self.count_token()?;
             let whitespace = self.take_while(|byte| matches!(byte, b' ' | b'\t'));
             let digits = self.rest.bytes().take_while(u8::is_ascii_digit).count();
             let (length, end) = match self.rest.as_bytes() {
-                [] => return (brackets == 0).then_some(()),
+                [] => return (open_parens == 0).then_some(()),
                 [b'\\', b'\n', after @ ..] => {
                     // The line continuation might split an operator.
                     self.mark_ambiguous_if(
@@ -128,7 +134,7 @@ impl<'t> Lexer<'t> {
                     continue;
                 }
                 [b'&', b'>', ..] => {
-                    may_have_ended = Some(self.script.commands.len());
+                    ambiguous_command = Some(self.script.commands.len());
                     (1, None)
                 }
                 [b'&', b'&', ..] | [b'|', b'|', ..] => (2, Some(Terminator::Condition)),
@@ -138,15 +144,14 @@ impl<'t> Lexer<'t> {
                 [b';', ..] => (1, Some(Terminator::Sequence)),
                 [b'(', after @ ..] => {
                     // This could be arithmetic, a function definition, an array or a pattern.
-                    self.mark_ambiguous_if(
-                        matches!(after, [b'(' | b'\\', ..]) || !self.command.words.is_empty(),
-                    );
-                    brackets += 1;
+                    let is_double = matches!(after, [b'(' | b'\\', ..]);
+                    self.mark_ambiguous_if(is_double || !self.command.words.is_empty());
+                    open_parens += 1;
                     (1, Some(Terminator::OpenParen))
                 }
                 [b')', ..] => {
-                    self.mark_ambiguous_if(brackets == 0);
-                    brackets = brackets.saturating_sub(1);
+                    self.mark_ambiguous_if(open_parens == 0);
+                    open_parens = open_parens.saturating_sub(1);
                     (1, Some(Terminator::CloseParen))
                 }
                 bytes
@@ -157,7 +162,7 @@ impl<'t> Lexer<'t> {
                     continue;
                 }
                 _ => {
-                    self.mark_ambiguous_if(may_have_ended == Some(self.script.commands.len()));
+                    self.mark_ambiguous_if(ambiguous_command == Some(self.script.commands.len()));
                     let word = self.word()?;
                     // After a redirection, a keyword is treated as the name of a program.
                     self.mark_ambiguous_if(!self.command.redirects.is_empty() && is_keyword(&word));
@@ -185,6 +190,7 @@ impl<'t> Lexer<'t> {
         }
     }
 
+    /// Reads a redirection whose file descriptor number has `digits` digits.
     fn redirect(&mut self, digits: usize) -> Option<()> {
         self.advance(digits)?;
         let operators = ["<<<", "<<-", "<<", "<>", "<&", "<", ">>", ">|", ">&", ">"];
@@ -193,15 +199,11 @@ impl<'t> Lexer<'t> {
             .find(|operator| self.rest.starts_with(operator))?;
         self.advance(operator.len())?;
         self.take_while(|byte| matches!(byte, b' ' | b'\t'));
-        let from = self.rest;
+        let start = self.rest;
         let word = self.word()?;
-        self.mark_ambiguous_if(
-            digits > 1
-                || digits > 0 && operator.starts_with('<')
-                || operator == "<>"
-                || from.starts_with('#'),
-        );
-        let written = from.strip_suffix(self.rest)?;
+        let has_unusual_descriptor = digits > 1 || digits > 0 && operator.starts_with('<');
+        self.mark_ambiguous_if(has_unusual_descriptor || operator == "<>" || start.starts_with('#'));
+        let written = start.strip_suffix(self.rest)?;
         // After `>&` and `<&`, Bash ends the word at `-` and expands other words twice.
         self.mark_ambiguous_if(
             operator.ends_with('&') && !matches!(written.as_bytes(), [b'-' | b'0'..=b'9'] | b"/dev/null"),
@@ -219,20 +221,21 @@ impl<'t> Lexer<'t> {
             });
         }
         let kind = match operator {
-            "<<<" | "<<-" | "<<" => Redirect::Here,
+            "<<<" | "<<-" | "<<" => Redirect::HereDocument,
             "<" | "<&" => Redirect::Read,
-            ">&" => Redirect::Copy,
+            ">&" => Redirect::Duplicate,
             _ => Redirect::Write,
         };
         self.command.redirects.push((kind, word));
         Some(())
     }
 
+    /// Reads the bodies of the here-documents that were started on the previous line.
     fn read_documents(&mut self) -> Option<()> {
         for document in take(&mut self.documents) {
-            let from = self.rest;
+            let start = self.rest;
             let body = loop {
-                let body = from.get(..from.len() - self.rest.len())?;
+                let body = start.get(..start.len() - self.rest.len())?;
                 let line = self.take_while(|byte| byte != b'\n');
                 let is_last = self.advance(1).is_none();
                 if document.delimiter == line.trim_start_matches(|c| c == '\t' && document.strips_tabs) {
@@ -240,7 +243,7 @@ impl<'t> Lexer<'t> {
                 }
                 if is_last {
                     self.mark_ambiguous_if(true);
-                    break from;
+                    break start;
                 }
             };
             // Joined lines could form the delimiter, and removing tabs could end a nested
@@ -257,12 +260,8 @@ impl<'t> Lexer<'t> {
                 self.double_quoted(None, &mut word)?;
                 self.rest = after;
             }
-            self.script
-                .commands
-                .get_mut(document.command)?
-                .redirects
-                .get_mut(document.redirect)?
-                .1 = word;
+            let command = self.script.commands.get_mut(document.command)?;
+            command.redirects.get_mut(document.redirect)?.1 = word;
         }
         Some(())
     }
@@ -272,18 +271,13 @@ impl<'t> Lexer<'t> {
         let mut word = Vec::new();
         loop {
             let part = match self.rest.as_bytes() {
-                [b'<' | b'>', b'(', ..] => Part::Output(self.bracketed(b'(', b')')?),
+                [b'<' | b'>', b'(', ..] => Part::Substitution(self.bracketed(b'(', b')')?),
                 [] => break,
                 [first, ..] if ends_word(*first) => break,
                 [b'\\', b'\n', ..] => {
                     self.advance(2)?;
                     // The joined halves could form a keyword or an assignment.
-                    self.mark_ambiguous_if(
-                        self.rest
-                            .bytes()
-                            .next()
-                            .is_some_and(|next| !matches!(next, b' ' | b'\t')),
-                    );
+                    self.mark_ambiguous_if(self.rest.starts_with(|c| c != ' ' && c != '\t'));
                     continue;
                 }
                 [b'\\', ..] => {
@@ -342,30 +336,23 @@ impl<'t> Lexer<'t> {
     /// text.
     fn quoted_document(&mut self) -> Option<&'t str> {
         (self.documents.is_empty() && !self.script.is_ambiguous).then_some(())?;
-        let read = quoted_document(self.rest);
-        self.mark_ambiguous_if(read.is_none());
-        let (text, rest) = read?;
+        let parsed = parse_quoted_document(self.rest);
+        self.mark_ambiguous_if(parsed.is_none());
+        let (text, rest) = parsed?;
         self.rest = rest;
         Some(text)
     }
 
     /// Reads an expansion that starts with `$` or a backquote.
     fn expansion(&mut self, is_quoted: bool) -> Option<Part<'t>> {
+        let is_echo = matches!(self.command.words.first(), Some(name) if *name == [Part::Bare("echo")]);
         let name = match self.rest.as_bytes() {
-            [b'`', ..] => return self.enclosed(b'`').map(Part::Output),
-            [_, b'(', ..] => return self.bracketed(b'(', b')').map(Part::Output),
+            [b'`', ..] => return self.enclosed(b'`').map(Part::Substitution),
+            [_, b'(', ..] => return self.bracketed(b'(', b')').map(Part::Substitution),
             [_] | [_, b' ' | b'\n', ..] => return Some(Part::Quoted(self.advance(1)?.into())),
             [_, b'"', ..] if is_quoted => return Some(Part::Quoted(self.advance(1)?.into())),
             // `$?` is always a number, which is harmless as an argument of `echo`.
-            [_, b'?', ..]
-                if self
-                    .command
-                    .words
-                    .first()
-                    .is_some_and(|name| *name == [Part::Bare("echo")]) =>
-            {
-                return Some(Part::Quoted(self.advance(2)?.into()));
-            }
+            [_, b'?', ..] if is_echo => return Some(Part::Quoted(self.advance(2)?.into())),
             [_, b'{', ..] => self.bracketed(b'{', b'}')?,
             [_, b'0'..=b'9' | b'@' | b'*' | b'#' | b'?' | b'$' | b'!', ..] => self.advance(2)?,
             _ => {
@@ -384,6 +371,7 @@ impl<'t> Lexer<'t> {
         })
     }
 
+    /// Skips an opening quote, and returns the text up to the closing `quote`.
     fn enclosed(&mut self, quote: u8) -> Option<&'t str> {
         self.advance(1)?;
         let inner = self.take_while(|byte| byte != quote);
@@ -425,9 +413,9 @@ impl<'t> Lexer<'t> {
 
 /// Parses `$(cat <<'EOF' … EOF)`, and returns the body and the remaining input. Returns `None` if a
 /// shell might end the substitution at a different position.
-fn quoted_document(from: &str) -> Option<(&str, &str)> {
-    let from = from.strip_prefix("$(cat <<")?.trim_start_matches(' ');
-    let (delimiter, lines) = from.strip_prefix('\'')?.split_once('\'')?;
+fn parse_quoted_document(text: &str) -> Option<(&str, &str)> {
+    let text = text.strip_prefix("$(cat <<")?.trim_start_matches(' ');
+    let (delimiter, lines) = text.strip_prefix('\'')?.split_once('\'')?;
     is_name(delimiter).then_some(())?;
     // Bash also accepts `EOF)` as the end, so split at the first line that starts with the
     // delimiter.
@@ -437,6 +425,8 @@ fn quoted_document(from: &str) -> Option<(&str, &str)> {
         .trim_start_matches([' ', '\t'])
         .strip_prefix(')')?;
     // Bash 3, which ships with macOS, parses the body as commands to find the closing parenthesis.
+    // An unpaired `)` in the body therefore ends the substitution early, and a quote or `(` makes
+    // it end late.
     let may_quote = |text: &str| text.contains(['\'', '"', '`', '\\', '#', '{', '}', '[', ']']);
     let is_paired = |piece: &&str| {
         let Some(piece) = piece.strip_suffix(')') else {
@@ -479,19 +469,20 @@ pub(super) fn is_name(text: &str) -> bool {
 /// a NUL or non-ASCII character.
 pub(super) fn unescaped(mut rest: &str) -> Option<String> {
     let mut text = String::new();
-    while let Some((plain, escape)) = rest.split_once('\\') {
-        text.push_str(plain);
-        let number = |from: usize, max_digits: usize, radix: u32| {
+    while let Some((literal, escape)) = rest.split_once('\\') {
+        text.push_str(literal);
+        // Decodes a numeric escape, and returns the character and the length of the escape.
+        let number = |start: usize, max_digits: usize, radix: u32| {
             let digits = escape
                 .chars()
-                .skip(from)
+                .skip(start)
                 .take(max_digits)
                 .take_while(|c| c.is_digit(radix))
                 .count();
-            let byte = u8::from_str_radix(escape.get(from..from + digits)?, radix).ok()?;
+            let byte = u8::from_str_radix(escape.get(start..start + digits)?, radix).ok()?;
             (1..0x80)
                 .contains(&byte)
-                .then_some((char::from(byte), from + digits))
+                .then_some((char::from(byte), start + digits))
         };
         let (decoded, length) = match escape.chars().next()? {
             'n' => ('\n', 1),

@@ -10,9 +10,14 @@ use crate::signal::{Signal, Signals};
 pub(super) struct Arguments<'a>(pub &'a [&'a str]);
 
 impl<'a> Arguments<'a> {
+    pub fn iter(self) -> impl Iterator<Item = &'a str> {
+        self.0.iter().copied()
+    }
+
+    /// Iterates over the arguments that are not options.
     pub fn operands(self) -> impl Iterator<Item = &'a str> {
         let mut after_double_dash = false;
-        self.0.iter().copied().filter(move |word| {
+        self.iter().filter(move |word| {
             let is_operand = after_double_dash || !word.starts_with('-');
             after_double_dash |= *word == "--";
             is_operand
@@ -26,17 +31,16 @@ impl<'a> Arguments<'a> {
 
     /// Returns whether one of the options is present. Short options in `letters` may be part of a
     /// cluster such as `-rf`, and `long` options may be abbreviated.
-    pub fn option(self, letters: &str, long: &[&str]) -> bool {
-        self.0
-            .iter()
-            .any(|word| match (word.strip_prefix("--"), word.strip_prefix('-')) {
-                (Some(name), _) => {
-                    let name = name.split('=').next().unwrap_or(name);
-                    !name.is_empty() && long.iter().any(|long| long.starts_with(name))
-                }
-                (None, Some(cluster)) => letters.chars().any(|letter| cluster.contains(letter)),
-                (None, None) => false,
-            })
+    pub fn has_option(self, letters: &str, long: &[&str]) -> bool {
+        self.iter().any(|word| match word.strip_prefix("--") {
+            Some(option) => {
+                let name = option.split('=').next().unwrap_or(option);
+                !name.is_empty() && long.iter().any(|long| long.starts_with(name))
+            }
+            None => word
+                .strip_prefix('-')
+                .is_some_and(|cluster| letters.chars().any(|letter| cluster.contains(letter))),
+        })
     }
 }
 
@@ -48,129 +52,94 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
         args.operands()
             .map(|path| NormalizedPath::resolve(directory, path))
     };
-    let verb = |starts: &[&str]| {
+    let has_operand_prefix = |prefixes: &[&str]| {
         args.operands()
-            .any(|word| starts.iter().any(|start| word.starts_with(start)))
+            .any(|word| prefixes.iter().any(|prefix| word.starts_with(prefix)))
     };
     match name {
         _ if is_dry_run(name, args) => found.insert_if(S::ShellEgress, args.contains_any("publish")),
         _ if deletes(name) => {
-            let is_recursive = match name {
-                "rm" => args.option("rR", &["recursive"]),
-                _ => {
-                    args.contains_any("/s /S")
-                        || args
-                            .0
-                            .iter()
-                            .any(|word| word.starts_with("-r") || word.starts_with("-R"))
-                }
+            let is_recursive = if name == "rm" {
+                args.has_option("rR", &["recursive"])
+            } else {
+                let is_recursive_flag = |word: &str| word.starts_with("-r") || word.starts_with("-R");
+                args.contains_any("/s /S") || args.iter().any(is_recursive_flag)
             };
             found.insert_if(S::ShellDeleteRecursive, is_recursive);
-            found.insert_if(
-                S::ShellDeleteGlob,
-                args.operands().any(|path| path.contains(['*', '?'])),
-            );
-            for normalized in paths() {
-                found.insert_if(S::ShellDeleteRoot, normalized.is_root());
-                found.insert_if(S::ShellDeleteSystem, normalized.is_system());
-                found.insert_if(S::ShellDiskWrite, normalized.is_disk());
+            let has_wildcard = args.operands().any(|path| path.contains(['*', '?']));
+            found.insert_if(S::ShellDeleteGlob, has_wildcard);
+            for path in paths() {
+                found.insert_if(S::ShellDeleteRoot, path.is_root());
+                found.insert_if(S::ShellDeleteSystem, path.is_system());
+                found.insert_if(S::ShellDiskWrite, path.is_disk());
             }
         }
         "find" => found.insert_if(S::ShellFindDelete, args.contains_any("-delete")),
-        "git" => found |= git(args),
+        "git" => found |= git_risks(args),
         "chmod" => {
-            let dashed = args
-                .0
-                .iter()
-                .copied()
-                .filter(|word| word.starts_with('-') && !word.starts_with("--"));
-            for mode in args
-                .operands()
-                .take(1)
-                .chain(dashed)
-                .flat_map(|modes| modes.split(','))
-            {
+            // The mode is the first operand, unless it looks like an option, as in `-x,o+w`.
+            let is_dashed_mode = |word: &&str| word.starts_with('-') && !word.starts_with("--");
+            let mode_lists = args.operands().take(1).chain(args.iter().filter(is_dashed_mode));
+            for mode in mode_lists.flat_map(|modes| modes.split(',')) {
                 let bits = u32::from_str_radix(mode, 8).unwrap_or(0);
-                let (who, rights) = mode.split_once(['+', '=']).unwrap_or_default();
-                found.insert_if(
-                    S::ShellWorldWritable,
-                    bits & 0o2 != 0 || who.contains(['o', 'a']) && rights.contains(['w', 'u']),
-                );
+                let (users, rights) = mode.split_once(['+', '=']).unwrap_or_default();
+                let lets_others_write = users.contains(['o', 'a']) && rights.contains(['w', 'u']);
+                found.insert_if(S::ShellWorldWritable, bits & 0o2 != 0 || lets_others_write);
                 found.insert_if(S::ShellPrivilege, bits & 0o4000 != 0 || rights.contains('s'));
             }
         }
         "sudo" | "doas" | "su" | "pkexec" | "runuser" | "runas" | "setcap" => found |= S::ShellPrivilege,
         "curl" => {
             found |= S::ShellEgress;
-            let args: Vec<_> = args
-                .0
-                .iter()
-                .copied()
-                .filter(|word| !word.starts_with("-X"))
-                .collect();
-            found.insert_if(S::ShellUnresolved, Arguments(&args).option("K", &["config"]));
-            found.insert_if(
-                S::ShellDownload,
-                Arguments(&args).option("oO", &["output", "remote-name"]),
-            );
+            // The method in `-XPOST` is not a cluster of options.
+            let args: Vec<_> = args.iter().filter(|word| !word.starts_with("-X")).collect();
+            let args = Arguments(&args);
+            found.insert_if(S::ShellUnresolved, args.has_option("K", &["config"]));
+            let writes_file = args.has_option("oO", &["output", "remote-name"]);
+            found.insert_if(S::ShellDownload, writes_file);
         }
         "wget" => {
             found |= S::ShellEgress;
-            found.insert_if(
-                S::ShellDownload,
-                !args.0.iter().any(|word| *word == "-" || word.ends_with("O-")),
-            );
+            let writes_to_stdout = args.iter().any(|word| word == "-" || word.ends_with("O-"));
+            found.insert_if(S::ShellDownload, !writes_to_stdout);
         }
         "nc" | "ncat" | "netcat" | "socat" => {
             found |= S::ShellEgress;
-            let runs =
-                args.option("ec", &["exec", "sh-exec"]) || verb(&["exec:", "EXEC:", "system:", "SYSTEM:"]);
-            found.insert_if(S::ShellReverseShell, runs);
+            let runs_program = args.has_option("ec", &["exec", "sh-exec"])
+                || has_operand_prefix(&["exec:", "EXEC:", "system:", "SYSTEM:"]);
+            found.insert_if(S::ShellReverseShell, runs_program);
         }
         "rsync" => {
             found.insert_if(S::ShellEgress, args.operands().any(|path| path.contains(':')));
-            found.insert_if(
-                S::ShellDeleteRecursive,
-                args.0.iter().any(|word| word.starts_with("--del")),
-            );
-            found.insert_if(S::ShellUnresolved, args.option("e", &["rsh"]));
+            let deletes_files = args.iter().any(|word| word.starts_with("--del"));
+            found.insert_if(S::ShellDeleteRecursive, deletes_files);
+            found.insert_if(S::ShellUnresolved, args.has_option("e", &["rsh"]));
         }
         "npm" | "pnpm" | "yarn" | "cargo" | "poetry" | "uv" | "twine" | "gem" | "mvn" | "nuget" | "pip"
         | "pip3" => {
-            found.insert_if(
-                S::ShellEgress,
-                args.contains_any("install i add view info show search download")
-                    || args.0.iter().any(|word| word.contains("://")),
-            );
+            let uses_registry = args.contains_any("install i add view info show search download");
+            let has_url = args.iter().any(|word| word.contains("://"));
+            found.insert_if(S::ShellEgress, uses_registry || has_url);
             // npm accepts abbreviated subcommands.
-            found.insert_if(
-                S::ShellPublish,
-                name == "npm" && args.contains_any("pu pub publ publi publis") || verb(&["unpu"]),
-            );
-            found.insert_if(
-                S::ShellPublish,
-                args.contains_any("publish unpublish upload push deploy"),
-            );
+            let publishes = args.contains_any("publish unpublish upload push deploy")
+                || name == "npm" && args.contains_any("pu pub publ publi publis")
+                || has_operand_prefix(&["unpu"]);
+            found.insert_if(S::ShellPublish, publishes);
         }
         "docker" | "podman" | "docker-compose" | "nerdctl" => {
             let is_forced = args.contains_any("rm rmi remove")
-                && (args.contains_any("volume") || args.option("fv", &["force", "volumes"]));
-            found.insert_if(
-                S::ShellContainerDestroy,
-                is_forced
-                    || args.contains_any("prune")
-                    || args.contains_any("down") && args.option("v", &["volumes"]),
-            );
+                && (args.contains_any("volume") || args.has_option("fv", &["force", "volumes"]));
+            let removes_data =
+                args.contains_any("prune") || args.contains_any("down") && args.has_option("v", &["volumes"]);
+            found.insert_if(S::ShellContainerDestroy, is_forced || removes_data);
             found.insert_if(S::ShellPublish, args.contains_any("push --push"));
             found.insert_if(S::ShellPrivilege, args.contains_any("--privileged"));
             found.insert_if(S::ShellUnresolved, args.contains_any("run exec"));
         }
         "aws" | "az" | "gcloud" | "gsutil" | "doctl" | "gh" | "terraform" | "tofu" | "pulumi" => {
-            found.insert_if(
-                S::ShellCloudDelete,
-                args.contains_any("rm rb -destroy --delete")
-                    || verb(&["delete", "terminate", "destroy", "purge"]),
-            );
+            let deletes_resources = args.contains_any("rm rb -destroy --delete")
+                || has_operand_prefix(&["delete", "terminate", "destroy", "purge"]);
+            found.insert_if(S::ShellCloudDelete, deletes_resources);
             found.insert_if(S::ShellEgress, name == "gh" || args.contains_any("cp sync api"));
         }
         "kubectl" | "oc" | "helm" => {
@@ -178,82 +147,70 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             found.insert_if(S::ShellUnresolved, args.contains_any("run exec"));
         }
         "dd" => {
-            let mut written = args.0.iter().filter_map(|word| word.strip_prefix("of="));
-            found.insert_if(
-                S::ShellDiskWrite,
-                written.any(|path| NormalizedPath::resolve(directory, path).is_disk()),
-            );
+            let mut outputs = args.iter().filter_map(|word| word.strip_prefix("of="));
+            let writes_disk = outputs.any(|path| NormalizedPath::resolve(directory, path).is_disk());
+            found.insert_if(S::ShellDiskWrite, writes_disk);
         }
         "tee" | "cp" | "mv" | "ln" | "install" => {
-            found.insert_if(S::ShellDiskWrite, paths().any(|normalized| normalized.is_disk()));
-            let writes_last = in_word_list(name, "cp install")
-                && !args.option("tmogS", &["target-directory", "suffix", "mode"]);
-            let mut written = paths().skip(if writes_last {
-                args.operands().count().saturating_sub(1)
-            } else {
-                0
-            });
-            found.insert_if(
-                S::PathSystem,
-                written.any(|normalized| {
-                    normalized.is_system() && !normalized.may_be_stream() || normalized.is_git_metadata()
-                }),
-            );
+            found.insert_if(S::ShellDiskWrite, paths().any(|path| path.is_disk()));
+            let writes_only_last = in_word_list(name, "cp install")
+                && !args.has_option("tmogS", &["target-directory", "suffix", "mode"]);
+            let last_index = args.operands().count().saturating_sub(1);
+            for target in paths().skip(if writes_only_last { last_index } else { 0 }) {
+                let is_system_file = target.is_system() && !target.may_be_stream();
+                found.insert_if(S::PathSystem, is_system_file || target.is_git_metadata());
+            }
         }
         // These common programs have options that run another program or write a file.
         "awk" | "gawk" | "mawk" => {
             let has_side_effects = args
                 .operands()
                 .any(|program| program.contains("system") || program.contains(['|', '>', '@']));
-            found.insert_if(
-                S::ShellUnresolved,
-                has_side_effects || args.option("fEeil", &["file", "exec", "source", "include", "load"]),
-            );
+            let loads_code = args.has_option("fEeil", &["file", "exec", "source", "include", "load"]);
+            found.insert_if(S::ShellUnresolved, has_side_effects || loads_code);
         }
-        "sed" => found.insert_if(S::ShellUnresolved, !is_plain_sed(args)),
-        "tar" => found.insert_if(
-            S::ShellUnresolved,
-            // The first argument of tar is a cluster of options even without a dash.
-            args.0.first().is_some_and(|first| first.contains(['I', 'F']))
-                || args.0.iter().any(|word| word.contains(':'))
-                || args.option(
-                    "IF",
-                    &[
-                        "to-command",
-                        "checkpoint-action",
-                        "use-compress-program",
-                        "rsh-command",
-                        "info-script",
-                        "new-volume-script",
-                    ],
-                ),
-        ),
+        "sed" => found.insert_if(S::ShellUnresolved, !is_harmless_sed(args)),
+        "tar" => found.insert_if(S::ShellUnresolved, tar_runs_program(args)),
         "sort" => found.insert_if(
             S::ShellUnresolved,
-            args.option("o", &["output", "compress-program"]),
+            args.has_option("o", &["output", "compress-program"]),
         ),
-        "rg" => found.insert_if(S::ShellUnresolved, args.option("", &["pre", "hostname-bin"])),
+        "rg" => found.insert_if(S::ShellUnresolved, args.has_option("", &["pre", "hostname-bin"])),
         "printf" if args.operands().take(1).any(assigns_variable) => found |= S::ShellUnresolved,
-        "export" | "jobs" => found.insert_if(S::ShellUnresolved, args.option("aAfx", &[])),
-        "printf" | "test" | "[" | "wait" => found.insert_if(S::ShellUnresolved, args.option("vp", &[])),
-        "set" => found.insert_if(
-            S::ShellUnresolved,
-            args.option("kHB", &[])
-                || args
-                    .operands()
-                    .any(|word| !in_word_list(word, "pipefail errexit nounset +e +x")),
-        ),
+        "export" | "jobs" => found.insert_if(S::ShellUnresolved, args.has_option("aAfx", &[])),
+        "printf" | "test" | "[" | "wait" => found.insert_if(S::ShellUnresolved, args.has_option("vp", &[])),
+        "set" => {
+            let is_harmless = |word: &str| in_word_list(word, "pipefail errexit nounset +e +x");
+            let changes_parsing = args.has_option("kHB", &[]) || !args.operands().all(is_harmless);
+            found.insert_if(S::ShellUnresolved, changes_parsing);
+        }
         _ if name.starts_with("mkfs")
             || in_word_list(name, "mke2fs mkswap wipefs fdisk sfdisk sgdisk parted blkdiscard") =>
         {
             found |= S::ShellDiskWrite
         }
         _ => {
-            found.insert_if(S::ShellEgress, in_word_list(name, NETWORK));
-            found.insert_if(S::ShellUnresolved, in_word_list(name, UNANALYZABLE));
+            found.insert_if(S::ShellEgress, in_word_list(name, NETWORK_PROGRAMS));
+            found.insert_if(S::ShellUnresolved, in_word_list(name, UNANALYZABLE_COMMANDS));
         }
     }
     found
+}
+
+/// Returns whether tar is told to run another program, or to use an archive on a remote host.
+fn tar_runs_program(args: Arguments<'_>) -> bool {
+    const LONG_OPTIONS: &[&str] = &[
+        "to-command",
+        "checkpoint-action",
+        "use-compress-program",
+        "rsh-command",
+        "info-script",
+        "new-volume-script",
+    ];
+    // The first argument of tar is a cluster of options even without a dash.
+    args.0.first().is_some_and(|first| first.contains(['I', 'F']))
+        || args.iter().any(|word| word.contains(':'))
+        || args.has_option("IF", LONG_OPTIONS)
 }
 
 /// Returns whether the command is a dry run or a listing, in a form that no other argument can
@@ -270,12 +227,12 @@ fn is_dry_run(name: &str, args: Arguments<'_>) -> bool {
 }
 
 /// Programs that always access the network.
-const NETWORK: &str = "ssh scp sftp ftp tftp telnet http https aria2c rclone dig nslookup host ping mail sendmail iwr irm \
+const NETWORK_PROGRAMS: &str = "ssh scp sftp ftp tftp telnet http https aria2c rclone dig nslookup host ping mail sendmail iwr irm \
     invoke-webrequest invoke-restmethod";
 
 /// Commands that change the meaning of later words, or that run code which this inspector does not
 /// analyze.
-const UNANALYZABLE: &str = "for case select function coproc if then elif else while until do alias unset read mapfile readarray declare typeset local readonly let \
+const UNANALYZABLE_COMMANDS: &str = "for case select function coproc if then elif else while until do alias unset read mapfile readarray declare typeset local readonly let \
     getopts shopt enable hash fc bind compgen popd chroot nsenter unshare flock script strace ltrace gdb taskset chrt fakeroot systemd-run at crontab tmux screen \
     expect parallel runuser iex invoke-expression psql mysql sqlite3 redis-cli mongosh vi vim ex ed";
 
@@ -288,13 +245,13 @@ fn assigns_variable(format: &str) -> bool {
         .any(|rest| rest.trim_start_matches(is_modifier).starts_with('n'))
 }
 
-/// Returns whether file names from wildcard expansion could act as options, subcommands or scripts
-/// that change this program's analysis.
+/// Returns whether the file names that a wildcard expands to could be taken for options,
+/// subcommands or scripts of `program`. `are_paths` is true if all of the names start like a path.
 pub(super) fn is_glob_sensitive(program: &str, are_paths: bool) -> bool {
-    const ANALYZED: &str = "find git tar rsync sort rg test [ printf wait export jobs set npm pnpm yarn cargo docker kubectl helm aws gh terraform";
+    const ANALYZED_PROGRAMS: &str = "find git tar rsync sort rg test [ printf wait export jobs set npm pnpm yarn cargo docker kubectl helm aws gh terraform";
     let name = program.rsplit('/').next().unwrap_or(program);
     in_word_list(name, "sed awk gawk mawk sh bash dash ash zsh ksh")
-        || !are_paths && in_word_list(name, ANALYZED)
+        || !are_paths && in_word_list(name, ANALYZED_PROGRAMS)
 }
 
 /// Returns the index of the pattern argument of `grep` or `jq`, which is not a file even if it
@@ -303,13 +260,14 @@ pub(super) fn search_pattern_index(line: &[&str]) -> Option<usize> {
     let ["grep" | "jq", rest @ ..] = line else {
         return None;
     };
-    let is_plain = |letters: &str| !letters.is_empty() && letters.chars().all(|c| "nirlcqvwE".contains(c));
-    let options = rest
+    let is_simple_flag =
+        |letters: &str| !letters.is_empty() && letters.chars().all(|c| "nirlcqvwE".contains(c));
+    let flag_count = rest
         .iter()
-        .take_while(|word| word.strip_prefix('-').is_some_and(is_plain))
+        .take_while(|word| word.strip_prefix('-').is_some_and(is_simple_flag))
         .count();
-    let has_more = rest.iter().skip(options).any(|word| word.starts_with('-'));
-    (!has_more).then_some(options + 1)
+    let has_other_options = rest.iter().skip(flag_count).any(|word| word.starts_with('-'));
+    (!has_other_options).then_some(flag_count + 1)
 }
 
 pub(super) fn deletes(name: &str) -> bool {
@@ -326,10 +284,11 @@ const GIT_SUBCOMMANDS: &str = "status diff log show add commit push pull fetch c
     archive notes gc fsck version ls-files ls-tree ls-remote rev-parse rev-list merge-base cat-file show-ref for-each-ref symbolic-ref \
     check-ignore diff-tree range-diff name-rev count-objects sparse-checkout";
 
-fn git(args: Arguments<'_>) -> Signals {
+/// Returns the signals for running Git with these arguments.
+fn git_risks(args: Arguments<'_>) -> Signals {
     let mut found = Signals::NONE;
     let mut rest = args.0;
-    let (verb, args) = loop {
+    let (subcommand, args) = loop {
         rest = match rest {
             [] | ["--version"] => return found,
             ["-C", _, more @ ..] | ["--no-pager", more @ ..] => more,
@@ -340,31 +299,29 @@ fn git(args: Arguments<'_>) -> Signals {
                 found |= Signal::ShellUnresolved;
                 more
             }
-            [verb, more @ ..] => break (*verb, Arguments(more)),
+            [subcommand, more @ ..] => break (*subcommand, Arguments(more)),
         };
     };
-    let is_forced = args.option("fd", &["force-with-lease", "mirror", "delete", "prune"])
+    let is_forced = args.has_option("fd", &["force-with-lease", "mirror", "delete", "prune"])
         || args.operands().any(|refspec| refspec.starts_with(['+', ':']));
-    found.insert_if(Signal::ShellForcePush, verb == "push" && is_forced);
-    found.insert_if(
-        Signal::ShellEgress,
-        in_word_list(verb, "push pull fetch clone ls-remote")
-            || in_word_list(verb, "remote submodule") && args.contains_any("add update show prune set-head")
-            || verb == "archive" && args.option("", &["remote"]),
-    );
-    found.insert_if(
-        Signal::ShellDeleteRecursive,
-        verb == "clean" && args.option("f", &["force"]),
-    );
-    let letters = match verb {
+    found.insert_if(Signal::ShellForcePush, subcommand == "push" && is_forced);
+    let uses_network = in_word_list(subcommand, "push pull fetch clone ls-remote")
+        || in_word_list(subcommand, "remote submodule")
+            && args.contains_any("add update show prune set-head")
+        || subcommand == "archive" && args.has_option("", &["remote"]);
+    found.insert_if(Signal::ShellEgress, uses_network);
+    let deletes_untracked = subcommand == "clean" && args.has_option("f", &["force"]);
+    found.insert_if(Signal::ShellDeleteRecursive, deletes_untracked);
+    // These options run another program or write a file.
+    let short_options = match subcommand {
         "rebase" => "x",
         "grep" => "O",
         "clone" => "uc",
         "archive" | "format-patch" => "o",
         _ => "",
     };
-    let runs = args.option(
-        letters,
+    let runs_program = args.has_option(
+        short_options,
         &[
             "exec",
             "upload-pack",
@@ -379,28 +336,30 @@ fn git(args: Arguments<'_>) -> Signals {
         args.0,
         ["user.name" | "user.email", _] | ["--global" | "--local", "user.name" | "user.email", _]
     );
-    let sets = verb == "config" && args.operands().count() > 1 && !sets_identity;
+    let changes_config = subcommand == "config" && args.operands().count() > 1 && !sets_identity;
     let runs_per_item =
-        in_word_list(verb, "bisect submodule") && args.contains_any("run foreach visualize view");
+        in_word_list(subcommand, "bisect submodule") && args.contains_any("run foreach visualize view");
     found.insert_if(
         Signal::ShellUnresolved,
-        runs || sets || runs_per_item || !in_word_list(verb, GIT_SUBCOMMANDS),
+        runs_program || changes_config || runs_per_item,
+    );
+    found.insert_if(
+        Signal::ShellUnresolved,
+        !in_word_list(subcommand, GIT_SUBCOMMANDS),
     );
     found
 }
 
 /// Returns whether sed has a single script that only prints, deletes, quits or substitutes. Other
 /// scripts can run programs and write files.
-fn is_plain_sed(args: Arguments<'_>) -> bool {
+fn is_harmless_sed(args: Arguments<'_>) -> bool {
     // The caller checks the file of `sed -i` in the same way as a redirection.
     let args = match args.0 {
         ["-i", rest @ ..] if rest.len() == 2 => Arguments(rest),
         _ => args,
     };
-    let has_one_script = args
-        .0
-        .iter()
-        .all(|word| !word.starts_with('-') || in_word_list(word, "-n -E -r"));
+    let is_harmless = |word: &str| !word.starts_with('-') || in_word_list(word, "-n -E -r");
+    let has_one_script = args.iter().all(is_harmless);
     let script = args.operands().next().unwrap_or_default();
     let script = script.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, ',' | '$'));
     has_one_script

@@ -1,7 +1,8 @@
-//! The expression evaluator.
+//! Evaluates the syntax tree of a policy expression for one call.
 //!
 //! Evaluation terminates without panicking for any tree, including one that the parser would not
-//! produce. `None` represents an evaluation error.
+//! produce. `None` represents an evaluation error, such as a missing field, a type mismatch or
+//! exhausted [`Fuel`].
 
 use std::cmp::Ordering;
 
@@ -13,8 +14,8 @@ use crate::policy::input::{CallContext, CallInput};
 use crate::policy::value::Operand;
 use crate::value::pattern::Pattern;
 
-/// Evaluates the tree. If `call` is `None`, all variables are errors, so any result applies to
-/// every call.
+/// Evaluates the tree. If `call` is `None`, reading a variable is an error, so a successful result
+/// is the same for every call.
 pub(super) fn evaluate(
     nodes: &[Node],
     call: Option<(&CallInput<'_>, &CallContext<'_>)>,
@@ -32,6 +33,7 @@ pub(super) fn evaluate(
 struct Evaluator<'a> {
     call: Option<(&'a CallInput<'a>, &'a CallContext<'a>)>,
     fuel: &'a mut Fuel,
+    /// The current value of the loop variable of `all` or `exists`.
     item: Option<Operand<'a>>,
 }
 
@@ -46,12 +48,12 @@ impl<'a> Evaluator<'a> {
     /// Evaluates one node. A node can only refer to earlier nodes, which guarantees termination.
     fn value(&mut self, nodes: &'a [Node], index: u8) -> Option<Operand<'a>> {
         self.fuel.take(1)?;
-        let (node, before) = nodes.get(..=usize::from(index))?.split_last()?;
+        let (node, earlier_nodes) = nodes.get(..=usize::from(index))?.split_last()?;
         let value = match node {
             Node::Literal(scalar) => scalar.into(),
             Node::Variable(variable) => self.variable(*variable)?,
             Node::Item => self.item.clone()?,
-            Node::Apply(op, operands) => self.apply(before, *op, operands)?,
+            Node::Apply(op, operands) => self.apply(earlier_nodes, *op, operands)?,
         };
         self.fuel.take(value.fuel_cost() - 1).map(|()| value)
     }
@@ -63,21 +65,16 @@ impl<'a> Evaluator<'a> {
             Variable::Tool => text(call.tool.as_str()),
             Variable::Args => Operand::from_json(call.params?),
             Variable::Tags => Operand::Tags(call.tags),
-            Variable::Signals if context.is_partial => return None,
-            Variable::Signals => call.params.map(|_| {
-                Operand::List(
-                    context
-                        .signals
-                        .iter()
-                        .map(|signal| text(signal.as_str()))
-                        .collect(),
-                )
-            })?,
+            Variable::Signals if context.is_partial || call.params.is_none() => return None,
+            Variable::Signals => {
+                let names = context.signals.iter().map(|signal| text(signal.as_str()));
+                Operand::List(names.collect())
+            }
             Variable::Target => match context.target {
                 Some(keys) => keys
                     .iter()
-                    .try_fold(Operand::from_json(call.params?), |cursor, key| {
-                        self.field(&cursor, key)?
+                    .try_fold(Operand::from_json(call.params?), |object, key| {
+                        self.field(&object, key)?
                     })?,
                 None => text(""),
             },
@@ -144,10 +141,9 @@ impl<'a> Evaluator<'a> {
     fn field(&mut self, object: &Operand<'a>, key: &str) -> Option<Option<Operand<'a>>> {
         if let Operand::Object(fields) = object {
             self.fuel.take(fields.len() * (1 + key.len() / 8))?;
-            fields
-                .iter()
-                .all(|(name, _)| name == key || !is_key(name, key))
-                .then_some(())?;
+            if fields.iter().any(|(name, _)| name != key && is_key(name, key)) {
+                return None;
+            }
         }
         object.field(key)
     }
@@ -169,10 +165,10 @@ impl<'a> Evaluator<'a> {
             }
             (Op::Plus, ..) => {
                 let items = (0..left.length()?)
-                    .map(|cursor| (left, cursor))
-                    .chain((0..right.length()?).map(|cursor| (right, cursor)));
+                    .map(|index| (left, index))
+                    .chain((0..right.length()?).map(|index| (right, index)));
                 return items
-                    .map(|(list, cursor)| self.list_item(list, cursor))
+                    .map(|(list, index)| self.list_item(list, index))
                     .collect::<Option<_>>()
                     .map(Operand::List);
             }
@@ -184,10 +180,10 @@ impl<'a> Evaluator<'a> {
                 evaluator.equal(left, &item)
             })?,
             (Op::Equal, ..) => self.equal(left, right)?,
-            (Op::Unequal, ..) => !self.equal(left, right)?,
+            (Op::NotEqual, ..) => !self.equal(left, right)?,
             (Op::Less, ..) => left.order(right).map(Ordering::is_lt)?,
             (Op::AtMost, ..) => left.order(right).map(Ordering::is_le)?,
-            (Op::More, ..) => left.order(right).map(Ordering::is_gt)?,
+            (Op::Greater, ..) => left.order(right).map(Ordering::is_gt)?,
             (Op::AtLeast, ..) => left.order(right).map(Ordering::is_ge)?,
             (Op::StartsWith, ..) => left.text()?.starts_with(right.text()?),
             (Op::EndsWith, ..) => left.text()?.ends_with(right.text()?),
@@ -205,13 +201,11 @@ impl<'a> Evaluator<'a> {
 
     fn equal(&mut self, left: &Operand<'a>, right: &Operand<'a>) -> Option<bool> {
         match (left.length(), right.length()) {
-            (Some(one), Some(other)) if one != other => Some(false),
+            (Some(left_length), Some(right_length)) if left_length != right_length => Some(false),
             (Some(length), Some(_)) => self.short_circuit(false, length, |evaluator, index| {
-                let (one, other) = (
-                    evaluator.list_item(left, index)?,
-                    evaluator.list_item(right, index)?,
-                );
-                evaluator.equal(&one, &other)
+                let left_item = evaluator.list_item(left, index)?;
+                let right_item = evaluator.list_item(right, index)?;
+                evaluator.equal(&left_item, &right_item)
             }),
             _ => {
                 self.fuel.take(left.fuel_cost())?;
@@ -235,10 +229,10 @@ fn unary<'a>(op: Op, operand: &Operand<'a>) -> Option<Operand<'a>> {
 }
 
 fn arithmetic<'a>(op: Op, left: &str, right: &str) -> Option<Operand<'a>> {
-    let (left, right) = (Exact::read(left)?, Exact::read(right)?);
+    let (left, right) = (Exact::parse(left)?, Exact::parse(right)?);
     let result = match op {
-        Op::Plus => left.aligned(right, i128::checked_add),
-        Op::Minus => left.aligned(right, i128::checked_sub),
+        Op::Plus => left.combine(right, i128::checked_add),
+        Op::Minus => left.combine(right, i128::checked_sub),
         _ => left.times(right),
     };
     Some(Operand::Number(result?.to_string().into()))

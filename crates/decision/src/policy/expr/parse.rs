@@ -19,19 +19,19 @@ pub struct ExprError {
 }
 
 /// The index of a parsed node, or an error.
-type Parsed = Result<u8, ExprError>;
+type NodeResult = Result<u8, ExprError>;
 
 /// The binary operators, from lowest to highest precedence.
-const LEVELS: [&[Op]; 5] = [
+const PRECEDENCE: [&[Op]; 5] = [
     &[Op::Or],
     &[Op::And],
     &[
         Op::Equal,
-        Op::Unequal,
+        Op::NotEqual,
         Op::AtMost,
         Op::AtLeast,
         Op::Less,
-        Op::More,
+        Op::Greater,
         Op::In,
     ],
     &[Op::Plus, Op::Minus],
@@ -52,7 +52,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Node>, ExprError> {
         depth: 0,
         item: None,
     };
-    let root = parser.binary(&LEVELS)?;
+    let root = parser.binary(&PRECEDENCE)?;
     if !parser.rest.is_empty() {
         return Err(parser.error("expected an operator or the end of the expression"));
     }
@@ -73,6 +73,7 @@ enum Type {
 }
 
 struct Parser<'t> {
+    /// The length of the whole expression, from which error positions are computed.
     length: usize,
     /// The remaining input, without leading whitespace.
     rest: &'t str,
@@ -85,23 +86,24 @@ struct Parser<'t> {
 }
 
 impl<'t> Parser<'t> {
-    fn binary(&mut self, levels: &[&[Op]]) -> Parsed {
-        let Some((ops, tighter)) = levels.split_first() else {
+    /// Parses binary operators. `levels` lists the permitted operators by increasing precedence.
+    fn binary(&mut self, levels: &[&[Op]]) -> NodeResult {
+        let Some((ops, higher_levels)) = levels.split_first() else {
             return self.unary();
         };
-        let mut left = self.binary(tighter)?;
+        let mut left = self.binary(higher_levels)?;
         while let Some(op) = ops.iter().copied().find(|op| self.take(op.as_str())) {
-            let mut operands = vec![left, self.binary(tighter)?];
+            let mut operands = vec![left, self.binary(higher_levels)?];
             // A chain of `||` or `&&` becomes one node, so that it does not exceed the depth limit.
             while matches!(op, Op::Or | Op::And) && self.take(op.as_str()) {
-                operands.push(self.binary(tighter)?);
+                operands.push(self.binary(higher_levels)?);
             }
             left = self.apply(op, operands)?;
         }
         Ok(left)
     }
 
-    fn unary(&mut self) -> Parsed {
+    fn unary(&mut self) -> NodeResult {
         self.depth += 1;
         self.check_depth(self.depth)?;
         let node = match [Op::Not, Op::Minus].into_iter().find(|op| self.take(op.as_str())) {
@@ -112,7 +114,8 @@ impl<'t> Parser<'t> {
         node
     }
 
-    fn member(&mut self) -> Parsed {
+    /// Parses a primary expression followed by any number of indexes, fields and method calls.
+    fn member(&mut self) -> NodeResult {
         let mut node = self.primary()?;
         loop {
             let key = if self.take("[") {
@@ -131,7 +134,7 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn primary(&mut self) -> Parsed {
+    fn primary(&mut self) -> NodeResult {
         if self.take("(") {
             return self.delimited(")");
         }
@@ -139,7 +142,7 @@ impl<'t> Parser<'t> {
             let items = self.list("]")?;
             return self.apply(Op::List, items);
         }
-        let from = self.rest;
+        let start = self.rest;
         let node = match self.rest.chars().next() {
             Some(quote @ ('"' | '\'')) => Node::Literal(Scalar::Text(self.text(quote)?)),
             Some('0'..='9') => Node::Literal(Scalar::Number(self.number()?)),
@@ -150,7 +153,7 @@ impl<'t> Parser<'t> {
                 "null" => Node::Literal(Scalar::Null),
                 name if self.item == Some(name) => Node::Item,
                 name => Node::Variable(Variable::from_name(name).ok_or_else(|| {
-                    self.rest = from;
+                    self.rest = start;
                     let variables: Vec<_> = Variable::ALL.iter().map(|variable| variable.as_str()).collect();
                     self.error(format!(
                         "unknown variable `{name}`; the available variables are {}",
@@ -164,7 +167,7 @@ impl<'t> Parser<'t> {
 
     /// Parses a function call after its opening parenthesis. For a method call, `operands` already
     /// contains the receiver.
-    fn call(&mut self, name: &str, mut operands: Vec<u8>) -> Parsed {
+    fn call(&mut self, name: &str, mut operands: Vec<u8>) -> NodeResult {
         let (op, expected) = match Op::from_name(name) {
             Some(op @ (Op::All | Op::Exists)) if !operands.is_empty() => {
                 if self.item.is_some() {
@@ -197,15 +200,15 @@ impl<'t> Parser<'t> {
         self.apply(op, operands)
     }
 
-    fn delimited(&mut self, end: &str) -> Parsed {
-        let inner = self.binary(&LEVELS)?;
+    fn delimited(&mut self, end: &str) -> NodeResult {
+        let inner = self.binary(&PRECEDENCE)?;
         self.expect(end).map(|()| inner)
     }
 
     fn list(&mut self, end: &str) -> Result<Vec<u8>, ExprError> {
         let mut items = Vec::new();
         while !self.take(end) {
-            items.push(self.binary(&LEVELS)?);
+            items.push(self.binary(&PRECEDENCE)?);
             if !self.take(",") {
                 return self.expect(end).map(|()| items);
             }
@@ -236,19 +239,17 @@ impl<'t> Parser<'t> {
     }
 
     fn number(&mut self) -> Result<Decimal, ExprError> {
-        let mut before = ' ';
-        let written = self.take_while(|c| {
-            let is_sign = matches!((std::mem::replace(&mut before, c), c), ('e' | 'E', '+' | '-'));
+        let mut previous = ' ';
+        let literal = self.take_while(|c| {
+            let is_sign = matches!((std::mem::replace(&mut previous, c), c), ('e' | 'E', '+' | '-'));
             is_name_char(c) || c == '.' || is_sign
         });
-        Decimal::parse(written).ok_or_else(|| self.error("invalid number; use JSON notation"))
+        Decimal::parse(literal).ok_or_else(|| self.error("invalid number; use JSON notation"))
     }
 
     fn name(&mut self) -> Result<&'t str, ExprError> {
-        if !self
-            .rest
-            .starts_with(|c: char| is_name_char(c) && !c.is_ascii_digit())
-        {
+        let is_name_start = |c: char| is_name_char(c) && !c.is_ascii_digit();
+        if !self.rest.starts_with(is_name_start) {
             return Err(self.error("expected a name or a value"));
         }
         Ok(self.take_while(is_name_char))
@@ -261,6 +262,7 @@ impl<'t> Parser<'t> {
         taken
     }
 
+    /// Consumes `token` if it comes next. A keyword does not match the start of a longer name.
     fn take(&mut self, token: &str) -> bool {
         let after = self.rest.strip_prefix(token);
         let after = after.filter(|after| !(token.ends_with(is_name_char) && after.starts_with(is_name_char)));
@@ -274,7 +276,8 @@ impl<'t> Parser<'t> {
             .ok_or_else(|| self.error(format!("expected `{token}`")))
     }
 
-    fn apply(&mut self, op: Op, operands: Vec<u8>) -> Parsed {
+    /// Type-checks an operator with its operands and adds it to the tree.
+    fn apply(&mut self, op: Op, operands: Vec<u8>) -> NodeResult {
         if !self.accepts(op, &operands) {
             let hint = if op == Op::Contains {
                 "; to test whether a list contains an item, write `item in list`"
@@ -285,17 +288,11 @@ impl<'t> Parser<'t> {
                 "`{op}` cannot be applied to operands of these types{hint}"
             )));
         }
-        let nodes: Vec<_> = operands
-            .iter()
-            .filter_map(|index| self.nodes.get(usize::from(*index)))
-            .collect();
-        if let (
-            Op::In,
-            [
-                (Node::Literal(Scalar::Text(name)), _),
-                (Node::Variable(Variable::Signals), _),
-            ],
-        ) = (op, nodes.as_slice())
+        let node_at = |index: &u8| self.nodes.get(usize::from(*index));
+        let nodes: Vec<_> = operands.iter().filter_map(node_at).collect();
+        if op == Op::In
+            && let [(Node::Literal(Scalar::Text(name)), _), (list, _)] = nodes.as_slice()
+            && *list == Node::Variable(Variable::Signals)
             && Signal::from_name(name).is_none()
         {
             return Err(self.error("unknown signal; see docs/reference/signals.md for the signal names"));
@@ -307,27 +304,29 @@ impl<'t> Parser<'t> {
     /// Returns whether the operands can have types that `op` accepts.
     fn accepts(&self, op: Op, operands: &[u8]) -> bool {
         use Type::{Bool, List, Number, Object, Text};
-        let all_of = |types: &[Type]| {
-            types
-                .iter()
-                .any(|one| operands.iter().all(|index| self.may_be(*index, *one)))
+        let all_may_be = |expected: &Type| operands.iter().all(|index| self.may_be(*index, *expected));
+        let all_of = |types: &[Type]| types.iter().any(all_may_be);
+        let pair_of = |first, second| match operands {
+            [left, right] => self.may_be(*left, first) && self.may_be(*right, second),
+            _ => false,
         };
-        let are = |one, other| matches!(operands, [left, right] if self.may_be(*left, one) && self.may_be(*right, other));
         match op {
             Op::Or | Op::And | Op::Not => all_of(&[Bool]),
-            Op::Equal | Op::Unequal => all_of(&[Bool, Number, Text, List]),
-            Op::Less | Op::AtMost | Op::More | Op::AtLeast => all_of(&[Bool, Number, Text]),
+            Op::Equal | Op::NotEqual => all_of(&[Bool, Number, Text, List]),
+            Op::Less | Op::AtMost | Op::Greater | Op::AtLeast => all_of(&[Bool, Number, Text]),
             Op::Plus => all_of(&[Number, Text, List]),
             Op::Minus | Op::Times => all_of(&[Number]),
             Op::Size => all_of(&[Text, List, Object]),
             Op::StartsWith | Op::EndsWith | Op::Contains | Op::Lower | Op::Glob => all_of(&[Text]),
-            Op::Select | Op::Has => are(Object, Text) || are(List, Number),
-            Op::In => are(Text, Object) || operands.last().is_some_and(|list| self.may_be(*list, List)),
-            Op::All | Op::Exists => are(List, Bool),
+            Op::Select | Op::Has => pair_of(Object, Text) || pair_of(List, Number),
+            Op::In => pair_of(Text, Object) || operands.last().is_some_and(|list| self.may_be(*list, List)),
+            Op::All | Op::Exists => pair_of(List, Bool),
             Op::List => true,
         }
     }
 
+    /// Returns whether a node can have the type `expected`. The type of an argument is not known
+    /// until the call, so it can be any type.
     fn may_be(&self, index: u8, expected: Type) -> bool {
         let Some((node, _)) = self.nodes.get(usize::from(index)) else {
             return false;
@@ -352,7 +351,7 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn push(&mut self, node: Node, depth: usize) -> Parsed {
+    fn push(&mut self, node: Node, depth: usize) -> NodeResult {
         self.check_depth(depth)?;
         let index = u8::try_from(self.nodes.len())
             .ok()
@@ -362,11 +361,11 @@ impl<'t> Parser<'t> {
     }
 
     fn check_depth(&self, depth: usize) -> Result<(), ExprError> {
-        (depth <= EXPR_DEPTH_MAX).then_some(()).ok_or_else(|| {
-            self.error(format!(
-                "the expression is nested more than {EXPR_DEPTH_MAX} levels deep"
-            ))
-        })
+        if depth > EXPR_DEPTH_MAX {
+            let message = format!("the expression is nested more than {EXPR_DEPTH_MAX} levels deep");
+            return Err(self.error(message));
+        }
+        Ok(())
     }
 
     fn error(&self, message: impl Into<String>) -> ExprError {

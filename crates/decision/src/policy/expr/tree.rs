@@ -1,4 +1,7 @@
-//! The stored syntax tree of an expression.
+//! The syntax tree of a policy expression, in the form that is stored and replicated.
+//!
+//! The number before each variant is its index in the CBOR encoding. The string after it is its
+//! spelling in an expression.
 
 use crate::policy::value::Scalar;
 
@@ -42,11 +45,11 @@ crate::string_enum! {
         1 And "&&",
         2 Not "!",
         3 Equal "==",
-        4 Unequal "!=",
+        4 NotEqual "!=",
         5 AtMost "<=",
         6 AtLeast ">=",
         7 Less "<",
-        8 More ">",
+        8 Greater ">",
         9 In "in",
         10 Plus "+",
         11 Minus "-",

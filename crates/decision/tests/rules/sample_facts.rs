@@ -1,4 +1,4 @@
-//! Constructors for the facts that the test tables use.
+//! Constructors for the facts (the inputs of a decision) that the test tables use.
 
 use decision::Rule;
 use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, ProbabilisticDraw, Status, Transition};
@@ -20,6 +20,8 @@ pub fn budget(initial: i64, available: i64, estimate: i64) -> Facts<'static> {
     }
 }
 
+/// Returns the facts of a call that follows `repeats` identical calls, under a repeat limit of
+/// `max`.
 pub fn repeated(max: u32, repeats: u32) -> Facts<'static> {
     Facts {
         max_repeat: Some(max),
@@ -29,6 +31,7 @@ pub fn repeated(max: u32, repeats: u32) -> Facts<'static> {
     }
 }
 
+/// Like `repeated`, but the previous call failed, which lowers the repeat limit.
 pub fn amplified(max: u32, repeats: u32) -> Facts<'static> {
     Facts {
         error_amplification: true,
@@ -37,10 +40,11 @@ pub fn amplified(max: u32, repeats: u32) -> Facts<'static> {
     }
 }
 
-pub fn drawn(initial: i64, available: i64, drawn: u32) -> Facts<'static> {
+/// Returns the facts of a call that is subject to random denial. `drawn` is the random number.
+pub fn with_random_draw(initial: i64, available: i64, random_number: u32) -> Facts<'static> {
     Facts {
         draw: Some(ProbabilisticDraw {
-            drawn,
+            random_number,
             jitter: PerBillion::ONE,
         }),
         ..budget(initial, available, 0)
@@ -83,7 +87,8 @@ pub fn digest() -> Digest {
     Digest::sha256(b"arguments")
 }
 
-pub fn called() -> Facts<'static> {
+/// Returns the facts of a call that has a nonce and a digest, to which an approval can be bound.
+pub fn identified_call() -> Facts<'static> {
     Facts {
         nonce: Some(1),
         digest: Some(digest()),
@@ -91,6 +96,7 @@ pub fn called() -> Facts<'static> {
     }
 }
 
+/// Returns an approver's decision that is not bound to any call.
 pub fn transition(decision: HumanDecision) -> Transition {
     Transition {
         decision,
@@ -103,6 +109,7 @@ pub fn transition(decision: HumanDecision) -> Transition {
     }
 }
 
+/// Returns an approval that is bound to `identified_call`.
 pub fn approval() -> Transition {
     Transition {
         original_nonce: Some(1),
@@ -118,6 +125,6 @@ pub fn approved_call(approval: &Transition) -> Facts<'_> {
             decided: true,
         },
         transition: Some(*approval),
-        ..called()
+        ..identified_call()
     }
 }

@@ -95,8 +95,8 @@ proptest! {
         fn backtrack(pattern: &[u8], text: &[u8]) -> bool {
             match (pattern, text) {
                 ([b'*', rest @ ..], _) => (0..=text.len()).any(|skip| backtrack(rest, &text[skip..])),
-                ([one, rest @ ..], [first, tail @ ..]) => one == first && backtrack(rest, tail),
-                (rest, left) => rest.is_empty() && left.is_empty(),
+                ([literal, rest @ ..], [first, tail @ ..]) => literal == first && backtrack(rest, tail),
+                (rest, remaining) => rest.is_empty() && remaining.is_empty(),
             }
         }
         let expected = backtrack(pattern.as_bytes(), text.as_bytes());

@@ -1,10 +1,13 @@
 //! Tests against external data sets: the published SP/1.0 test vectors, 10,000 results of the
-//! reference implementation, AgentBrake's results for 1,500 call sequences, and inspector cases.
+//! SP/1.0 reference implementation, 1,500 call sequences evaluated by AgentBrake (another loop
+//! detector), and cases for the argument inspectors.
 //!
 //! The files are not in this repository, so the tests are ignored by default. To run them, set
 //! `HALTGATE_CONFORMANCE` to the directory that contains the files and pass `--ignored`.
-//! `vectors.rs` has a copy of the 29 SP/1.0 vectors and `detectors.rs` has cases for the detectors.
-//! Those tests always run.
+//! `scripts/test-rust` selects them by the prefix `published_`.
+//!
+//! `sp1_vectors.rs` has a copy of the 29 SP/1.0 vectors, and `loop_detectors.rs` has cases for the
+//! detectors. Those tests always run.
 
 #![expect(
     clippy::expect_used,
@@ -73,6 +76,8 @@ fn published_agentbrake_results_match_for_1500_sequences() {
     assert_eq!((text.lines().count(), steps), (1_500, 12_697));
 }
 
+/// Checks that our detectors match on the same steps of a sequence as AgentBrake's did. Returns the
+/// number of steps.
 fn check_sequence(case: &Value<'_>) -> usize {
     let config = case.field("config").expect("missing field `config`");
     let loop_threshold: u32 = number(config, "loop_threshold");
@@ -123,9 +128,9 @@ fn check_sequence(case: &Value<'_>) -> usize {
             ("budget", spent > budget),
         ];
         let expected = step.field("expect").expect("missing field `expect`");
-        for (flag, set) in rows {
+        for (flag, matched) in rows {
             assert_eq!(
-                Some(&Value::Bool(set)),
+                Some(&Value::Bool(matched)),
                 expected.field(flag),
                 "{flag}\n{recent:#?}\n{step:?}"
             );

@@ -1,11 +1,15 @@
-//! Tests how an approver's decision applies to a call (rule R4).
+//! Tests how an approver's decision applies to a call (rule R4 in docs/internals/specification.md,
+//! section 7).
+//!
+//! A `Transition` describes the decision and is bound to a call by the call's nonce and digest. If
+//! the approver modified the call, the replacement call is the successor.
 
 use decision::facts::{Facts, HumanDecision, Status, Terminal, Transition};
 use decision::value::digest::Digest;
 use decision::verdict::Verdict::{Allow, Deny, Hitl};
 use decision::{Rule, decide};
 
-use crate::sample::{called, digest, transition};
+use crate::sample_facts::{digest, identified_call, transition};
 
 #[test]
 fn approval_checks_run_in_the_specified_order() {
@@ -223,7 +227,7 @@ fn approval_checks_run_in_the_specified_order() {
                 status,
                 transition: Some(transition),
                 nonce: Some(nonce),
-                ..called()
+                ..identified_call()
             };
             let decision = decide(&facts);
             assert_eq!(
@@ -242,14 +246,14 @@ fn approval_checks_run_in_the_specified_order() {
     let facts = Facts {
         status: undecided,
         transition: Some(bound),
-        ..called()
+        ..identified_call()
     };
     assert_eq!(decide(&facts).reason.code(), "hitl_pending");
     let unidentified = Facts {
         nonce: None,
         digest: None,
         transition: Some(bound),
-        ..called()
+        ..identified_call()
     };
     assert_eq!(
         decide(&unidentified).reason.code(),
@@ -258,7 +262,7 @@ fn approval_checks_run_in_the_specified_order() {
     let seen = Facts {
         nonce_seen: true,
         transition: Some(successor),
-        ..called()
+        ..identified_call()
     };
     assert_eq!(
         decide(&seen).reason.code(),
@@ -267,7 +271,7 @@ fn approval_checks_run_in_the_specified_order() {
     let seen_open = Facts {
         nonce_seen: true,
         transition: Some(bound),
-        ..called()
+        ..identified_call()
     };
     assert_eq!(
         decide(&seen_open).reason.code(),

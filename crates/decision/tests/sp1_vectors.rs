@@ -1,4 +1,5 @@
-//! Tests the 29 published vectors of SP/1.0 and SP/1.0.1, including their 58 digests.
+//! Tests the decision function against the 29 published test vectors of the SP/1.0 protocol and its
+//! revision SP/1.0.1, including their 58 digests.
 //!
 //! The vectors are © 2026 Dante Bullock. The SP/1.0 fixtures are licensed under CC BY 4.0, and the
 //! SP/1.0.1 file under Apache-2.0. `sp1_vectors.txt` describes how they were reformatted.

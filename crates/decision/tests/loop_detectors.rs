@@ -1,4 +1,9 @@
-//! Tests the streak, retry storm, cycle and error rate detectors at their boundaries.
+//! Tests the detectors that recognize a stuck agent, at their boundaries:
+//!
+//! - streak: too many consecutive calls to one tool
+//! - retry storm: many calls to one tool that make no progress
+//! - cycle: a sequence of calls that repeats
+//! - error rate: too many failed calls
 
 #![expect(
     clippy::unwrap_used,
@@ -16,7 +21,9 @@ use decision::value::money::PerBillion;
 use decision::value::pattern::ToolPattern;
 use proptest::prelude::*;
 
-/// Parses a call in the notation `tool/arguments outcome result`, such as `s/q+r1`.
+/// Parses a call that is written as `tool/arguments`, followed by an optional outcome and result.
+/// For example, `s/q+r1` is a call to the tool `s` with the arguments `q`, which succeeded with the
+/// result `r1`.
 ///
 /// The arguments `#3` mean `{"page":3}`, and empty arguments mean a call without a digest. The
 /// outcome is `+` for success, `~` for failure, and `?` or nothing for pending.
@@ -57,7 +64,7 @@ fn candidate(call: &RecentCall) -> Candidate<'_> {
 
 /// Returns the names of the detectors that match the last call, given that the earlier calls were
 /// allowed.
-fn flags(breakers: &Breakers, text: &str) -> String {
+fn matching_detectors(breakers: &Breakers, text: &str) -> String {
     let mut recent = calls(text);
     let current = recent.pop().unwrap();
     let call = candidate(&current);
@@ -66,15 +73,15 @@ fn flags(breakers: &Breakers, text: &str) -> String {
         ("storm", breakers.retry_storm(&recent, &call)),
         ("loop", breakers.loop_detected(&recent, &call)),
     ];
-    let set: Vec<_> = rows
+    let names: Vec<_> = rows
         .iter()
-        .filter(|(_, set)| *set)
+        .filter(|(_, matched)| *matched)
         .map(|(name, _)| *name)
         .collect();
-    set.join(" ")
+    names.join(" ")
 }
 
-/// The storm and cycle detectors, without result-aware loop detection.
+/// Returns the default storm and cycle detectors, which treat a changing result as progress.
 fn lenient() -> Breakers {
     Breakers {
         storm: Some(Storm::default()),
@@ -84,8 +91,8 @@ fn lenient() -> Breakers {
     }
 }
 
-/// Returns AgentBrake's settings, which ignore results and treat distinct calls as progress only if
-/// two of them succeeded.
+/// Returns the settings of AgentBrake, another loop detector. They ignore results and treat
+/// distinct calls as progress only if two of them succeeded.
 fn strict() -> Breakers {
     Breakers {
         result_aware: false,
@@ -203,29 +210,32 @@ lenient                  | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   |      
 "#;
 
 /// Parses settings from space-separated keywords. Detectors that are not mentioned are disabled.
-fn settings(words: &str) -> Breakers {
-    words.split_whitespace().fold(Breakers::off(), |breakers, word| {
-        let (name, value) = word.split_once('=').unwrap_or((word, ""));
-        let storm_with = |change: fn(&mut Storm, u32)| storm(|storm| change(storm, value.parse().unwrap()));
-        match name {
-            "off" => breakers,
-            "lenient" => lenient(),
-            "strict" => strict(),
-            "streak" => streak(value.parse().unwrap()),
-            "storm" => storm(|_| {}),
-            "count-alone" => storm(|storm| storm.progress_aware = false),
-            "failing-progress" => storm(|storm| storm.failing_progress = true),
-            "window" => storm_with(|storm, window| storm.window = window),
-            "calls" => storm_with(|storm, calls| storm.calls = calls),
-            "cycle" => {
-                let (longest, rounds) = value.split_once('x').unwrap();
-                cycle(longest.parse().unwrap(), rounds.parse().unwrap())
+fn settings(keywords: &str) -> Breakers {
+    keywords
+        .split_whitespace()
+        .fold(Breakers::off(), |breakers, keyword| {
+            let (name, value) = keyword.split_once('=').unwrap_or((keyword, ""));
+            let storm_with =
+                |change: fn(&mut Storm, u32)| storm(|storm| change(storm, value.parse().unwrap()));
+            match name {
+                "off" => breakers,
+                "lenient" => lenient(),
+                "strict" => strict(),
+                "streak" => streak(value.parse().unwrap()),
+                "storm" => storm(|_| {}),
+                "count-alone" => storm(|storm| storm.progress_aware = false),
+                "failing-progress" => storm(|storm| storm.failing_progress = true),
+                "window" => storm_with(|storm, window| storm.window = window),
+                "calls" => storm_with(|storm, calls| storm.calls = calls),
+                "cycle" => {
+                    let (longest, rounds) = value.split_once('x').unwrap();
+                    cycle(longest.parse().unwrap(), rounds.parse().unwrap())
+                }
+                "result-aware" => result_aware(breakers),
+                "polling" => polling(breakers, value),
+                other => panic!("{other}"),
             }
-            "result-aware" => result_aware(breakers),
-            "polling" => polling(breakers, value),
-            other => panic!("{other}"),
-        }
-    })
+        })
 }
 
 #[test]
@@ -233,12 +243,16 @@ fn detectors_match_at_their_boundaries() {
     let mut rows = 0;
     for row in BOUNDARY_CASES.lines().filter(|row| !row.is_empty()) {
         let fields: Vec<_> = row.split('|').map(str::trim).collect();
-        let [words, calls, expected, description] = fields[..] else {
+        let [keywords, calls, expected, description] = fields[..] else {
             panic!("{row}")
         };
-        let breakers = settings(words);
+        let breakers = settings(keywords);
         assert_eq!(breakers.check(), Ok(()), "{description}");
-        assert_eq!(flags(&breakers, calls), expected, "{description}: {calls}");
+        assert_eq!(
+            matching_detectors(&breakers, calls),
+            expected,
+            "{description}: {calls}"
+        );
         rows += 1;
     }
     assert_eq!(rows, 61);
@@ -290,29 +304,29 @@ fn repeat_count_restarts_when_the_result_changes() {
             0,
         ),
     ];
-    for (name, breakers, text, counted, expected) in rows {
+    for (name, breakers, text, identical_calls, expected) in rows {
         let mut recent = calls(text);
         let current = recent.pop().unwrap();
         assert_eq!(
-            breakers.repeats(counted, &recent, &candidate(&current)),
+            breakers.repeats(identical_calls, &recent, &candidate(&current)),
             expected,
             "{name}: {text}"
         );
     }
 }
 
-/// Simulates a session with a repeat limit of 3, and returns the number of the first call that R6
-/// or Q6 denies.
-fn run(breakers: &Breakers, calls: impl Iterator<Item = String>) -> Option<usize> {
+/// Simulates a session with a repeat limit of 3, and returns the number of the first call that the
+/// repeat limit or a detector denies.
+fn first_denied_call(breakers: &Breakers, calls: impl Iterator<Item = String>) -> Option<usize> {
     let mut recent: Vec<RecentCall> = Vec::new();
-    let mut counted = 0;
+    let mut identical_calls = 0;
     for (index, text) in calls.enumerate() {
         let current = call(&text);
         let candidate = candidate(&current);
         if !recent.last().is_some_and(|last| candidate.is_same(last)) {
-            counted = 0;
+            identical_calls = 0;
         }
-        let repeats = breakers.repeats(counted, &recent, &candidate);
+        let repeats = breakers.repeats(identical_calls, &recent, &candidate);
         let denied = repeats >= 3
             || breakers.name_repeat_exceeded(&recent, &candidate)
             || breakers.retry_storm(&recent, &candidate)
@@ -320,7 +334,7 @@ fn run(breakers: &Breakers, calls: impl Iterator<Item = String>) -> Option<usize
         if denied {
             return Some(index + 1);
         }
-        counted = repeats + 1;
+        identical_calls = repeats + 1;
         recent.push(current);
         let keep = recent.len().saturating_sub(breakers.recent_needed());
         recent.drain(..keep);
@@ -426,8 +440,12 @@ fn productive_sessions_continue_and_loops_are_stopped() {
             Some(5),
         ),
     ];
-    for (name, breakers, text, stopped) in rows {
-        assert_eq!(run(&breakers, (0..50).map(text)), stopped, "{name}");
+    for (name, breakers, nth_call, expected) in rows {
+        assert_eq!(
+            first_denied_call(&breakers, (0..50).map(nth_call)),
+            expected,
+            "{name}"
+        );
     }
 }
 
@@ -571,8 +589,8 @@ fn numeric_arguments_preserve_order_and_hash_their_names() {
     }
     assert_eq!(numbers("1"), numbers("1.0"));
     assert_eq!(numbers("-0.0"), numbers("0"));
-    for none in [r#""3""#, "true", "null", "[1]", r#"{"n":1}"#] {
-        assert_eq!(numbers(none), [], "{none}");
+    for non_number in [r#""3""#, "true", "null", "[1]", r#"{"n":1}"#] {
+        assert_eq!(numbers(non_number), [], "{non_number}");
     }
     // An integer that overflows a double is a valid argument but has no sort key.
     assert_eq!(numbers(&"9".repeat(400)), []);
@@ -587,15 +605,15 @@ fn numeric_arguments_preserve_order_and_hash_their_names() {
 #[test]
 fn cbor_encoding_is_stable() {
     let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let one = RecentCall {
+    let recent_call = RecentCall {
         tool: ToolName::parse("s").unwrap(),
         digest: None,
         outcome: Outcome::Failed,
         result: None,
         numbers: vec![Number { key: 1, value: -1 }],
     };
-    let bytes = minicbor::to_vec(&one).unwrap();
-    assert_eq!(minicbor::decode::<RecentCall>(&bytes).unwrap(), one);
+    let bytes = minicbor::to_vec(&recent_call).unwrap();
+    assert_eq!(minicbor::decode::<RecentCall>(&bytes).unwrap(), recent_call);
     assert_eq!(hex(bytes), "856173f602f681820120");
     let bytes = minicbor::to_vec(lenient()).unwrap();
     assert_eq!(minicbor::decode::<Breakers>(&bytes).unwrap(), lenient());
@@ -614,7 +632,7 @@ proptest! {
         breakers in any_settings(),
         recent in proptest::collection::vec(any_call(), 0..80),
         current in any_call(),
-        counted: u32,
+        identical_calls: u32,
     ) {
         let call = candidate(&current);
         // No detector matches if all detectors are disabled or every tool is a polling tool.
@@ -623,7 +641,7 @@ proptest! {
             prop_assert!(!disabled.retry_storm(&recent, &call));
             prop_assert!(!disabled.loop_detected(&recent, &call));
         }
-        prop_assert!(breakers.repeats(counted, &recent, &call) <= counted);
+        prop_assert!(breakers.repeats(identical_calls, &recent, &call) <= identical_calls);
         // The result depends only on the last `recent_needed()` calls.
         if breakers.check().is_ok() {
             let needed = &recent[recent.len().saturating_sub(breakers.recent_needed())..];
@@ -652,14 +670,14 @@ fn any_call() -> impl Strategy<Value = RecentCall> {
 
 fn any_settings() -> impl Strategy<Value = Breakers> {
     let number = || prop_oneof![4 => 0_u32..12, 1 => any::<u32>()];
-    let part = (0_u8..=100).prop_map(|percent| PerBillion::from_percent(percent).unwrap());
+    let ratio = (0_u8..=100).prop_map(|percent| PerBillion::from_percent(percent).unwrap());
     let storm = (
         number(),
         number(),
         any::<(bool, bool)>(),
         number(),
         number(),
-        part,
+        ratio,
     )
         .prop_map(
             |(calls, window, (progress_aware, failing_progress), progress_calls, successes, distinct)| {

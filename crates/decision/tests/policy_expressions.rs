@@ -1,4 +1,6 @@
-//! Tests policy expressions: agreement with CEL, intentional differences from it, and limits.
+//! Tests policy expressions, which are a subset of the Common Expression Language (CEL). The tests
+//! cover agreement with CEL, intentional differences from it, and the limits on size and on
+//! evaluation work ("fuel").
 
 #![expect(
     clippy::unwrap_used,
@@ -45,7 +47,7 @@ fn check_table(table: &str) -> usize {
 
 #[test]
 fn results_match_a_cel_implementation() {
-    let compressed: &[u8] = include_bytes!("cel/answers.txt.gz");
+    let compressed: &[u8] = include_bytes!("cel/expected_results.txt.gz");
     assert_eq!(
         check_table(&std::io::read_to_string(flate2::read::GzDecoder::new(compressed)).unwrap()),
         2_000
@@ -117,7 +119,7 @@ fn parse_errors_report_the_byte_offset() {
 
 #[test]
 fn expressions_that_are_never_true_are_detected() {
-    let may_hold = |text| Expr::parse(text).unwrap().can_be_true();
+    let can_be_true = |text| Expr::parse(text).unwrap().can_be_true();
     assert_eq!(
         [
             "false",
@@ -126,11 +128,11 @@ fn expressions_that_are_never_true_are_detected() {
             "!(args.a || true)",
             "[1][2] == 1"
         ]
-        .map(may_hold),
+        .map(can_be_true),
         [false; 5]
     );
     assert_eq!(
-        ["true", "args.a || false", "tool == 'a'", "model != ''"].map(may_hold),
+        ["true", "args.a || false", "tool == 'a'", "model != ''"].map(can_be_true),
         [true; 4]
     );
 }
@@ -181,10 +183,10 @@ proptest! {
     #[test]
     fn arbitrary_text_and_trees_do_not_panic(text in r#"(args|\.a|\.all\(x,|x|has\(|[-+*!<()\[\]'",1é\\ ]|&&| in ){0,24}"#, swaps in any::<[(u8, u8); 3]>()) {
         let mut expr = Expr::parse(&text).or_else(|_| Expr::parse("args.a.all(x, -x < size([x] + args.a))")).unwrap();
-        for (one, other) in swaps {
+        for (first, second) in swaps {
             run(&expr, r#"{"a": [1, "b"]}"#);
             let count = expr.nodes.len();
-            expr.nodes.swap(usize::from(one) % count, usize::from(other) % count);
+            expr.nodes.swap(usize::from(first) % count, usize::from(second) % count);
         }
     }
 }
