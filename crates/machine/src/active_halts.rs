@@ -10,7 +10,7 @@ use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId};
 
 use crate::guard::path::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
-use crate::scope::{AccountId, Scope};
+use crate::scope::Scope;
 
 /// The outermost engaged halt of each mode that applies to a session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -48,16 +48,25 @@ impl ActiveHalts {
         path: &GuardPath,
     ) -> Result<Self, Fault> {
         let mut halts = Self::default();
-        for kind in enclosing_scopes(id, path) {
-            let Some(scope) = full_scope(&kind, session, id) else {
-                continue;
-            };
-            if let Some(halt) = rows.halt(&scope)? {
+        let mut enclosing = vec![HaltScope::Global, HaltScope::Organization, HaltScope::Agent];
+        enclosing.extend(path.named().map(|(guard, _)| HaltScope::Guard(guard.to_string())));
+        enclosing.push(HaltScope::Session);
+        for kind in enclosing {
+            if let Some(scope) = full_scope(&kind, session, id)
+                && let Some(halt) = rows.halt(&scope)?
+            {
                 halts.add(kind, &halt);
             }
         }
-        for (kind, halt) in halts_from_other_trees(rows, session, path)? {
-            halts.add(kind, &halt);
+        // The halt of a named guard that is not on the path also applies if the agent has had an
+        // open session under that guard at any time since the halt was engaged.
+        let agent = rows.scope_state(&session.agent_scope())?.unwrap_or_default();
+        for (guard, membership) in agent.guards.iter().flatten() {
+            if !path.contains(guard.as_str())
+                && let Some((kind, halt)) = guard_halt(rows, &session.organization, guard, membership)?
+            {
+                halts.add(kind, &halt);
+            }
         }
         Ok(halts)
     }
@@ -71,13 +80,9 @@ impl ActiveHalts {
             self.drain.get_or_insert_with(|| kind.clone());
         }
         match halt.mode {
-            HaltMode::Halt => {
-                self.halt.get_or_insert(kind);
-            }
-            HaltMode::Pause => {
-                self.pause.get_or_insert(kind);
-            }
-            HaltMode::Drain => {}
+            HaltMode::Halt if self.halt.is_none() => self.halt = Some(kind),
+            HaltMode::Pause if self.pause.is_none() => self.pause = Some(kind),
+            HaltMode::Halt | HaltMode::Pause | HaltMode::Drain => {}
         }
     }
 
@@ -86,29 +91,6 @@ impl ActiveHalts {
     pub fn blocking_scope(&self) -> Option<&HaltScope> {
         self.halt.as_ref().or(self.pause.as_ref())
     }
-}
-
-/// Returns the halts of named guards that are not on this session's path, but still apply to its
-/// agent. Such a halt applies if the agent has had an open session under the guard at any time
-/// since the halt was engaged.
-fn halts_from_other_trees(
-    rows: &(impl Rows + ?Sized),
-    session: &Session,
-    path: &GuardPath,
-) -> Result<Vec<(HaltScope, Halt)>, Fault> {
-    let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
-    let mut halts = Vec::new();
-    for (guard, membership) in rows
-        .scope_state(&agent)?
-        .and_then(|state| state.guards)
-        .into_iter()
-        .flatten()
-    {
-        if !path.contains(guard.as_str()) {
-            halts.extend(guard_halt(rows, &session.organization, &guard, &membership)?);
-        }
-    }
-    Ok(halts)
 }
 
 /// Returns the halt or pause of a named guard, if the agent has been under that guard since it was
@@ -120,24 +102,13 @@ pub(crate) fn guard_halt(
     membership: &GuardMembership,
 ) -> Result<Option<(HaltScope, Halt)>, Fault> {
     let halt = rows.halt(&Scope::Guard(organization.clone(), guard.clone()))?;
-    let applies = |halt: &Halt| halt.engaged && halt.mode != HaltMode::Drain && membership.since(halt.at);
-    let kind = HaltScope::Guard(guard.as_str().to_owned());
-    Ok(halt.filter(applies).map(|halt| (kind, halt)))
+    let blocks_calls = |halt: &Halt| halt.engaged && halt.mode != HaltMode::Drain;
+    let halt = halt.filter(|halt| blocks_calls(halt) && membership.was_member_since(halt.at));
+    Ok(halt.map(|halt| (HaltScope::Guard(guard.to_string()), halt)))
 }
 
-/// Returns the scopes that contain a session, outermost first.
-fn enclosing_scopes(id: Option<&SessionId>, path: &GuardPath) -> Vec<HaltScope> {
-    let guards = path
-        .named()
-        .map(|(guard, _)| HaltScope::Guard(guard.as_str().to_owned()));
-    [HaltScope::Global, HaltScope::Organization, HaltScope::Agent]
-        .into_iter()
-        .chain(guards)
-        .chain(id.map(|_| HaltScope::Session))
-        .collect()
-}
-
-/// Expands the short scope in a denial reason to the full scope for this session.
+/// Expands a [`HaltScope`], which omits the IDs of the organization, agent and session, to the full
+/// scope for this session. Returns `None` for the session scope if `id` is `None`.
 pub fn full_scope(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -> Option<Scope> {
     let organization = session.organization.clone();
     match kind {

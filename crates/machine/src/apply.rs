@@ -72,13 +72,13 @@ pub fn apply<'c, R: Rows>(
 /// Refuses a command from a revoked caller. Checking this in log order makes a revocation effective
 /// immediately, even for commands accepted by a node that has not applied it yet.
 fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
-    let Some(by) = command.by() else {
+    let Some(caller) = command.by() else {
         return Ok(());
     };
-    if ctx.cluster.revoked.is_some() && ctx.rows.get::<Revoked>(&by.name)?.is_some() {
-        return Err(ctx.permission_denied(by, AccessError::CertificateRevoked));
+    if ctx.cluster.revoked.is_some() && ctx.rows.get::<Revoked>(&caller.name)?.is_some() {
+        return Err(ctx.permission_denied(caller, AccessError::CertificateRevoked));
     }
-    match &by.credential {
+    match &caller.credential {
         // Logging out twice succeeds, so that the request can be retried if its reply is lost.
         Some(id)
             if matches!(command, Command::EndConsole(end) if end.only.as_ref() == Some(id))
@@ -86,8 +86,8 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
         {
             Ok(())
         }
-        Some(id) if !credential::is_valid(ctx, id, by, command)? => {
-            Err(ctx.permission_denied(by, AccessError::CredentialInvalid))
+        Some(id) if !credential::is_valid(ctx, id, caller, command)? => {
+            Err(ctx.permission_denied(caller, AccessError::CredentialInvalid))
         }
         Some(_) | None => Ok(()),
     }
@@ -96,43 +96,43 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
 /// Calls the handler for a command.
 fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
     match command {
-        Command::Init(init) => op::init::apply(ctx, init),
+        Command::Init(init) => op::cluster::init(ctx, init),
         // All other commands require an initialized cluster.
         _ if !ctx.initialized => Err(Refusal::NotInitialized.into()),
         Command::Register(register) => op::register::apply(ctx, register),
         Command::PreExec(call) => op::pre_exec::apply(ctx, call),
         Command::PostExec(report) => op::post_exec::apply(ctx, report),
-        Command::RecordHeartbeats(heartbeats) => op::record_heartbeats::apply(ctx, heartbeats),
-        Command::EndSession(end) => op::end_session::apply(ctx, end),
+        Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),
+        Command::EndSession(end) => op::session::end(ctx, end),
         Command::FireTimers => op::fire_timers::apply(ctx),
-        Command::SetBudget(set) => op::set_budget::apply(ctx, set),
-        Command::GrantBudget(grant) => op::grant_budget::apply(ctx, grant),
+        Command::SetBudget(set) => op::budget::set(ctx, set),
+        Command::GrantBudget(grant) => op::budget::grant(ctx, grant),
         Command::SetMeter(set) => op::set_meter::apply(ctx, set),
-        Command::AllocateBudget(allocate) => op::allocate_budget::apply(ctx, allocate),
-        Command::ReturnAllocation(command) => op::return_allocation::apply(ctx, command),
+        Command::AllocateBudget(allocate) => op::allocation::allocate(ctx, allocate),
+        Command::ReturnAllocation(command) => op::allocation::return_to_source(ctx, command),
         Command::PutGuard(put) => op::put_guard::apply(ctx, put),
         Command::PutBundle(bundle) => op::put_guard::apply_bundle(ctx, bundle),
-        Command::ClearLabels(clear) => op::clear_labels::apply(ctx, clear),
-        Command::Engage(engage) => op::engage_halt::apply(ctx, engage),
-        Command::Release(release) => op::release_halt::apply(ctx, release),
-        Command::Session(action) => op::session_action::apply(ctx, action),
-        Command::RegisterKey(key) => op::register_key::apply(ctx, key),
-        Command::Seal(seal) => op::seal::apply(ctx, seal),
-        Command::RecordMembership(members) => op::record_membership::apply(ctx, members),
-        Command::RecordAuthFailure(failure) => op::record_auth_failure::apply(ctx, failure),
-        Command::AdjustSpend(adjust) => op::adjust_spend::apply(ctx, adjust),
-        Command::Redeem(redeem) => op::redeem::apply(ctx, redeem),
+        Command::ClearLabels(clear) => op::session::clear_labels(ctx, clear),
+        Command::Engage(engage) => op::kill_switch::engage(ctx, engage),
+        Command::Release(release) => op::kill_switch::release(ctx, release),
+        Command::Session(action) => op::session::control(ctx, action),
+        Command::RegisterKey(key) => op::audit_log::register_key(ctx, key),
+        Command::Seal(seal) => op::audit_log::seal(ctx, seal),
+        Command::RecordMembership(change) => op::cluster::record_membership(ctx, change),
+        Command::RecordAuthFailure(failure) => op::audit_log::record_auth_failure(ctx, failure),
+        Command::AdjustSpend(adjust) => op::budget::adjust_spend(ctx, adjust),
+        Command::Redeem(redeem) => op::redeem_ticket::apply(ctx, redeem),
         Command::Decide(decide) => op::decide_approval::apply(ctx, decide),
-        Command::ActivateVersion(activate) => op::activate_version::apply(ctx, activate),
-        Command::ResetLatch(reset) => op::reset_latch::apply(ctx, reset),
-        Command::RetireKey(retire) => op::retire_key::apply(ctx, retire),
+        Command::ActivateVersion(activate) => op::cluster::activate_version(ctx, activate),
+        Command::ResetLatch(reset) => op::session::reset_latch(ctx, reset),
+        Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),
         Command::SetRevocation(command) => op::set_revocation::apply(ctx, command),
-        Command::SetAuthorities(set) => op::set_authorities::apply(ctx, set),
-        Command::IssueCredential(command) => op::issue_credential::apply(ctx, command),
-        Command::RevokeCredential(command) => op::revoke_credential::apply(ctx, command),
-        Command::OpenConsole(command) => op::open_console::apply(ctx, command),
-        Command::TouchConsoleSession(touch) => op::touch_console_session::apply(ctx, touch),
-        Command::EndConsole(command) => op::end_console::apply(ctx, command),
-        Command::AdvanceChannelCursor(advance) => op::advance_channel_cursor::apply(ctx, advance),
+        Command::SetAuthorities(set) => op::cluster::set_authorities(ctx, set),
+        Command::IssueCredential(command) => op::api_key::issue(ctx, command),
+        Command::RevokeCredential(command) => op::api_key::revoke(ctx, command),
+        Command::OpenConsole(command) => op::console_session::open(ctx, command),
+        Command::TouchConsoleSession(touch) => op::console_session::touch(ctx, touch),
+        Command::EndConsole(command) => op::console_session::end(ctx, command),
+        Command::AdvanceChannelCursor(advance) => op::audit_log::advance_cursor(ctx, advance),
     }
 }

@@ -13,7 +13,7 @@ use decision::{
 
 use crate::command::{Params, PostExec, PreExec, Principal};
 use crate::row::{Guard, Session};
-use crate::step::counters::{count, record_outcome, warn, warnings_exhausted};
+use crate::step::counters::{count_allowed_call, record_loop_denial, record_outcome, warnings_exhausted};
 use crate::step::facts::behavior_facts;
 
 /// Simulates the circuit breakers of one session under one guard.
@@ -21,6 +21,7 @@ use crate::step::facts::behavior_facts;
 pub struct BreakerSimulator<'g> {
     guard: &'g Guard,
     session: Session,
+    /// A placeholder, because the commands require a caller.
     by: Principal,
     id: SessionId,
     /// Whether the circuit breaker has tripped.
@@ -55,7 +56,7 @@ impl<'g> BreakerSimulator<'g> {
             call_number: number,
             tool,
             digest: Some(digest),
-            params: Params::Clear,
+            params: Params::Inspectable,
             estimate: None,
             nonce: number,
             request: None,
@@ -71,10 +72,10 @@ impl<'g> BreakerSimulator<'g> {
         match decision.rule {
             Rule::R6 => self.tripped = true,
             Rule::Q6 => {
-                warn(&mut self.session, &call, self.guard, &decision.reason);
+                record_loop_denial(&mut self.session, &call, self.guard, &decision.reason);
                 self.tripped = warnings_exhausted(&self.session, self.guard);
             }
-            _ => count(&mut self.session, &call, self.guard, Timestamp::ZERO),
+            _ => count_allowed_call(&mut self.session, &call, self.guard, Timestamp::ZERO),
         }
         let reasons = [decision.reason].into_iter().chain(decision.also);
         reasons

@@ -40,8 +40,9 @@ decision::stored! {
         2 version: u32,
         /// The commands, in the order in which they are applied.
         3 commands: Vec<Command>,
-        /// For each command, the node that authenticated its caller. The leader takes the name from
-        /// the certificate of the peer that sent the command. Trailing `None`s may be omitted.
+        /// For each command, the name of the node that authenticated its caller. The leader takes
+        /// the name from the certificate of the peer that sent the command. Trailing `None`s may be
+        /// omitted.
         4 authenticated_by_node: Vec<Option<String>>,
         /// The real time according to the clocks of the Raft voters. It is set only if log time has
         /// run ahead of those clocks, and is used to check the timestamps of users' signatures.
@@ -152,11 +153,12 @@ macro_rules! impl_caller {
 }
 
 impl_caller! {
-    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation AdjustSpend PutGuard
-    PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership ActivateVersion ResetLatch
-    RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole EndConsole SetAuthorities;
-    Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_) | Self::FireTimers | Self::RegisterKey(_)
-        | Self::Seal(_) | Self::RecordAuthFailure(_)
+    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
+    AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
+    ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
+    EndConsole SetAuthorities;
+    Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
+        | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
 }
 
 decision::stored! {
@@ -193,7 +195,8 @@ decision::stored! {
         /// The agent's own name for this run. Registering with the same key again returns the same
         /// session.
         7 session_key: Option<SessionKey>,
-        /// Whether many runs share this session without being distinguished.
+        /// Whether many runs of the agent share this session, so that their calls cannot be told
+        /// apart.
         8 shared_session: bool,
         /// The agent's version, framework and runtime, for the audit log.
         9 software: Option<Software>,
@@ -224,8 +227,8 @@ decision::stored! {
         5 params: Params,
         /// The caller's cost estimate. If it is `None`, the guard's prices apply.
         6 estimate: Option<NanoUsd>,
-        /// The nonce of this dispatch. If it is 0 and `request` is set, it is derived from the
-        /// request ID.
+        /// A number that at most one allowed call of the session can use, which prevents replays.
+        /// If it is 0 and `request` is set, it is derived from the request ID.
         7 nonce: u64,
         /// The idempotency key.
         8 request: Option<Request>,
@@ -287,10 +290,10 @@ decision::stored! {
         /// The caller sent only the digest.
         0 HashOnly,
         /// The parameters are canonical and can be inspected.
-        1 Clear,
+        1 Inspectable,
         /// The parameters contain a context that cannot be evaluated (SP/1.0.1 rule 9).
         2 Opaque,
-        /// The parameters cannot be canonicalized, or do not match the digest (rule 1).
+        /// The parameters cannot be canonicalized, or do not match the digest (SP/1.0.1 rule 1).
         3 Malformed,
     }
 
@@ -676,7 +679,8 @@ decision::stored! {
         2 members: Vec<u64>,
     }
 
-    /// Resets the circuit breaker latch of an agent or a named guard.
+    /// Resets the latch of an agent or a named guard. A latch is the block that a tripped circuit
+    /// breaker puts on other sessions.
     pub struct ResetLatch {
         /// The authenticated caller.
         0 by: Principal,

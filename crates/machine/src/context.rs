@@ -37,7 +37,7 @@ pub trait Entries {
 }
 
 /// The slice must be sorted by sequence number.
-impl Entries for [Entry] {
+impl Entries for &[Entry] {
     fn entries(&self, from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
         let start = self.partition_point(|entry| entry.sequence < from);
         let in_range = self.iter().skip(start).take_while(|entry| entry.sequence <= to);
@@ -65,12 +65,6 @@ impl From<Position> for ApplyInput<'_> {
             members: &[],
             entries: &NONE,
         }
-    }
-}
-
-impl Entries for &[Entry] {
-    fn entries(&self, from: u64, to: u64) -> Result<Vec<Entry>, Fault> {
-        (**self).entries(from, to)
     }
 }
 
@@ -123,7 +117,9 @@ pub(crate) struct ApplyContext<'t> {
     credential: Option<&'t CredentialId>,
     /// The proof that the user signed the current command, if it has a valid one.
     pub proof: Option<String>,
+    /// The real time according to the Raft voters. See [`Batch::clock`].
     clock: Option<Timestamp>,
+    /// The number of random values that the current command has generated.
     random_count: u32,
     entries: Vec<Entry>,
     /// Audit entries for side effects of the current command. They are appended after its own
@@ -134,17 +130,17 @@ pub(crate) struct ApplyContext<'t> {
 
 impl<'t> ApplyContext<'t> {
     pub fn open(rows: &'t mut dyn RowsMut, input: ApplyInput<'t>) -> Result<Self, Fault> {
-        let found = rows.cluster()?;
-        let initialized_before = found.is_some();
-        let cluster = found.unwrap_or_default();
+        let cluster = rows.cluster()?;
+        let initialized = cluster.is_some();
+        let cluster = cluster.unwrap_or_default();
         let chain = match rows.chain()? {
             Some(chain) => chain,
-            None if initialized_before => return Err(Fault::Missing(Key::Chain)),
+            None if initialized => return Err(Fault::Missing(Key::Chain)),
             None => Chain::empty(&cluster.chain_id),
         };
         Ok(Self {
             rows,
-            initialized: initialized_before,
+            initialized,
             cluster,
             chain,
             input,
@@ -279,14 +275,9 @@ impl<'t> ApplyContext<'t> {
     /// Loads a session. A session whose retention period is over is reported as not found, even if
     /// its rows have not been removed yet.
     pub fn session(&self, id: &SessionId) -> ApplyResult<Record<Session>> {
-        let is_retained = |session: &Record<Session>| {
-            let ended = session.ended_at;
-            ended.is_none_or(|ended| self.now() < ended.plus(session.retention()))
-        };
-        Ok(self
-            .find(id)?
-            .filter(is_retained)
-            .ok_or(Refusal::SessionNotFound)?)
+        let session = self.find::<Session>(id)?;
+        let session = session.filter(|session| !session.is_past_retention(self.now()));
+        Ok(session.ok_or(Refusal::SessionNotFound)?)
     }
 
     /// Loads a session, and checks that the caller may act as its agent.
@@ -314,6 +305,17 @@ impl<'t> ApplyContext<'t> {
         }
         let error = AccessError::Scope(Scope::Session(id.clone()));
         Err(self.deny_as_not_found(by, &session.organization, error, Refusal::SessionNotFound))
+    }
+
+    /// Checks that the caller may access a scope. Returns the ID of the scope's organization for
+    /// use in an audit entry, which is an empty string for the global scope.
+    pub fn check_scope_access(&mut self, by: &Principal, scope: &Scope) -> ApplyResult<String> {
+        let organization = match scope {
+            Scope::Session(id) => Some(self.accessible_session(by, id)?.row.organization),
+            scope => scope.organization().cloned(),
+        };
+        self.check_access(by, organization.as_ref(), || AccessError::Scope(scope.clone()))?;
+        Ok(organization.map_or(String::new(), |id| id.to_string()))
     }
 
     /// Checks that the caller may access an organization. `None` denotes a cluster-wide
@@ -359,8 +361,8 @@ impl<'t> ApplyContext<'t> {
         entry.detail = error.to_string();
         entry.deny_reason = DenyReason::AuthFailed;
         // File the entry under the caller's organization, so that its auditors see the attempt.
-        if let Some(own) = &by.organization {
-            own.as_str().clone_into(&mut entry.organization_id);
+        if let Some(organization) = &by.organization {
+            organization.as_str().clone_into(&mut entry.organization_id);
         }
         self.record(entry);
         Refusal::PermissionDenied(error).into()
@@ -375,35 +377,34 @@ impl<'t> ApplyContext<'t> {
     /// stored for one day.
     pub fn idempotent<'r>(
         &mut self,
-        by: Requester,
+        requester: Requester,
         request: impl Into<Option<&'r Request>>,
         execute: impl FnOnce(&mut Self) -> ApplyResult,
     ) -> ApplyResult {
         let Some(request) = request.into() else {
             return execute(self);
         };
-        let id = (by, request.id.clone());
+        let id = (requester, request.id.clone());
         if let Some(recorded) = self.find::<IdempotencyRecord>(&id)? {
-            let StoredReply::Reply(earlier) = recorded.row.reply_for(request)? else {
+            let StoredReply::Reply(reply) = recorded.row.reply_for(request)? else {
                 return Err(request_id_reused(request).into());
             };
-            return Ok(earlier.into_replayed());
+            return Ok(reply.into_replayed());
         }
         let before = self.chain.head.sequence;
         let reply = execute(self)?;
         // A command without an audit entry changed nothing, so a retry can simply run it again.
-        if self.chain.head.sequence == before {
-            return Ok(reply);
+        if self.chain.head.sequence != before {
+            self.store_reply(id, request, StoredReply::Reply(Box::new(reply.clone())));
         }
-        self.remember(id, request, StoredReply::Reply(Box::new(reply.clone())));
         Ok(reply)
     }
 
     /// Stores the reply to a request, so that a retry can receive it.
-    pub fn remember(&mut self, id: (Requester, RequestId), request: &Request, reply: StoredReply) {
-        if let (by @ Requester::Identity(_), id) = &id {
+    pub fn store_reply(&mut self, id: (Requester, RequestId), request: &Request, reply: StoredReply) {
+        if let (requester @ Requester::Identity(_), request_id) = &id {
             let until = self.now().plus(REQUEST_RETENTION);
-            self.schedule(until, Timer::RequestExpiry(by.clone(), id.clone()));
+            self.schedule(until, Timer::RequestExpiry(requester.clone(), request_id.clone()));
         }
         let payload = request.payload;
         self.save(Record::new(id, IdempotencyRecord { payload, reply }));
@@ -440,9 +441,7 @@ impl<'t> ApplyContext<'t> {
     pub fn record(&mut self, mut entry: Entry) -> u64 {
         entry.log_term = self.input.at.term;
         entry.log_index = self.input.at.index;
-        self.authenticated_by_node
-            .map_or(&String::new(), |name| name)
-            .clone_into(&mut entry.authenticated_by_node);
+        entry.authenticated_by_node = self.authenticated_by_node.cloned().unwrap_or_default();
         if let Some(credential) = self.credential {
             credential.as_str().clone_into(&mut entry.credential_id);
         }

@@ -43,7 +43,7 @@ pub enum Event {
     },
     /// The halts that apply to some sessions may have changed, because a guard got a new parent or
     /// an agent entered a halted guard tree.
-    GuardsMoved,
+    ApplicableHaltsChanged,
     /// An approval was opened, decided or closed.
     Approval {
         /// The session of the pending call.
@@ -67,7 +67,7 @@ impl Event {
         match self {
             Self::Tripped { .. }
             | Self::CircuitReset { .. }
-            | Self::GuardsMoved
+            | Self::ApplicableHaltsChanged
             | Self::Engaged { .. }
             | Self::Released { .. }
             | Self::Approval { .. }

@@ -118,14 +118,14 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
                 check.request(id, request, recorded);
             }
             (Key::Approval(id), Row::Approval(approval)) => check.approval(id, approval),
-            (Key::Timer(at, Timer::HoldExpiry(id, number)), Row::Empty) => check.timer(*at, id, *number),
+            (Key::Timer(at, Timer::HoldExpiry(id, number)), Row::Empty) => check.hold_timer(*at, id, *number),
             (Key::Timer(at, Timer::ApprovalExpiry(id)), Row::Empty) => check.approval_timer(*at, id),
             (Key::Timer(at, Timer::DrainEnd(scope)), Row::Empty) => check.drain_timer(*at, scope),
             (Key::ApprovalIndex(organization, id), Row::Empty) => check.approval_index(organization, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
-            (Key::SessionKeyIndex(organization, agent, name), Row::SessionKeyIndex(run)) => {
-                check.run((organization, agent, name), run)
+            (Key::SessionKeyIndex(organization, agent, session_key), Row::SessionKeyIndex(index)) => {
+                check.session_key_index((organization, agent, session_key), index)
             }
             (Key::Account(AccountId::Session(id)) | Key::Nonces(id, _) | Key::SessionIndex(_, _, id), _) => {
                 check.session_exists(key, id);
@@ -141,6 +141,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     check.violations
 }
 
+/// The state of one consistency check. Each method checks the rows that it is named after.
 struct Check<'a> {
     rows: &'a BTreeMap<Key, Row>,
     /// The amount held on each account, recomputed from the open holds.
@@ -191,11 +192,8 @@ impl Check<'_> {
         let Some(Row::Cluster(cluster)) = self.rows.get(&Key::Cluster) else {
             return false;
         };
-        let is_over = |session: &Session| {
-            let ended = session.ended_at;
-            ended.is_some_and(|ended| cluster.now >= ended.plus(session.retention()))
-        };
-        self.find_session(id).is_some_and(is_over)
+        self.find_session(id)
+            .is_some_and(|session| session.is_past_retention(cluster.now))
     }
 
     fn session_exists(&mut self, key: &Key, id: &SessionId) {
@@ -206,7 +204,7 @@ impl Check<'_> {
     }
 
     fn session(&mut self, id: &SessionId, session: &Session) {
-        self.count(session);
+        self.count_session(session);
         let waiting = session.waiting.len();
         self.require(waiting <= OPEN_APPROVALS_MAX, || {
             format!("session {id} has too many pending calls: {waiting}")
@@ -220,10 +218,10 @@ impl Check<'_> {
         });
         for waiting in &session.waiting {
             let number = waiting.call_number;
-            let waits = self
+            let is_pending = self
                 .find_call(id, number)
                 .is_some_and(|call| call.phase == Phase::AwaitingApproval);
-            self.require(waits, || {
+            self.require(is_pending, || {
                 format!("session {id} lists call {number} as pending, but the call is not")
             });
             let has_approval = self.find_approval(&waiting.approval_id).is_some_and(|approval| {
@@ -237,11 +235,13 @@ impl Check<'_> {
         self.require(ended == session.ended_at.is_some(), || {
             format!("session {id}: status and ended_at are inconsistent")
         });
-        if let Some(name) = &session.key {
-            let run = Key::SessionKeyIndex(session.organization.clone(), session.agent.clone(), name.clone());
-            let found = matches!(self.rows.get(&run), Some(Row::SessionKeyIndex(run)) if run.session == *id);
+        if let Some(key) = &session.key {
+            let index =
+                Key::SessionKeyIndex(session.organization.clone(), session.agent.clone(), key.clone());
+            let found =
+                matches!(self.rows.get(&index), Some(Row::SessionKeyIndex(row)) if row.session == *id);
             self.require(found, || {
-                format!("session {id} is not indexed under its session key {name}")
+                format!("session {id} is not indexed under its session key {key}")
             });
         }
         let index = Key::SessionIndex(session.organization.clone(), session.agent.clone(), id.clone());
@@ -249,19 +249,19 @@ impl Check<'_> {
         self.require(indexed, || format!("session {id} is not in its agent's index"));
     }
 
-    fn run(
+    fn session_key_index(
         &mut self,
-        (organization, agent, name): (&OrganizationId, &AgentId, &SessionKey),
-        run: &SessionKeyIndex,
+        (organization, agent, key): (&OrganizationId, &AgentId, &SessionKey),
+        index: &SessionKeyIndex,
     ) {
         let has_key = |session: &Session| {
-            (&session.organization, &session.agent, session.key.as_ref()) == (organization, agent, Some(name))
+            (&session.organization, &session.agent, session.key.as_ref()) == (organization, agent, Some(key))
         };
-        let condition = self.find_session(&run.session).is_some_and(has_key);
+        let condition = self.find_session(&index.session).is_some_and(has_key);
         self.require(condition, || {
             format!(
-                "session key {name} of {organization}/{agent} points to session {}, which does not have that key",
-                run.session
+                "session key {key} of {organization}/{agent} points to session {}, which does not have that key",
+                index.session
             )
         });
     }
@@ -274,15 +274,15 @@ impl Check<'_> {
         let Some(session) = self.find_session(id) else {
             return self.require(false, || format!("call {id}/{number} has no session"));
         };
-        let waits = session
+        let is_pending = session
             .waiting
             .iter()
             .any(|waiting| waiting.call_number == number);
-        let (beyond, is_being_removed) = (number > session.highest_call, self.is_being_removed(id));
-        self.require(waits == (call.phase == Phase::AwaitingApproval), || {
+        let (is_above_highest, is_being_removed) = (number > session.highest_call, self.is_being_removed(id));
+        self.require(is_pending == (call.phase == Phase::AwaitingApproval), || {
             format!("call {id}/{number} and its session disagree on whether it is pending")
         });
-        self.require(!beyond, || {
+        self.require(!is_above_highest, || {
             format!("call {id}/{number} is above the session's highest call number")
         });
         let needs_hold = match call.phase {
@@ -302,13 +302,13 @@ impl Check<'_> {
         self.require(ran || call.ticket.is_none(), || {
             format!("call {id}/{number} is {:?}, but has a ticket", call.phase)
         });
-        let spends = !matches!(
+        let uses_nonce = !matches!(
             call.phase,
             Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval
         );
         let nonces = self.rows.get(&Key::Nonces(id.clone(), Nonces::block(call.nonce)));
-        let seen = matches!(nonces, Some(Row::Nonces(nonces)) if nonces.has(call.nonce));
-        self.require(seen || !spends || is_being_removed, || {
+        let is_nonce_used = matches!(nonces, Some(Row::Nonces(nonces)) if nonces.has(call.nonce));
+        self.require(is_nonce_used || !uses_nonce || is_being_removed, || {
             format!("call {id}/{number}: nonce {} is not marked as used", call.nonce)
         });
     }
@@ -316,18 +316,18 @@ impl Check<'_> {
     /// Checks that an approval is pending in its session and has an expiry timer until it is
     /// finished.
     fn approval(&mut self, id: &ApprovalId, approval: &Approval) {
-        let waits = self
+        let is_pending = self
             .find_session(&approval.session)
             .is_some_and(|session| session.waiting.iter().any(|waiting| waiting.approval_id == *id));
         let is_finished = approval.status.is_final();
-        self.require(waits != is_finished, || {
+        self.require(is_pending != is_finished, || {
             format!(
-                "approval {id} is {:?}, but pending in its session is {waits}",
+                "approval {id} is {:?}, but pending in its session is {is_pending}",
                 approval.status
             )
         });
-        let due = Key::Timer(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
-        let scheduled = self.rows.contains_key(&due);
+        let timer = Key::Timer(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
+        let scheduled = self.rows.contains_key(&timer);
         self.require(scheduled != is_finished, || {
             format!("approval {id}: wrong expiry timer state (scheduled: {scheduled})")
         });
@@ -339,7 +339,7 @@ impl Check<'_> {
     }
 
     fn hold(&mut self, id: &SessionId, number: u64, hold: &Hold) {
-        self.path(id, number, hold);
+        self.hold_accounts(id, number, hold);
         for account in &hold.accounts {
             let source = self
                 .find_account(account)
@@ -352,8 +352,8 @@ impl Check<'_> {
         self.require(open || matches!(phase, Some(Phase::Expired(_))), || {
             format!("hold {id}/{number} belongs to a call in phase {phase:?}")
         });
-        let due = Key::Timer(hold.expires_at, Timer::HoldExpiry(id.clone(), number));
-        let scheduled = self.rows.contains_key(&due) || hold.expires_at == Timestamp::MAX;
+        let timer = Key::Timer(hold.expires_at, Timer::HoldExpiry(id.clone(), number));
+        let scheduled = self.rows.contains_key(&timer) || hold.expires_at == Timestamp::MAX;
         self.require(open == scheduled, || {
             format!("hold {id}/{number}: the expiry timer does not match its state (open: {open})")
         });
@@ -371,7 +371,7 @@ impl Check<'_> {
         });
     }
 
-    fn timer(&mut self, at: Timestamp, id: &SessionId, number: u64) {
+    fn hold_timer(&mut self, at: Timestamp, id: &SessionId, number: u64) {
         let expires_at = match self.rows.get(&Key::Hold(id.clone(), number)) {
             Some(Row::Hold(hold)) => Some(hold.expires_at),
             _ => None,
@@ -386,10 +386,10 @@ impl Check<'_> {
         let StoredReply::Call(number) = recorded.reply else {
             return self.session_exists(&Key::Session(id.clone()), id);
         };
-        let own = self
+        let has_request_id = self
             .find_call(id, number)
             .is_some_and(|call| call.request.as_ref() == Some(request));
-        self.require(own, || {
+        self.require(has_request_id, || {
             format!("request {id}/{request} points to call {number}, which has another request ID")
         });
     }

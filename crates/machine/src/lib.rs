@@ -16,7 +16,7 @@
 //! | Layer | Purpose |
 //! |---|---|
 //! | [`apply`], [`restore`] | The entry points that change the state. |
-//! | `op` | One handler per command. |
+//! | `op` | The command handlers. |
 //! | `step` | Logic that several handlers share, such as settling a hold. |
 //! | `context` | Access to rows, timers and the audit log while a batch is applied. |
 //! | [`guard`], `active_halts`, [`ticket_check`] | Read-only logic that spans several tables. |

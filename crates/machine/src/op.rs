@@ -1,38 +1,20 @@
-//! The command handlers, one per file. A handler never calls another handler; shared logic belongs
-//! in `step`.
+//! The command handlers, grouped by subject. These modules never use each other; shared logic
+//! belongs in `step`.
 
-pub(crate) mod activate_version;
-pub(crate) mod adjust_spend;
-pub(crate) mod advance_channel_cursor;
-pub(crate) mod allocate_budget;
-pub(crate) mod clear_labels;
+pub(crate) mod allocation;
+pub(crate) mod api_key;
+pub(crate) mod audit_log;
+pub(crate) mod budget;
+pub(crate) mod cluster;
+pub(crate) mod console_session;
 pub(crate) mod decide_approval;
-pub(crate) mod end_console;
-pub(crate) mod end_session;
-pub(crate) mod engage_halt;
 pub(crate) mod fire_timers;
-pub(crate) mod grant_budget;
-pub(crate) mod init;
-pub(crate) mod issue_credential;
-pub(crate) mod open_console;
+pub(crate) mod kill_switch;
 pub(crate) mod post_exec;
 pub(crate) mod pre_exec;
 pub(crate) mod put_guard;
-pub(crate) mod record_auth_failure;
-pub(crate) mod record_heartbeats;
-pub(crate) mod record_membership;
-pub(crate) mod redeem;
+pub(crate) mod redeem_ticket;
 pub(crate) mod register;
-pub(crate) mod register_key;
-pub(crate) mod release_halt;
-pub(crate) mod reset_latch;
-pub(crate) mod retire_key;
-pub(crate) mod return_allocation;
-pub(crate) mod revoke_credential;
-pub(crate) mod seal;
-pub(crate) mod session_action;
-pub(crate) mod set_authorities;
-pub(crate) mod set_budget;
+pub(crate) mod session;
 pub(crate) mod set_meter;
 pub(crate) mod set_revocation;
-pub(crate) mod touch_console_session;

@@ -24,9 +24,9 @@ pub enum Change {
 pub trait RowsMut: Rows {
     fn put(&mut self, key: Key, row: Row);
     fn delete(&mut self, key: Key);
-    /// Appends the changes since the last call to `to`, in key order. Each change is encoded as a
-    /// CBOR pair of the key and the row, or null for a deletion.
-    fn append_changes(&mut self, to: &mut Vec<u8>);
+    /// Appends the changes since the last call to `buffer`, in key order. Each change is encoded as
+    /// a CBOR pair of the key and the row, or null for a deletion.
+    fn append_changes(&mut self, buffer: &mut Vec<u8>);
 }
 
 /// Allows a second overlay on top, to validate changes without applying them.
@@ -56,10 +56,10 @@ pub struct Overlay<'a, R> {
     changed: BTreeMap<Key, OverlayEntry>,
     /// The changes of the current batch, which take precedence.
     current: BTreeMap<Key, OverlayEntry>,
-    /// An optimization for repeated scans from the same start key. The pair is that start key and
-    /// the last of the leading base rows that this overlay has replaced or deleted. The next scan
-    /// skips those rows. Without this, firing many timers would take quadratic time, because each
-    /// scan would reread all timers that have already been deleted.
+    /// Speeds up repeated scans from the same start key. The first key of the pair is that start
+    /// key. All base rows from there up to the second key have been replaced or deleted in this
+    /// overlay, so the next scan skips them. Without this, firing many timers would take quadratic
+    /// time, because each scan would reread all timers that have already been deleted.
     shadowed: RefCell<Option<(Key, Key)>>,
 }
 
@@ -75,8 +75,8 @@ impl<R: Rows> Rows for Overlay<'_, R> {
         let shadowed = self
             .shadowed
             .take()
-            .filter(|(began, to)| began == from && to < until);
-        let begin = shadowed.as_ref().map_or(from, |(_, to)| to);
+            .filter(|(start, last_hidden)| start == from && last_hidden < until);
+        let begin = shadowed.as_ref().map_or(from, |(_, last_hidden)| last_hidden);
         // Changes may shadow some base rows, so read that many more.
         let hidden = self.changes_in(begin, until).count();
         let found = self.base.scan(begin, until, limit.saturating_add(hidden))?;
@@ -161,16 +161,16 @@ impl<R: Rows> RowsMut for Overlay<'_, R> {
         self.set(key, None);
     }
 
-    fn append_changes(&mut self, to: &mut Vec<u8>) {
+    fn append_changes(&mut self, buffer: &mut Vec<u8>) {
         /// The CBOR header of a two-element array.
         const PAIR: u8 = 0x82;
         const NULL: &[u8] = &[0xf6];
         self.finish_batch(|key, entry| {
             // The chain row is excluded, because it stores the digest of these changes.
             if *key != Key::Chain {
-                to.push(PAIR);
-                append(key, to);
-                to.extend_from_slice(if entry.row.is_some() { &entry.bytes } else { NULL });
+                buffer.push(PAIR);
+                append(key, buffer);
+                buffer.extend_from_slice(if entry.row.is_some() { &entry.bytes } else { NULL });
             }
         });
     }

@@ -85,6 +85,6 @@ impl Principal {
     /// Returns whether this principal may access the organization. A cluster-wide role may access
     /// all organizations.
     pub fn may_access(&self, organization: &OrganizationId) -> bool {
-        self.organization.as_ref().is_none_or(|own| own == organization)
+        self.organization.as_ref().is_none_or(|id| id == organization)
     }
 }

@@ -12,14 +12,13 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::str::FromStr;
 
-use decision::{
-    AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp,
-};
+use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
 
 use crate::active_halts::{ActiveHalts, full_scope};
 use crate::command::Register;
-use crate::guard::path::GuardPath;
+use crate::guard::path::{GuardPath, find_with_fallback};
 use crate::principal::Principal;
+use crate::row::key::{revocation_range, session_index_range};
 use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{
     Account, Approval, ApprovalStatus, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked, Row, Rows,
@@ -34,8 +33,8 @@ pub use credentials::{CredentialCursor, credential, credentials};
 /// page may be short even though more items follow.
 const PAGE_SCAN_MAX: usize = 20_000;
 /// The number of rows that one storage scan reads.
-const CHUNK: usize = 500;
-/// The maximum number of latches that are listed.
+const ROWS_PER_SCAN: usize = 500;
+/// The maximum number of scopes that [`latched`] returns.
 const LATCHED_MAX: usize = 100;
 
 /// A request for one page of a list.
@@ -198,7 +197,7 @@ pub fn is_due(rows: &(impl Rows + ?Sized), now: Timestamp) -> Result<bool, Fault
 
 /// Returns the keys of all revocations.
 pub fn revocation_keys<R: Rows>(rows: &R) -> Result<BTreeSet<String>, Fault> {
-    let (first, last) = (Key::Revoked(String::new()), Key::Revoked("\u{10ffff}".to_owned()));
+    let (first, last) = revocation_range(None);
     let found = rows.scan(&first, &last, REVOKED_MAX)?.into_iter();
     Ok(found
         .filter_map(|(key, _)| match key {
@@ -214,15 +213,11 @@ pub fn revoked<R: Rows>(
     by: &Principal,
     page: Page<String>,
 ) -> Result<Listed<(String, Revoked), String>, Fault> {
-    let (first, last) = match &by.organization {
-        // `0` is the character after `/`, so this range covers the prefix.
-        Some(own) => (format!("org/{own}/"), format!("org/{own}0")),
-        None => (String::new(), "\u{10ffff}".to_owned()),
-    };
+    let (first, last) = revocation_range(by.organization.as_ref());
     // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
-    let first = first.max(page.after.clone().unwrap_or_default());
+    let first = first.max(Key::Revoked(page.after.clone().unwrap_or_default()));
     let mut list = List::new(page.limit);
-    scan(rows, Key::Revoked(first), &Key::Revoked(last), |key, row| {
+    scan(rows, first, &last, |key, row| {
         let (Key::Revoked(key), Row::Revoked(revoked)) = (key, row) else {
             return Ok(ControlFlow::Continue(()));
         };
@@ -235,34 +230,25 @@ pub fn revoked<R: Rows>(
 /// Returns whether a scope has any session, account or guard. A command with a misspelled scope
 /// succeeds like any other, so the API uses this to warn the user.
 pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
-    let sessions = |organization: &OrganizationId, agents: [AgentId; 2]| {
-        let [first, last] = agents;
-        let first = Key::SessionIndex(organization.clone(), first, SessionId::below_all());
-        let last = Key::SessionIndex(organization.clone(), last, SessionId::above_all());
-        rows.scan(&first, &last, 1).map(|found| !found.is_empty())
+    let (organization, agent) = match scope {
+        Scope::Global => return Ok(true),
+        Scope::Session(id) => return Ok(rows.session(id)?.is_some()),
+        Scope::Guard(organization, guard) => {
+            let scope = GuardScope::Named(organization.clone(), guard.clone());
+            return Ok(rows.guard(&scope)?.is_some());
+        }
+        Scope::Organization(organization) => (organization, None),
+        Scope::Agent(organization, agent) => (organization, Some(agent)),
     };
-    Ok(match scope {
-        Scope::Global => true,
-        Scope::Session(id) => rows.session(id)?.is_some(),
-        Scope::Guard(organization, guard) => rows
-            .guard(&GuardScope::Named(organization.clone(), guard.clone()))?
-            .is_some(),
-        Scope::Organization(organization) => {
-            rows.account(&AccountId::Organization(organization.clone()))?
-                .is_some()
-                || rows
-                    .guard(&GuardScope::Organization(organization.clone()))?
-                    .is_some()
-                || sessions(organization, [AgentId::below_all(), AgentId::above_all()])?
+    let account = AccountId::from_scope(scope.clone()).map(Key::Account);
+    let guard = GuardScope::from_scope(scope.clone()).map(Key::Guard);
+    for key in account.iter().chain(&guard) {
+        if rows.read(key)?.is_some() {
+            return Ok(true);
         }
-        Scope::Agent(organization, agent) => {
-            let (owner, named) = (organization.clone(), agent.clone());
-            rows.account(&AccountId::Agent(owner.clone(), named.clone()))?
-                .is_some()
-                || rows.guard(&GuardScope::Agent(owner, named))?.is_some()
-                || sessions(organization, [agent.clone(), agent.clone()])?
-        }
-    })
+    }
+    let (first, last) = session_index_range(organization, agent);
+    Ok(!rows.scan(&first, &last, 1)?.is_empty())
 }
 
 /// One page of a list.
@@ -272,6 +258,13 @@ pub struct Listed<T, P> {
     pub items: Vec<T>,
     /// The cursor for the next page, or `None` if this is the last one.
     pub next: Option<P>,
+}
+
+impl<K, V, P> Listed<(K, V), P> {
+    /// Converts each key and value on this page to one element of the result.
+    pub fn map_items<U>(&self, convert: impl Fn(&K, &V) -> U) -> Vec<U> {
+        self.items.iter().map(|(key, row)| convert(key, row)).collect()
+    }
 }
 
 /// Reads a session together with its account, guard, halt and labels.
@@ -314,16 +307,14 @@ pub fn find_by_session_key<R: Rows>(
     register: &Register,
     log_index: u64,
 ) -> Result<Option<Registered>, Fault> {
-    let Some(name) = register.session_key.clone() else {
+    let Some(key) = register.session_key.clone() else {
         return Ok(None);
     };
-    let run = rows.get::<SessionKeyIndex>(&(register.organization.clone(), register.agent.clone(), name))?;
-    let Some((id, session)) = run
-        .map(|run| Ok::<_, Fault>((run.session.clone(), rows.session(&run.session)?)))
-        .transpose()?
-    else {
+    let index = (register.organization.clone(), register.agent.clone(), key);
+    let Some(SessionKeyIndex { session: id }) = rows.get::<SessionKeyIndex>(&index)? else {
         return Ok(None);
     };
+    let session = rows.session(&id)?;
     let can_proceed = |session: &Session| {
         session.status != SessionStatus::Stale
             && (register.guard.is_none() || register.guard == session.guard)
@@ -343,16 +334,15 @@ pub fn find_by_session_key<R: Rows>(
     }))
 }
 
-/// Returns the available amount of the account that rule R5 checks for this session, or `None` if
-/// there is no limit.
+/// Returns the available amount of the account that is the session's own budget, or `None` if there
+/// is no limit.
 pub fn budget_left<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Option<NanoUsd>, Fault> {
     let path = GuardPath::for_session(rows, session)?;
     let account = session.account(id, path.effective().budget_scope);
     Ok(path.payer(rows, &account)?.as_ref().and_then(Account::available))
 }
 
-/// Returns the halt that blocks a session's calls (rule K1): the outermost halt, or else the
-/// outermost pause.
+/// Returns the halt that blocks a session's calls: the outermost halt, or else the outermost pause.
 pub fn halted<R: Rows>(
     rows: &R,
     id: &SessionId,
@@ -378,8 +368,7 @@ pub fn approval_for_waiter<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<
     let Some(mut approval) = rows.approval(id)? else {
         return Ok(None);
     };
-    if approval.status.is_open()
-        && matches!(approval.reason, Reason::RunHalted(_))
+    if approval.is_waiting_on_pause()
         && let Some(session) = rows.session(&approval.session)?
         && halted(rows, &approval.session, &session)?.is_none()
     {
@@ -398,7 +387,13 @@ pub fn halts<R: Rows>(
         Row::Halt(halt) if halt.engaged => Some((scope.clone(), halt)),
         _ => None,
     };
-    list_by_scope(rows, parts(by), page, |scope| Some(Key::Halt(scope)), item)
+    list_by_scope(
+        rows,
+        accessible_ranges(by),
+        page,
+        |scope| Some(Key::Halt(scope)),
+        item,
+    )
 }
 
 /// Lists the guards that the caller may access, including the default guard. The ceiling is the
@@ -414,7 +409,7 @@ pub fn guards<R: Rows>(
     };
     let key = |scope| GuardScope::from_scope(scope).map(Key::Guard);
     let is_first = page.after.is_none();
-    let mut listed = list_by_scope(rows, parts(by), page, key, item)?;
+    let mut listed = list_by_scope(rows, accessible_ranges(by), page, key, item)?;
     if is_first && let Some(ceiling) = rows.guard(&GuardScope::Ceiling)? {
         listed.items.insert(0, (GuardScope::Ceiling, ceiling));
     }
@@ -429,21 +424,10 @@ pub fn guard<R: Rows>(
     scope: &GuardScope,
     effective: bool,
 ) -> Result<Option<(GuardScope, SharedGuard)>, Fault> {
-    let candidates = match scope {
-        GuardScope::Ceiling | GuardScope::Default | GuardScope::Named(..) => vec![scope.clone()],
-        GuardScope::Organization(_) => vec![scope.clone(), GuardScope::Default],
-        GuardScope::Agent(organization, _) => vec![
-            scope.clone(),
-            GuardScope::Organization(organization.clone()),
-            GuardScope::Default,
-        ],
-    };
-    for scope in candidates.into_iter().take(if effective { 3 } else { 1 }) {
-        if let Some(guard) = rows.guard(&scope)? {
-            return Ok(Some((scope, guard)));
-        }
+    if effective {
+        return find_with_fallback(rows, scope.clone());
     }
-    Ok(None)
+    Ok(rows.guard(scope)?.map(|guard| (scope.clone(), guard)))
 }
 
 /// Lists the unfinished approvals that the caller may access. If `all` is set, finished approvals
@@ -455,7 +439,7 @@ pub fn approvals<R: Rows>(
     page: Page<ApprovalCursor>,
 ) -> Result<Listed<(ApprovalId, Approval), ApprovalCursor>, Fault> {
     let (first_org, last_org) = match &by.organization {
-        Some(own) => (own.clone(), own.clone()),
+        Some(organization) => (organization.clone(), organization.clone()),
         None => (OrganizationId::below_all(), OrganizationId::above_all()),
     };
     let mut first = Key::ApprovalIndex(first_org, ApprovalId::below_all());
@@ -485,22 +469,16 @@ pub fn sessions<R: Rows>(
     filter: &SessionFilter,
     log_index: u64,
 ) -> Result<Listed<SessionView, SessionCursor>, Fault> {
-    let agents = match (&filter.scope, &by.organization) {
-        (Some(Scope::Agent(organization, agent)), _) => {
-            [(); 2].map(|()| (organization.clone(), agent.clone()))
+    let (mut first, last) = match (&filter.scope, &by.organization) {
+        (Some(Scope::Agent(organization, agent)), _) => session_index_range(organization, Some(agent)),
+        (Some(Scope::Organization(organization)), _) | (None, Some(organization)) => {
+            session_index_range(organization, None)
         }
-        (Some(Scope::Organization(organization)), _) | (None, Some(organization)) => [
-            (organization.clone(), AgentId::below_all()),
-            (organization.clone(), AgentId::above_all()),
-        ],
-        (Some(Scope::Global | Scope::Session(_) | Scope::Guard(..)) | None, _) => [
-            (OrganizationId::below_all(), AgentId::below_all()),
-            (OrganizationId::above_all(), AgentId::above_all()),
-        ],
+        (Some(Scope::Global | Scope::Session(_) | Scope::Guard(..)) | None, _) => (
+            session_index_range(&OrganizationId::below_all(), None).0,
+            session_index_range(&OrganizationId::above_all(), None).1,
+        ),
     };
-    let [(first_org, first_agent), (last_org, last_agent)] = agents;
-    let mut first = Key::SessionIndex(first_org, first_agent, SessionId::below_all());
-    let last = Key::SessionIndex(last_org, last_agent, SessionId::above_all());
     if let Some(after) = &filter.page.after {
         // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
         first = first.max(after.key());
@@ -525,18 +503,19 @@ pub fn sessions<R: Rows>(
     Ok(list.listed())
 }
 
-/// Lists the agents and guards that are still blocked because a session tripped its circuit
-/// breaker, although that session has been deleted. The session list can no longer show the cause.
+/// Lists the agents and guards that are still blocked by the tripped circuit breaker of a session
+/// that has been deleted. Operators need this list, because the cause is no longer in the session
+/// list.
 pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Fault> {
-    let mut parts = parts(by);
-    parts.retain(|part| !matches!(part, ScopeRange::Sessions(..)));
+    let mut ranges = accessible_ranges(by);
+    ranges.retain(|range| !matches!(range, ScopeRange::Sessions(..)));
     let (limit, after) = (LATCHED_MAX, None);
     let item = |scope: &Scope, row| match row {
         Row::ScopeState(state) if state.latch.is_some() => AccountId::from_scope(scope.clone()),
         _ => None,
     };
     let key = |scope| AccountId::from_scope(scope).map(Key::ScopeState);
-    Ok(list_by_scope(rows, parts, Page { limit, after }, key, item)?.items)
+    Ok(list_by_scope(rows, ranges, Page { limit, after }, key, item)?.items)
 }
 
 /// A contiguous part of a table that is keyed by scope.
@@ -548,21 +527,21 @@ enum ScopeRange {
     Sessions(OrganizationId, Option<AgentId>),
 }
 
-/// Returns the parts of a table that the caller may access. For a tenant, they contain no rows of
+/// Returns the ranges of a table that the caller may access. For a tenant, they contain no rows of
 /// other tenants.
-fn parts(by: &Principal) -> Vec<ScopeRange> {
-    let mut parts = vec![ScopeRange::One(Scope::Global)];
+fn accessible_ranges(by: &Principal) -> Vec<ScopeRange> {
+    let mut ranges = vec![ScopeRange::One(Scope::Global)];
     match &by.organization {
-        Some(own) => parts.extend(organization_parts(own)),
-        None => parts.push(ScopeRange::Range(
+        Some(organization) => ranges.extend(organization_ranges(organization)),
+        None => ranges.push(ScopeRange::Range(
             Scope::Organization(OrganizationId::below_all()),
             Scope::Guard(OrganizationId::above_all(), GuardId::above_all()),
         )),
     }
-    parts
+    ranges
 }
 
-fn organization_parts(owner: &OrganizationId) -> [ScopeRange; 4] {
+fn organization_ranges(owner: &OrganizationId) -> [ScopeRange; 4] {
     let agent = |agent| Scope::Agent(owner.clone(), agent);
     let guard = |guard| Scope::Guard(owner.clone(), guard);
     [
@@ -573,27 +552,27 @@ fn organization_parts(owner: &OrganizationId) -> [ScopeRange; 4] {
     ]
 }
 
-/// Lists the rows of a table that is keyed by scope, one part after another.
+/// Lists the rows of a table that is keyed by scope, one range after another. `key` returns the
+/// table's key for a scope, and `item` converts a row to a list item or filters it out.
 fn list_by_scope<R: Rows, T>(
     rows: &R,
-    parts: Vec<ScopeRange>,
+    ranges: Vec<ScopeRange>,
     page: Page<ScopeCursor>,
     key: impl Fn(Scope) -> Option<Key>,
     item: impl Fn(&Scope, Row) -> Option<T>,
 ) -> Result<Listed<T, ScopeCursor>, Fault> {
     let after = page.after.as_ref().map(ScopeCursor::scope);
     let mut list = List::new(page.limit);
-    for part in parts {
+    for range in ranges {
         if list.next.is_some() {
             break;
         }
-        match part {
+        match range {
             ScopeRange::One(scope) if after.as_ref().is_none_or(|after| *after < scope) => {
-                let row = key(scope.clone())
-                    .map(|key| rows.read(&key))
-                    .transpose()?
-                    .flatten();
-                let found = row.and_then(|row| item(&scope, row));
+                let found = match key(scope.clone()) {
+                    Some(key) => rows.read(&key)?.and_then(|row| item(&scope, row)),
+                    None => None,
+                };
                 // If this fills the page, the check at the top of the loop ends it.
                 let _more = list.push(found, ScopeCursor::Named(scope));
             }
@@ -609,21 +588,12 @@ fn list_by_scope<R: Rows, T>(
                         Key::Guard(scope) => scope.into(),
                         _ => return Ok(ControlFlow::Continue(())),
                     };
-                    let found = if after.as_ref() == Some(&scope) {
-                        None
-                    } else {
-                        item(&scope, row)
-                    };
+                    let found = item(&scope, row).filter(|_| after.as_ref() != Some(&scope));
                     Ok(list.push(found, ScopeCursor::Named(scope)))
                 })?;
             }
             ScopeRange::Sessions(owner, agent) => {
-                let [first, last] = match agent {
-                    Some(agent) => [(); 2].map(|()| agent.clone()),
-                    None => [AgentId::below_all(), AgentId::above_all()],
-                };
-                let mut first = Key::SessionIndex(owner.clone(), first, SessionId::below_all());
-                let last = Key::SessionIndex(owner, last, SessionId::above_all());
+                let (mut first, last) = session_index_range(&owner, agent.as_ref());
                 match &page.after {
                     Some(ScopeCursor::Session(at)) => first = first.max(at.key()),
                     Some(ScopeCursor::Named(Scope::Guard(..))) => continue,
@@ -702,24 +672,24 @@ fn scan<R: Rows>(
     rows: &R,
     first: Key,
     last: &Key,
-    mut each: impl FnMut(Key, Row) -> Result<ControlFlow<()>, Fault>,
+    mut visit: impl FnMut(Key, Row) -> Result<ControlFlow<()>, Fault>,
 ) -> Result<(), Fault> {
     let mut from = first;
-    let mut seen = None;
+    let mut last_visited = None;
     loop {
-        let chunk = rows.scan(&from, last, CHUNK)?;
-        let full = chunk.len() >= CHUNK;
+        let chunk = rows.scan(&from, last, ROWS_PER_SCAN)?;
+        let is_full = chunk.len() >= ROWS_PER_SCAN;
         for (key, row) in chunk {
-            if seen.as_ref() == Some(&key) {
+            if last_visited.as_ref() == Some(&key) {
                 continue;
             }
-            seen = Some(key.clone());
-            if each(key, row)?.is_break() {
+            last_visited = Some(key.clone());
+            if visit(key, row)?.is_break() {
                 return Ok(());
             }
         }
-        match seen.clone() {
-            Some(key) if full => from = key,
+        match last_visited.clone() {
+            Some(key) if is_full => from = key,
             Some(_) | None => return Ok(()),
         }
     }

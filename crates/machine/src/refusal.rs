@@ -71,8 +71,11 @@ pub enum Refusal {
 }
 
 decision::stored! {
-    /// What a caller was not authorized to do. The message names the resource or action, followed by
-    /// the reason unless the resource is simply outside the caller's scope.
+    /// The resource or action that a caller was not authorized for.
+    ///
+    /// Each message completes the sentence "permission denied for …" of
+    /// [`Refusal::PermissionDenied`], as in "permission denied for signing key k1". A reason
+    /// follows the colon, unless the resource is simply outside the caller's scope.
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum AccessError {
@@ -260,8 +263,8 @@ decision::stored! {
         37 ForwardedTrustStore,
     }
 
-    /// An invalid meter setting. The message continues a sentence that starts with the
-    /// [`field`](MeterError::field).
+    /// An invalid meter setting. Each message follows the name of the invalid
+    /// [`field`](MeterError::field), as in "meter.amount must be greater than zero".
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum MeterError {
@@ -293,7 +296,7 @@ decision::stored! {
         4 ApiKey(CredentialId),
         #[error("{0} is not halted")]
         5 Halt(Scope),
-        #[error("{0} is not revoked")]
+        #[error("identity {0} is not revoked")]
         6 Revocation(String),
     }
 
@@ -323,7 +326,7 @@ decision::stored! {
         9 NoLabels,
         #[error("the session has no label {0}")]
         10 LabelNotSet(Keyword),
-        #[error("{0} is not latched")]
+        #[error("{0} has no circuit breaker latch to reset")]
         11 NotLatched(AccountId),
         #[error("this session has no call with request_id {0}")]
         12 UnknownCallRequest(RequestId),
@@ -333,9 +336,9 @@ decision::stored! {
         14 HoldExpired(u64),
         #[error("call {0} already has {1} partial reports, so only a final report is accepted")]
         15 TooManyPartials(u64, usize),
-        #[error("{0} is suspended or unlimited; set its budget to an amount first")]
+        #[error("account {0} is suspended or unlimited; set its budget to an amount first")]
         16 NoLimitAmount(AccountId),
-        #[error("{0} is an allocation; return it first")]
+        #[error("account {0} is a budget allocation, so it cannot be changed; return the allocation first")]
         17 IsAllocation(AccountId),
         #[error("account {0} is not a budget allocation")]
         18 NotAllocation(AccountId),
@@ -343,7 +346,7 @@ decision::stored! {
         19 NestedAllocation(AccountId),
         #[error("cannot allocate to {0}, because it already has an allocation, spend or open holds")]
         20 AllocationTargetInUse(AccountId),
-        #[error("{0} has less than {1} USD available")]
+        #[error("cannot allocate {1} USD, because account {0} has less than that available")]
         21 InsufficientBudget(AccountId, NanoUsd),
         #[error("charging {1} USD would make the spend of {0} too large; adjust its spend first")]
         22 ReturnOverflow(AccountId, NanoUsd),
@@ -351,7 +354,7 @@ decision::stored! {
         23 MeterChanged,
         #[error("the parent of guard {0} cannot be changed; create a new guard under the new parent")]
         24 ParentChanged(GuardScope),
-        #[error("{0} is halted, so nothing can move out of its tree until the halt is released")]
+        #[error("cannot move an agent out of the guard tree {0} while that tree is halted")]
         25 LeavesHaltedGuard(Scope),
         #[error("the halt that this request engaged on {0} has been released; engage it again with a new request_id")]
         26 HaltAlreadyReleased(Scope),

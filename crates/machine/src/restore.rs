@@ -84,12 +84,12 @@ impl Restore {
             clock: None,
         };
         ctx.begin(&batch, 0);
-        let done = match from {
+        let result = match from {
             Key::Cluster => self.begin(&mut ctx),
             from => self.sweep(&mut ctx, from),
         };
         ctx.end();
-        match done {
+        match result {
             Ok(next) => Ok(Ok(Step {
                 entries: ctx.close().0,
                 next,
@@ -101,9 +101,9 @@ impl Restore {
 
     /// Starts the new audit chain, registers the node's signing key and engages the global halt.
     fn begin(&self, ctx: &mut ApplyContext<'_>) -> ApplyResult<Option<Key>> {
-        let known = ctx.rows.keys()?.unwrap_or_default();
+        let keys = ctx.rows.keys()?.unwrap_or_default();
         let is_retired = |key: &audit::PublicKey| key.public == self.node.public && key.retired_at.is_some();
-        if known.iter().any(is_retired) {
+        if keys.iter().any(is_retired) {
             return Err(PreconditionError::SigningKeyRetired.into());
         }
         ctx.remove::<KeyRing>(&());
@@ -112,18 +112,18 @@ impl Restore {
         cluster.chain_id.clone_from(&self.chain_id);
         cluster.entries_before = Some(cluster.unique_id(old.sequence));
         cluster.unrecorded_from = Some(GuardScope::Default);
-        self.genesis(ctx, old)?;
-        op::register_key::apply(ctx, &self.node)?;
-        op::engage_halt::apply(ctx, &self.halt()?)?;
+        self.record_genesis(ctx, old)?;
+        op::audit_log::register_key(ctx, &self.node)?;
+        op::kill_switch::engage(ctx, &self.halt_command()?)?;
         for revocation in &self.revocations {
             op::set_revocation::apply(ctx, revocation)?;
         }
         // Verdicts refer to guards by digest, so the new chain needs their bodies.
         guard_audit::record_restored(ctx)?;
-        Ok(tables().into_iter().map(|(first, _)| first).next())
+        Ok(swept_ranges().into_iter().map(|(first, _)| first).next())
     }
 
-    fn genesis(&self, ctx: &mut ApplyContext<'_>, head: ChainHead) -> Result<(), Fault> {
+    fn record_genesis(&self, ctx: &mut ApplyContext<'_>, head: ChainHead) -> Result<(), Fault> {
         let guard = ctx.require::<SharedGuard>(&GuardScope::Default)?;
         let backup = self.backup;
         ctx.record(Entry {
@@ -135,17 +135,17 @@ impl Restore {
             signed_command: self
                 .authorities
                 .as_ref()
-                .map(|first| first.to_command().to_string()),
+                .map(|trust_store| trust_store.to_command().to_string()),
             ..ctx.entry(Kind::Genesis)
         });
         match &self.authorities {
-            Some(first) => ctx.save(Record::new((), first.clone())),
+            Some(trust_store) => ctx.save(Record::new((), trust_store.clone())),
             None => ctx.remove::<TrustStore>(&()),
         }
         Ok(())
     }
 
-    fn halt(&self) -> Result<Engage, Refusal> {
+    fn halt_command(&self) -> Result<Engage, Refusal> {
         let id =
             RequestId::parse(&self.chain_id).map_err(|error| InvalidError::ChainId(error.to_string()))?;
         Ok(Engage {
@@ -166,33 +166,30 @@ impl Restore {
     /// Closes or deletes a bounded number of rows that must not outlive the old cluster, starting
     /// at `from`.
     fn sweep(&self, ctx: &mut ApplyContext<'_>, from: &Key) -> ApplyResult<Option<Key>> {
-        let mut ahead = tables()
+        let mut remaining_tables = swept_ranges()
             .into_iter()
             .skip_while(|(first, until)| from < first || until <= from);
-        let Some((_, until)) = ahead.next() else {
+        let Some((_, until)) = remaining_tables.next() else {
             return Ok(None);
         };
-        for (count, (key, _)) in ctx
-            .scan(from, &until, WORK_PER_COMMAND_MAX + 1)?
-            .into_iter()
-            .enumerate()
-        {
+        let rows = ctx.scan(from, &until, WORK_PER_COMMAND_MAX + 1)?;
+        for (count, (key, _)) in rows.into_iter().enumerate() {
             match key {
                 next if count == WORK_PER_COMMAND_MAX => return Ok(Some(next)),
-                Key::Hold(session, number) => charge(ctx, session, number)?,
-                Key::Session(id) => self.end(ctx, &id)?,
+                Key::Hold(session, number) => charge_hold(ctx, session, number)?,
+                Key::Session(id) => self.end_session(ctx, &id)?,
                 Key::ConsoleIndex(_, id) => {
-                    let browser = ctx.require::<Credential>(&id)?;
-                    credential::remove(ctx, browser);
+                    let console_session = ctx.require::<Credential>(&id)?;
+                    credential::remove(ctx, console_session);
                 }
                 obsolete => ctx.delete_key(obsolete),
             }
         }
-        Ok(ahead.next().map(|(first, _)| first))
+        Ok(remaining_tables.next().map(|(first, _)| first))
     }
 
     /// Ends a session, which also cancels its approvals and invalidates its tickets.
-    fn end(&self, ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
+    fn end_session(&self, ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
         let mut session = ctx.require::<Session>(id)?;
         if session.status == SessionStatus::Terminated {
             return Ok(());
@@ -209,7 +206,7 @@ impl Restore {
 
 /// Charges an open hold, even if its guard would release it. The call may have run, and its report
 /// may have been lost with the old cluster.
-fn charge(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
+fn charge_hold(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
     let mut hold = ctx.require::<Hold>(&(session.clone(), number))?;
     if hold.unsettled == Unsettled::Release {
         hold.unsettled = Unsettled::Charge;
@@ -220,7 +217,7 @@ fn charge(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result
 
 /// Returns the key ranges to sweep, in order. Holds come first, because ending a session would
 /// settle them according to its guard.
-fn tables() -> [(Key, Key); 5] {
+fn swept_ranges() -> [(Key, Key); 5] {
     let (first, last) = (SessionId::below_all, SessionId::above_all);
     let console_key = |name| Key::ConsoleIndex(name, CredentialId::below_all());
     [

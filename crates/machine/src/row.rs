@@ -92,7 +92,7 @@ decision::stored! {
         12 Empty,
         /// An approval request.
         13 Approval(Box<Approval>),
-        /// The session counts, latch and labels of a scope.
+        /// The state that an organization, agent or named guard shares across its sessions.
         14 ScopeState(ScopeState),
         /// A revocation.
         15 Revoked(Revoked),
@@ -210,8 +210,9 @@ impl<T: Table> DerefMut for Record<T> {
     }
 }
 
-/// Implements [`Table`] for each row type. `boxed` marks large types that [`Row`] stores in a box,
-/// and `timed` marks types that override [`Table::at`].
+/// Implements [`Table`] for each row type. Each line has the form
+/// `Type(flags) by IdType: |id| key`. The flag `boxed` marks large types that [`Row`] stores in a
+/// box, and `timed` marks types that override [`Table::at`].
 macro_rules! tables {
     ($($row:ident($($kind:ident)*) by $id:ty: |$arg:pat_param| $key:expr;)*) => {$(
         impl Table for $row {
@@ -259,7 +260,7 @@ tables! {
     Call(boxed) by (SessionId, u64): |(session, number)| Key::Call(session.clone(), *number);
     Hold() by (SessionId, u64): |(session, number)| Key::Hold(session.clone(), *number);
     Nonces() by (SessionId, u64): |(session, block)| Key::Nonces(session.clone(), *block);
-    IdempotencyRecord() by (Requester, RequestId): |(by, request)| Key::Request(by.clone(), request.clone());
+    IdempotencyRecord() by (Requester, RequestId): |(requester, id)| Key::Request(requester.clone(), id.clone());
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
     Revoked() by String: |key| Key::Revoked(key.clone());
     SessionKeyIndex() by (OrganizationId, AgentId, SessionKey): |(owner, agent, key)| Key::SessionKeyIndex(owner.clone(), agent.clone(), key.clone());

@@ -143,6 +143,16 @@ impl GuardScope {
         }
     }
 
+    /// Returns the scope whose guard applies if this scope has none: the organization for an agent,
+    /// and the default for an organization.
+    pub(crate) fn fallback(&self) -> Option<Self> {
+        match self {
+            Self::Agent(organization, _) => Some(Self::Organization(organization.clone())),
+            Self::Organization(_) => Some(Self::Default),
+            Self::Ceiling | Self::Default | Self::Named(..) => None,
+        }
+    }
+
     /// Returns the ID of a named guard, or `None` for any other scope.
     pub fn named(&self) -> Option<&GuardId> {
         match self {
@@ -167,12 +177,12 @@ impl FromStr for Scope {
     type Err = InvalidScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidScope> {
-        Self::read(text).ok_or_else(|| InvalidScope::new(text, SCOPES))
+        Self::parse(text).ok_or_else(|| InvalidScope::new(text, SCOPES))
     }
 }
 
 impl Scope {
-    fn read(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.split('/').collect();
         let organization = |name| OrganizationId::parse(name).ok();
         Some(match parts.as_slice() {
@@ -190,8 +200,8 @@ impl FromStr for AccountId {
     type Err = InvalidScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidScope> {
-        let named = Scope::read(text).and_then(Self::from_scope);
-        named.ok_or_else(|| InvalidScope::new(text, ACCOUNTS))
+        let parsed = Scope::parse(text).and_then(Self::from_scope);
+        parsed.ok_or_else(|| InvalidScope::new(text, ACCOUNTS))
     }
 }
 
@@ -199,13 +209,13 @@ impl FromStr for GuardScope {
     type Err = InvalidScope;
 
     fn from_str(text: &str) -> Result<Self, InvalidScope> {
-        let named = match text {
+        let parsed = match text {
             "ceiling" => Some(Self::Ceiling),
             "default" => Some(Self::Default),
             "global" => None,
-            _ => Scope::read(text).and_then(Self::from_scope),
+            _ => Scope::parse(text).and_then(Self::from_scope),
         };
-        named.ok_or_else(|| InvalidScope::new(text, GUARDS))
+        parsed.ok_or_else(|| InvalidScope::new(text, GUARDS))
     }
 }
 

@@ -6,11 +6,11 @@
 mod verify;
 
 use audit::signed_command::{AdminCommand, CommandKind};
-use decision::{DurationNs, NanoUsd, hex};
+use decision::{DurationNs, hex};
 
 use crate::command::{ApprovalDecision, Command, Decide, MeterChange, Request, SessionAction};
 use crate::row::Guard;
-use crate::scope::{AccountId, GuardScope};
+use crate::scope::GuardScope;
 
 pub(crate) use verify::from_entry;
 pub use verify::{SignedCommandError, SignedCommandVerifier};
@@ -32,60 +32,45 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
                 .with("scope", &command.scope)
                 .with("incident_id", &command.incident_id)
         }
-        Command::SetBudget(command) => with_account(
-            CommandKind::SetBudget,
-            &command.request,
-            &command.justification,
-            &command.account,
-        )
-        .with("limit", command.limit),
-        Command::GrantBudget(command) => with_amount(
-            CommandKind::Grant,
-            &command.request,
-            &command.justification,
-            &command.account,
-            command.amount,
-        ),
-        Command::AdjustSpend(command) => with_amount(
-            CommandKind::Adjust,
-            &command.request,
-            &command.justification,
-            &command.account,
-            command.amount,
-        ),
-        Command::AllocateBudget(command) => with_amount(
-            CommandKind::Allocate,
-            &command.request,
-            &command.justification,
-            &command.account,
-            command.amount,
-        )
-        .with("guard", &command.guard),
-        Command::ReturnAllocation(command) => with_account(
-            CommandKind::Return,
-            &command.request,
-            &command.justification,
-            &command.account,
-        ),
+        Command::SetBudget(set) => with_request(CommandKind::SetBudget, &set.request, &set.justification)
+            .with("account", &set.account)
+            .with("limit", set.limit),
+        Command::GrantBudget(grant) => with_request(CommandKind::Grant, &grant.request, &grant.justification)
+            .with("account", &grant.account)
+            .with("amount", grant.amount),
+        Command::AdjustSpend(command) => {
+            with_request(CommandKind::Adjust, &command.request, &command.justification)
+                .with("account", &command.account)
+                .with("amount", command.amount)
+        }
+        Command::AllocateBudget(command) => {
+            with_request(CommandKind::Allocate, &command.request, &command.justification)
+                .with("account", &command.account)
+                .with("amount", command.amount)
+                .with("guard", &command.guard)
+        }
+        Command::ReturnAllocation(command) => {
+            with_request(CommandKind::Return, &command.request, &command.justification)
+                .with("account", &command.account)
+        }
         Command::SetMeter(command) => {
             let (kind, meter) = match &command.change {
                 MeterChange::Put(meter) => (CommandKind::SetMeter, format!("{} {meter}", meter.name)),
                 MeterChange::Remove(name) => (CommandKind::RemoveMeter, name.to_string()),
             };
-            with_account(kind, &command.request, &command.justification, &command.account)
+            with_request(kind, &command.request, &command.justification)
+                .with("account", &command.account)
                 .with("meter", meter)
         }
-        Command::PutGuard(command) => with_guard(
-            with_request(CommandKind::PutGuards, &command.request, &command.justification),
-            &command.scope,
-            &command.guard,
-        ),
-        Command::PutBundle(command) => {
+        Command::PutGuard(command) => {
             let text = with_request(CommandKind::PutGuards, &command.request, &command.justification);
-            let text = command
-                .guards
-                .iter()
-                .fold(text, |text, (scope, guard)| with_guard(text, scope, guard));
+            with_guard(text, &command.scope, &command.guard)
+        }
+        Command::PutBundle(command) => {
+            let mut text = with_request(CommandKind::PutGuards, &command.request, &command.justification);
+            for (scope, guard) in &command.guards {
+                text = with_guard(text, scope, guard);
+            }
             text.with("bundle_signature", hex(&command.signature))
         }
         Command::Decide(command) => return decision(command),
@@ -109,22 +94,14 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         Command::IssueCredential(command) => {
             // An API key for a single agent can always act as that agent, so the signed text does
             // not list it.
-            let is_itself = command
-                .holder
-                .organization
-                .iter()
-                .zip(&command.holder.agents)
-                .any(|(organization, agent)| {
-                    command.holder.agents.len() == 1
-                        && command.holder.name == format!("org/{organization}/agent/{agent}")
-                });
-            let agents = command.holder.agents.iter().filter(|_| !is_itself);
-            issue_key(
-                command.request.id.as_str(),
-                &command.holder.name,
-                agents,
-                command.valid_for,
-            )
+            let holder = &command.holder;
+            let is_single_agent = match (&holder.organization, holder.agents.as_slice()) {
+                (Some(organization), [agent]) => holder.name == format!("org/{organization}/agent/{agent}"),
+                _ => false,
+            };
+            let agents = holder.agents.iter().filter(|_| !is_single_agent);
+            let request_id = command.request.id.as_str();
+            issue_key(request_id, &holder.name, agents, command.valid_for)
         }
         Command::SetRevocation(command) if !command.revoke => {
             with_request(CommandKind::ReinstateIdentity, &command.request, &command.reason)
@@ -140,13 +117,9 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         Command::RecordMembership(command) if !command.by.name.starts_with("node/") => {
             change_members(&command.change)
         }
-        Command::SetAuthorities(command) => {
-            let mut text = with_request(
-                CommandKind::SetAuthorities,
-                &command.request,
-                &command.justification,
-            );
-            text.fields.extend(command.authorities.to_command().fields);
+        Command::SetAuthorities(set) => {
+            let mut text = with_request(CommandKind::SetAuthorities, &set.request, &set.justification);
+            text.fields.extend(set.authorities.to_command().fields);
             text
         }
         Command::OpenConsole(command) => open_console(command.key.map(Into::into)),
@@ -171,8 +144,8 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
     })
 }
 
-// For the next four commands, the node builds the `Command`, so the client calls these functions
-// directly.
+// A client cannot call `from_command` for the next four commands, because only a node can build
+// their `Command`. It calls these functions instead.
 
 /// Returns the text to sign for issuing an API key.
 pub fn issue_key(
@@ -209,23 +182,9 @@ fn with_request(kind: CommandKind, request: &Request, reason: &str) -> AdminComm
         .with("reason", reason)
 }
 
-fn with_account(kind: CommandKind, request: &Request, reason: &str, account: &AccountId) -> AdminCommand {
-    with_request(kind, request, reason).with("account", account)
-}
-
-fn with_amount(
-    kind: CommandKind,
-    request: &Request,
-    reason: &str,
-    account: &AccountId,
-    amount: NanoUsd,
-) -> AdminCommand {
-    with_account(kind, request, reason, account).with("amount", amount)
-}
-
 fn with_guard(text: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCommand {
     let replaces = (guard.version != 0).then_some(guard.version);
-    text.with("guard", verify::named(scope, guard.clone()))
+    text.with("guard", verify::guard_identifier(scope, guard.clone()))
         .with_each("replaces", replaces)
 }
 

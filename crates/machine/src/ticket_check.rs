@@ -41,7 +41,7 @@ pub fn rejection_reason(
     Ok((decision.verdict != Verdict::Allow).then_some(decision.reason))
 }
 
-/// Returns the name of the first check of the ticket itself that fails (rule P1).
+/// Checks the ticket itself, and returns the name of the first check that fails.
 fn failed_check(
     now: Timestamp,
     path: &GuardPath,
@@ -50,10 +50,8 @@ fn failed_check(
     call: Option<&Call>,
     id: &str,
 ) -> Option<&'static str> {
-    let Some((call, ticket)) = call
-        .and_then(|call| call.ticket.as_ref().map(|ticket| (call, ticket)))
-        .filter(|(_, ticket)| ticket.id == id)
-    else {
+    let ticket = call.and_then(|call| call.ticket.as_ref());
+    let (Some(call), Some(ticket)) = (call, ticket.filter(|ticket| ticket.id == id)) else {
         return Some("ticket_unknown");
     };
     if ticket.redeemed_by.is_some() {

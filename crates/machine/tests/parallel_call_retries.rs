@@ -51,13 +51,13 @@ impl TestCluster {
 
     /// Approves one pending approval. Returns `false` if there is none.
     fn approve(&mut self) -> bool {
-        let open = self.rows.iter().find_map(|(key, row)| match (key, row) {
+        let pending = self.rows.iter().find_map(|(key, row)| match (key, row) {
             (Key::Approval(id), Row::Approval(approval)) if approval.status == ApprovalStatus::Pending => {
                 Some((id.clone(), approval.info_digest))
             }
             _ => None,
         });
-        let Some((approval, info_digest)) = open else {
+        let Some((approval, info_digest)) = pending else {
             return false;
         };
         let decide = Command::Decide(Decide {
@@ -96,13 +96,13 @@ fn request(id: &str) -> Request {
     }
 }
 
-fn world_with_session() -> (TestCluster, SessionId) {
-    let mut world = TestCluster {
+fn cluster_with_session() -> (TestCluster, SessionId) {
+    let mut cluster = TestCluster {
         rows: BTreeMap::new(),
         index: 0,
         allow_counts: BTreeMap::new(),
     };
-    world.apply(Command::Init(Init {
+    cluster.apply(Command::Init(Init {
         chain_id: "chain".into(),
         by: principal("cluster/admin/root", &[]),
         default_guard: Guard {
@@ -117,7 +117,7 @@ fn world_with_session() -> (TestCluster, SessionId) {
         allow_unbudgeted_organizations: true,
         authorities: None,
     }));
-    let registered = world.apply(Command::Register(Register {
+    let registered = cluster.apply(Command::Register(Register {
         by: principal("org/acme/agent/bot-1", &["bot-1"]),
         organization: OrganizationId::parse("acme").unwrap(),
         agent: AgentId::parse("bot-1").unwrap(),
@@ -132,7 +132,7 @@ fn world_with_session() -> (TestCluster, SessionId) {
     let Reply::Registered(registered) = registered else {
         panic!("{registered:?}")
     };
-    (world, registered.session)
+    (cluster, registered.session)
 }
 
 fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
@@ -147,7 +147,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         call_number: number,
         tool: ToolName::parse(tool).unwrap(),
         digest: Some(Digest::sha256(&number.to_be_bytes())),
-        params: Params::Clear,
+        params: Params::Inspectable,
         estimate: Some(NanoUsd::new(1)),
         nonce: number,
         request: with_ids.then(|| request(&format!("r{number}"))),
@@ -170,21 +170,21 @@ proptest! {
         decided_at in proptest::collection::vec(0..24_usize, 2),
         with_ids: bool,
     ) {
-        let (mut world, session) = world_with_session();
+        let (mut cluster, session) = cluster_with_session();
         for (index, number) in order.iter().enumerate() {
             if decided_at.contains(&index) {
-                world.approve();
+                cluster.approve();
             }
-            world.apply(call(&session, *number, with_ids));
+            cluster.apply(call(&session, *number, with_ids));
         }
         // Eventually all approvals are granted, and the framework keeps resending the calls.
         for _ in 0..4 {
-            while world.approve() {}
+            while cluster.approve() {}
             for number in 1..=CALLS {
-                world.apply(call(&session, number, with_ids));
+                cluster.apply(call(&session, number, with_ids));
             }
         }
         let once: BTreeMap<u64, u32> = (1..=CALLS).map(|number| (number, 1)).collect();
-        prop_assert_eq!(world.allow_counts, once);
+        prop_assert_eq!(cluster.allow_counts, once);
     }
 }

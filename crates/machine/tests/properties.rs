@@ -9,65 +9,65 @@
 
 #[path = "properties/generator.rs"]
 mod generator;
+#[path = "properties/harness.rs"]
+mod harness;
 #[path = "properties/log.rs"]
 mod log;
 #[path = "properties/lookup.rs"]
 mod lookup;
-#[path = "properties/names.rs"]
-mod names;
 #[path = "properties/oracle.rs"]
 mod oracle;
-#[path = "script/restore.rs"]
+#[path = "script_runner/restore.rs"]
 mod restore;
+#[path = "properties/sample_values.rs"]
+mod sample_values;
 #[path = "properties/seed.rs"]
 mod seed;
 #[path = "properties/step.rs"]
 mod step;
-#[path = "properties/world.rs"]
-mod world;
 
+use harness::Harness;
 use machine::row::{Read as _, Row, SessionStatus};
-use names::GUARDS;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::RngSeed;
+use sample_values::GUARDS;
 use seed::seed;
 use step::{Step, step};
-use world::World;
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, rng_seed: RngSeed::Fixed(seed()), ..ProptestConfig::default() })]
 
     #[test]
     fn single_commands_preserve_all_invariants(guard in 0..GUARDS, steps in vec(step(), 1..150)) {
-        let mut world = World::initialized(guard);
+        let mut harness = Harness::initialized(guard);
         for step in &steps {
-            world.apply_steps(std::slice::from_ref(step)).map_err(TestCaseError::fail)?;
+            harness.apply_steps(std::slice::from_ref(step)).map_err(TestCaseError::fail)?;
         }
-        world.finish_all().map_err(TestCaseError::fail)?;
+        harness.finish_all().map_err(TestCaseError::fail)?;
     }
 
     #[test]
     fn batched_commands_preserve_all_invariants(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
-        let mut world = World::initialized(guard);
+        let mut harness = Harness::initialized(guard);
         for batch in &batches {
-            world.apply_steps(batch).map_err(TestCaseError::fail)?;
+            harness.apply_steps(batch).map_err(TestCaseError::fail)?;
         }
-        world.finish_all().map_err(TestCaseError::fail)?;
+        harness.finish_all().map_err(TestCaseError::fail)?;
     }
 
     #[test]
     fn restore_ends_all_activity_and_refunds_nothing(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
-        let mut world = World::initialized(guard);
+        let mut harness = Harness::initialized(guard);
         for batch in &batches {
-            world.apply_steps(batch).map_err(TestCaseError::fail)?;
+            harness.apply_steps(batch).map_err(TestCaseError::fail)?;
         }
-        let mut rows = world.rows.clone();
+        let mut rows = harness.rows.clone();
         restore::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
         prop_assert_eq!(machine::invariants::violations(&rows), [""; 0]);
         prop_assert!(rows.halt(&machine::Scope::Global).unwrap().is_some_and(|halt| halt.engaged && halt.until.is_none()));
-        for (key, before) in &world.rows {
+        for (key, before) in &harness.rows {
             match (before, rows.get(key)) {
                 (_, Some(Row::Session(session))) => prop_assert_eq!(session.status, SessionStatus::Terminated),
                 (_, Some(Row::Approval(approval))) => prop_assert!(approval.status.is_final()),
@@ -89,18 +89,18 @@ proptest! {
 
     #[test]
     fn replaying_a_log_is_deterministic(guard in 0..GUARDS, batches in vec(vec(step(), 1..6), 1..12)) {
-        let mut world = World::initialized(guard);
+        let mut harness = Harness::initialized(guard);
         for batch in &batches {
-            world.apply_steps(batch).map_err(TestCaseError::fail)?;
+            harness.apply_steps(batch).map_err(TestCaseError::fail)?;
         }
-        let (rows, entries) = world.replayed();
-        prop_assert_eq!(&world.rows, &rows);
-        prop_assert_eq!(&world.entries, &entries);
+        let (rows, entries) = harness.replayed();
+        prop_assert_eq!(&harness.rows, &rows);
+        prop_assert_eq!(&harness.entries, &entries);
     }
 }
 
 /// The verdict reasons and audit entry kinds that the random steps must produce.
-const EXPECTED: [&str; 52] = [
+const EXPECTED_OUTCOMES: [&str; 52] = [
     "within_thresholds",
     "run_halted",
     "session_terminated",
@@ -162,15 +162,15 @@ fn random_steps_cover_the_expected_reasons_and_entries() {
     let steps = vec(step(), 100..150);
     let mut seen = std::collections::BTreeSet::new();
     for guard in (0..GUARDS).cycle().take(5_000) {
-        if EXPECTED.iter().all(|name| seen.contains(*name)) {
+        if EXPECTED_OUTCOMES.iter().all(|name| seen.contains(*name)) {
             break;
         }
         let steps: Vec<Step> = steps.new_tree(&mut runner).unwrap().current();
-        let mut world = World::initialized(guard);
+        let mut harness = Harness::initialized(guard);
         for step in &steps {
-            world.apply_steps(std::slice::from_ref(step)).unwrap();
+            harness.apply_steps(std::slice::from_ref(step)).unwrap();
         }
-        seen.extend(world.entries.iter().map(|entry| match entry.verdict {
+        seen.extend(harness.entries.iter().map(|entry| match entry.verdict {
             Some(_) => entry.reason.split(':').next().unwrap_or_default().to_owned(),
             None => format!(
                 "{} {}",
@@ -183,7 +183,10 @@ fn random_steps_cover_the_expected_reasons_and_entries() {
             ),
         }));
     }
-    let missing: Vec<_> = EXPECTED.iter().filter(|name| !seen.contains(**name)).collect();
+    let missing: Vec<_> = EXPECTED_OUTCOMES
+        .iter()
+        .filter(|name| !seen.contains(**name))
+        .collect();
     assert!(
         missing.is_empty(),
         "the random steps never produced {missing:?}; they produced {seen:?}"

@@ -1,6 +1,5 @@
 //! Tests the precedence of the built-in rules with real commands. If two rules match, the higher
-//! one
-//! determines the verdict and the lower one is listed as a secondary reason.
+//! one determines the verdict and the lower one is listed as a secondary reason.
 //!
 //! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
 
@@ -10,21 +9,21 @@
     reason = "a panic fails the test and reports its location"
 )]
 
+#[path = "rule_precedence/fixture.rs"]
+mod fixture;
 #[path = "properties/log.rs"]
 mod log;
-#[path = "rule_precedence/world.rs"]
-mod world;
 
 use decision::RuleSet;
 use decision::breaker::limits::Rate;
 use decision::breaker::patterns::{Cycle, Storm};
 use decision::policy::{Denied, Effect, Matched, Rule as PolicyRule};
 use decision::{ApprovalId, DurationNs, HitlRule, NanoUsd, PerBillion, Rule, RuleId, Verdict};
+use fixture::{CALL_NUMBER, World, lenient_guard};
 use machine::command::{Limit, Params, PreExec};
 use machine::reply::VerdictReply;
 use machine::row::HaltMode;
 use machine::{Guard, PauseScope, Window};
-use world::{CALL_NUMBER, World, lenient_guard};
 
 /// Describes how to make one rule match: the commands to apply first, and the changes to the guard,
 /// the call and the policy rule results.
@@ -38,7 +37,7 @@ struct RuleSetup {
     approval_overrides: bool,
     /// Whether `on_deny` can turn this denial into an approval request.
     on_deny_eligible: bool,
-    before: fn(&mut World),
+    prepare: fn(&mut World),
     guard: fn(&mut Guard),
     call: fn(&mut PreExec),
     matched: fn(&mut Matched),
@@ -50,7 +49,7 @@ const DENY: RuleSetup = RuleSetup {
     verdict: Verdict::Deny,
     approval_overrides: false,
     on_deny_eligible: false,
-    before: |_| {},
+    prepare: |_| {},
     guard: |_| {},
     call: |_| {},
     matched: |_| {},
@@ -70,10 +69,10 @@ const ASK: RuleSetup = RuleSetup {
 /// The rules in order of precedence, highest first.
 #[rustfmt::skip]
 const PRECEDENCE: [RuleSetup; 28] = [
-    RuleSetup { name: "K1", reason_code: "run_halted:global", before: |world| world.engage("global", HaltMode::Halt), ..DENY },
-    RuleSetup { name: "K2", reason_code: "session_terminated", before: World::terminate, ..DENY },
+    RuleSetup { name: "K1", reason_code: "run_halted:global", prepare: |world| world.engage("global", HaltMode::Halt), ..DENY },
+    RuleSetup { name: "K2", reason_code: "session_terminated", prepare: World::terminate, ..DENY },
     RuleSetup { name: "R1", reason_code: "policy_violation:malformed_input", call: |call| call.params = Params::Malformed, ..DENY },
-    RuleSetup { name: "R2", reason_code: "circuit_open", before: World::trip, ..DENY },
+    RuleSetup { name: "R2", reason_code: "circuit_open", prepare: World::trip, ..DENY },
     RuleSetup { name: "R3", reason_code: "policy_violation:duplicate_nonce", call: |call| call.nonce = 1, ..DENY },
     RuleSetup { name: "R4", reason_code: "hitl_transition:unbound_authorization", call: |call| call.approval = ApprovalId::parse("apr_none").ok(), ..DENY },
     RuleSetup { name: "P1", reason_code: "delegation:guard_not_permitted", guard: |guard| guard.agents.clear(), ..DENY },
@@ -81,10 +80,10 @@ const PRECEDENCE: [RuleSetup; 28] = [
     RuleSetup { name: "P3 params", reason_code: "policy_violation:params_required", on_deny_eligible: true, guard: |guard| guard.require_params = true, call: |call| call.params = Params::HashOnly, ..DENY },
     RuleSetup { name: "P3 policy", reason_code: "policy:no-delete", on_deny_eligible: true, matched: |matched| matched.denied = Some(Denied { rule: RuleId::parse("no-delete").unwrap(), trips: false }), ..DENY },
     RuleSetup { name: "P3 price", reason_code: "call_limit_exceeded", guard: |guard| guard.max_call = Some(NanoUsd::new(4)), ..DENY },
-    RuleSetup { name: "R5", reason_code: "budget_exhausted", before: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(3))), ..SESSION_LIMIT },
-    RuleSetup { name: "R5b", reason_code: "budget_overrun", before: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(7))), ..SESSION_LIMIT },
-    RuleSetup { name: "Q1", reason_code: "parent_guard_denied:org/acme/agent/bot-1", on_deny_eligible: true, before: |world| world.fund("org/acme/agent/bot-1", Limit::Suspended), ..DENY },
-    RuleSetup { name: "Q2", reason_code: "organization_quota_exceeded", before: |world| world.fund("org/acme", Limit::Suspended), ..DENY },
+    RuleSetup { name: "R5", reason_code: "budget_exhausted", prepare: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(3))), ..SESSION_LIMIT },
+    RuleSetup { name: "R5b", reason_code: "budget_overrun", prepare: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(7))), ..SESSION_LIMIT },
+    RuleSetup { name: "Q1", reason_code: "parent_guard_denied:org/acme/agent/bot-1", on_deny_eligible: true, prepare: |world| world.fund("org/acme/agent/bot-1", Limit::Suspended), ..DENY },
+    RuleSetup { name: "Q2", reason_code: "organization_quota_exceeded", prepare: |world| world.fund("org/acme", Limit::Suspended), ..DENY },
     RuleSetup { name: "Q3", reason_code: "timeout", guard: |guard| guard.timeout = Some(DurationNs::ZERO), ..SESSION_LIMIT },
     RuleSetup { name: "Q4 rate", reason_code: "rate_exceeded", guard: |guard| guard.rate = Some(Rate { calls: 1, span: DurationNs::from_secs(60) }), ..SESSION_LIMIT },
     RuleSetup { name: "Q4 window", reason_code: "window_exceeded", guard: |guard| guard.window = Some(Window { duration: DurationNs::from_secs(60), max_calls: 1 }), ..SESSION_LIMIT },
@@ -97,16 +96,16 @@ const PRECEDENCE: [RuleSetup; 28] = [
     RuleSetup { name: "R8", reason_code: "budget_threshold", guard: |guard| guard.hitl = HitlRule::OnThreshold(PerBillion::ONE), ..ASK },
     RuleSetup { name: "R9", reason_code: "fail_closed:opaque_context", call: |call| call.params = Params::Opaque, ..ASK },
     RuleSetup { name: "P3 asks", reason_code: "policy:ask-first", matched: |matched| matched.approval_rule = RuleId::parse("ask-first").ok(), ..ASK },
-    RuleSetup { name: "K1 pause", reason_code: "run_halted:organization", approval_overrides: false, before: |world| world.engage("org/acme", HaltMode::Pause), ..ASK },
+    RuleSetup { name: "K1 pause", reason_code: "run_halted:organization", approval_overrides: false, prepare: |world| world.engage("org/acme", HaltMode::Pause), ..ASK },
 ];
 
 /// Random denial, which has the lowest precedence. This setup makes it certain.
 #[rustfmt::skip]
-const X: RuleSetup = RuleSetup {
+const RANDOM_DENIAL: RuleSetup = RuleSetup {
     name: "X",
     reason_code: "probabilistic",
     on_deny_eligible: false,
-    before: |world| {
+    prepare: |world| {
         world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(1_000_000_003)));
         world.adjust(999_999_999);
     },
@@ -136,7 +135,7 @@ const EXCLUSIVE: [(&str, &str, &str); 6] = [
 fn exclude_each_other(higher: &RuleSetup, lower: &RuleSetup) -> bool {
     EXCLUSIVE
         .iter()
-        .any(|(one, two, _)| (*one, *two) == (higher.name, lower.name))
+        .any(|(first, second, _)| (*first, *second) == (higher.name, lower.name))
 }
 
 /// Applies the rule setups, sends the call under test and returns the reply.
@@ -144,7 +143,7 @@ fn decide(world: &mut World, setups: &[&RuleSetup], guard: Guard) -> VerdictRepl
     // Start with the lowest rule, because the setups of higher rules may end the session or engage
     // a halt.
     for setup in setups.iter().rev() {
-        (setup.before)(world);
+        (setup.prepare)(world);
     }
     let mut guard = guard;
     for setup in setups {
@@ -152,13 +151,13 @@ fn decide(world: &mut World, setups: &[&RuleSetup], guard: Guard) -> VerdictRepl
     }
     // Add a policy rule, so that the call must carry rule results.
     guard.rules = vec![PolicyRule::new(RuleId::parse("a-rule").unwrap(), Effect::Ask)];
-    world.put(guard);
+    world.put_guard(guard);
     let (mut call, mut matched) = (world.base_call(), Matched::default());
     for setup in setups {
         (setup.call)(&mut call);
         (setup.matched)(&mut matched);
     }
-    call.rules = Some(world.facts(matched));
+    call.rules = Some(world.rule_results(matched));
     world.call(call)
 }
 
@@ -171,7 +170,7 @@ fn reasons(reply: &VerdictReply) -> Vec<String> {
 
 #[test]
 fn each_rule_matches_on_its_own() {
-    for setup in PRECEDENCE.iter().chain([&X]) {
+    for setup in PRECEDENCE.iter().chain([&RANDOM_DENIAL]) {
         let reply = decide(
             &mut World::with_default_guard(Guard::unlimited()),
             &[setup],
@@ -218,17 +217,17 @@ fn higher_rule_decides_and_lower_rule_is_listed() {
     );
 }
 
-/// Rule X is evaluated only if the verdict would otherwise be ALLOW. It is never listed as a
-/// secondary reason and overrides only R10.
+/// Random denial (rule X) is evaluated only if the verdict would otherwise be ALLOW. It is never
+/// listed as a secondary reason, and it overrides only the default ALLOW (rule R10).
 #[test]
 fn random_denial_applies_only_if_no_other_rule_matches() {
-    // These rules cannot be combined with X, whose setup needs some remaining budget and a free
-    // call.
+    // These rules cannot be combined with random denial, whose setup needs some remaining budget
+    // and a call that costs nothing.
     let is_compatible = |setup: &&RuleSetup| !matches!(setup.name, "P3 price" | "R5" | "R5b");
     for higher in PRECEDENCE.iter().filter(is_compatible) {
         let reply = decide(
             &mut World::with_default_guard(Guard::unlimited()),
-            &[higher, &X],
+            &[higher, &RANDOM_DENIAL],
             lenient_guard(),
         );
         assert_eq!(reasons(&reply), [higher.reason_code], "{}", higher.name);
@@ -254,7 +253,7 @@ fn approved_world() -> World {
         pause_scope: PauseScope::Call,
         ..Guard::unlimited()
     });
-    world.put(Guard {
+    world.put_guard(Guard {
         hitl: HitlRule::Always,
         ..lenient_guard()
     });
@@ -266,14 +265,14 @@ fn approved_world() -> World {
 
 #[test]
 fn approval_overrides_only_the_sessions_own_limits() {
-    for setup in PRECEDENCE.iter().chain([&X]) {
+    for setup in PRECEDENCE.iter().chain([&RANDOM_DENIAL]) {
         let mut world = approved_world();
         match setup.name {
             // R4 checks the approval itself.
             "R4" => continue,
-            // To make R3 match, allow another call with the same nonce first.
+            // R3 denies a reused nonce, so allow another call with the same nonce first.
             "R3" => {
-                world.put(lenient_guard());
+                world.put_guard(lenient_guard());
                 let other = PreExec {
                     call_number: CALL_NUMBER + 1,
                     ..world.base_call()
@@ -345,7 +344,7 @@ fn on_deny_requires_approval_only_for_eligible_rules() {
     };
     for (rules, listed) in [(all, true), (RuleSet::EMPTY, false)] {
         let denials = PRECEDENCE.iter().filter(|setup| setup.verdict == Verdict::Deny);
-        for setup in denials.chain([&X]) {
+        for setup in denials.chain([&RANDOM_DENIAL]) {
             let mut world = World::with_default_guard(on_deny(Guard::unlimited(), rules));
             let reply = decide(&mut world, &[setup], on_deny(lenient_guard(), rules));
             let requires_approval = setup.on_deny_eligible && listed || setup.name == "R5b";
@@ -372,15 +371,15 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
         ..guard
     };
     let by_name = |name: &str| PRECEDENCE.iter().find(|setup| setup.name == name).unwrap();
-    for below in ["Q1", "Q2", "Q3", "Q5", "R6", "Q6 loop"] {
+    for lower_rule in ["Q1", "Q2", "Q3", "Q5", "R6", "Q6 loop"] {
         let mut world = World::with_default_guard(on_deny(Guard::unlimited()));
-        let setups = [by_name("R5b"), by_name(below)];
+        let setups = [by_name("R5b"), by_name(lower_rule)];
         let reply = decide(&mut world, &setups, on_deny(lenient_guard()));
-        assert_eq!(reply.verdict, Verdict::Deny, "{below}");
+        assert_eq!(reply.verdict, Verdict::Deny, "{lower_rule}");
         assert_eq!(
             reasons(&reply),
-            [by_name(below).reason_code, "budget_overrun"],
-            "{below}"
+            [by_name(lower_rule).reason_code, "budget_overrun"],
+            "{lower_rule}"
         );
     }
 }
@@ -390,7 +389,7 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
 #[test]
 fn paused_session_denies_other_calls_and_keeps_the_pending_one() {
     let mut world = World::with_default_guard(Guard::unlimited());
-    world.put(Guard {
+    world.put_guard(Guard {
         hitl: HitlRule::Always,
         pause_scope: PauseScope::Session,
         ..lenient_guard()

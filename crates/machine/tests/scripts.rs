@@ -39,17 +39,17 @@ use parse::{
 };
 use test_each_file::test_each_path;
 
-#[path = "script/approvals.rs"]
+#[path = "script_runner/approvals.rs"]
 mod approvals;
-#[path = "script/content.rs"]
-mod content;
-#[path = "script/format.rs"]
+#[path = "script_runner/budgets.rs"]
+mod budgets;
+#[path = "script_runner/format.rs"]
 mod format;
-#[path = "script/money.rs"]
-mod money;
-#[path = "script/parse.rs"]
+#[path = "script_runner/labels_and_rules.rs"]
+mod labels_and_rules;
+#[path = "script_runner/parse.rs"]
 mod parse;
-#[path = "script/restore.rs"]
+#[path = "script_runner/restore.rs"]
 mod restore;
 
 test_each_path! { in "crates/machine/tests/scripts" as golden => run_script }
@@ -58,6 +58,8 @@ fn run_script(path: &Path) {
     goldenscript::run(&mut Script::default(), path).unwrap();
 }
 
+/// The state of one running script: the state machine's rows, the simulated Raft log position and
+/// clock, and the audit log so far.
 struct Script {
     rows: BTreeMap<Key, Row>,
     term: u64,
@@ -96,7 +98,8 @@ impl goldenscript::Runner for Script {
         let mut args = line.consume_args();
         let mut output = match line.name.as_str() {
             "at" => {
-                self.now = Timestamp::ZERO.plus(parse_duration(args.next_pos().ok_or("missing time")?)?);
+                let offset = parse_duration(args.next_pos().ok_or("missing time")?)?;
+                self.now = Timestamp::ZERO.plus(offset);
                 String::new()
             }
             // Simulates the election of a new leader.
@@ -108,8 +111,8 @@ impl goldenscript::Runner for Script {
             "from-backup" => {
                 self.restore_from_backup(args.take_key("key").ok_or("missing argument `key`")?.parse()?)?
             }
-            "fill" => self.fill(&mut args)?,
-            "parts" => self.parts(&mut args)?,
+            "call-many" => self.send_many_calls(&mut args)?,
+            "post-partials" => self.send_partial_reports(&mut args)?,
             "seal" => self.seal(&mut args)?,
             name => {
                 let command = self.command(name, &mut args)?;
@@ -134,7 +137,7 @@ impl Script {
             "init" => Command::Init(Init {
                 chain_id: "chain".to_owned(),
                 by: root(),
-                allow_unbudgeted_organizations: flag(args, "unfunded")?,
+                allow_unbudgeted_organizations: flag(args, "allow_unbudgeted")?,
                 authorities: None,
                 default_guard: guard(args)?,
             }),
@@ -152,16 +155,17 @@ impl Script {
                     metadata: BTreeMap::new(),
                     organization,
                     agent,
-                    session_key: args.take_key("run").map(SessionKey::parse).transpose()?,
-                    shared_session: flag(args, "many")?,
+                    session_key: args.take_key("session_key").map(SessionKey::parse).transpose()?,
+                    shared_session: flag(args, "shared")?,
                     software: None,
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),
-            "judged" | "saw" | "clear" | "bundle" => self.content_command(name, args)?,
+            "call-with-rules" | "add-labels" | "clear-labels" | "bundle" => {
+                self.policy_command(name, args)?
+            }
             "post" => Command::PostExec(self.post_exec(args)?),
-            // Records a session heartbeat.
-            "seen" => Command::RecordHeartbeats(RecordHeartbeats {
+            "heartbeat" => Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
             }),
             "end" => {
@@ -169,8 +173,10 @@ impl Script {
                 let by = self.owner(args, &session)?;
                 Command::EndSession(EndSession { by, session })
             }
-            "due" => Command::FireTimers,
-            "budget" | "grant" | "adjust" | "meter" | "allocate" | "return" => self.money(name, args)?,
+            "fire-timers" => Command::FireTimers,
+            "budget" | "grant" | "adjust" | "meter" | "allocate" | "return-allocation" => {
+                self.budget_command(name, args)?
+            }
             "guard" => {
                 let by = operator(args)?;
                 let scope = args.next_pos().ok_or("missing guard scope")?.parse()?;
@@ -203,7 +209,7 @@ impl Script {
                     request: required(request(args)?, &format!("redeem{}", self.index)),
                 })
             }
-            "engage" | "release" => self.halt(name, args)?,
+            "engage" | "release" => self.halt_command(name, args)?,
             "approve" | "reject" | "modify" | "defer" | "escalate" => self.decide(name, args)?,
             "reset" | "pause" | "resume" | "terminate" => Command::Session(ControlSession {
                 by: operator(args)?,
@@ -214,26 +220,30 @@ impl Script {
                     "resume" => SessionAction::Resume,
                     _ => SessionAction::Terminate,
                 },
-                justification: "looked at".to_owned(),
+                justification: "reviewed".to_owned(),
                 request: required(request(args)?, &format!("{name}{}", self.index)),
             }),
-            "unlatch" => Command::ResetLatch(ResetLatch {
+            "reset-latch" => Command::ResetLatch(ResetLatch {
                 by: operator(args)?,
                 scope: args.next_pos().ok_or("missing agent or guard scope")?.parse()?,
-                justification: "looked at".to_owned(),
-                request: required(request(args)?, &format!("unlatch{}", self.index)),
+                justification: "reviewed".to_owned(),
+                request: required(request(args)?, &format!("{name}{}", self.index)),
             }),
             "revoke" | "reinstate" => Command::SetRevocation(SetRevocation {
                 by: operator(args)?,
                 revocation_key: args.next_pos().ok_or("missing identity")?.to_owned(),
                 revoke: name == "revoke",
-                reason: "looked at".to_owned(),
+                reason: "reviewed".to_owned(),
                 request: required(request(args)?, &format!("{name}{}", self.index)),
-                caller_keys: args.take_key("own").map(str::to_owned).into_iter().collect(),
+                caller_keys: args
+                    .take_key("caller_key")
+                    .map(str::to_owned)
+                    .into_iter()
+                    .collect(),
                 two_person: flag(args, "two_person")?,
-                quorum_checked_at: args.take_key("judged").map(str::parse).transpose()?,
+                quorum_checked_at: args.take_key("quorum_checked_at").map(str::parse).transpose()?,
             }),
-            "issue" => {
+            "issue-api-key" => {
                 let holder = args.take_key("to").unwrap_or("org/acme/agent/bot-1");
                 Command::IssueCredential(IssueCredential {
                     by: operator(args)?,
@@ -244,32 +254,31 @@ impl Script {
                     request: required(request(args)?, &format!("issue{}", self.index)),
                 })
             }
-            "link" | "open" | "used" | "leave" => console_command(name, args)?,
-            // Advances a notification channel's cursor.
-            "told" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
+            "console-link" | "console-open" | "console-touch" | "console-end" => console_command(name, args)?,
+            "advance-cursor" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
                 channel: args.next_pos().ok_or("missing channel name")?.to_owned(),
                 to: args.take_key("to").ok_or("missing argument `to`")?.parse()?,
             }),
-            "revoke_key" => Command::RevokeCredential(RevokeCredential {
+            "revoke-api-key" => Command::RevokeCredential(RevokeCredential {
                 by: operator(args)?,
                 id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
                 reason: "lost".to_owned(),
                 request: required(request(args)?, &format!("revoke_key{}", self.index)),
             }),
-            "retire" => Command::RetireKey(RetireKey {
+            "retire-key" => Command::RetireKey(RetireKey {
                 by: operator(args)?,
                 key_id: signer(args.next_pos().unwrap_or("1"))?.key_id().to_owned(),
                 justification: "lost".to_owned(),
                 request: required(request(args)?, &format!("retire{}", self.index)),
             }),
-            "key" => Command::RegisterKey(RegisterKey {
+            "register-key" => Command::RegisterKey(RegisterKey {
                 node: args.take_key("node").unwrap_or("n1").to_owned(),
                 public: match args.next_pos() {
                     Some("weak") => [0; 32],
                     seed => signer(seed.unwrap_or("1"))?.public(),
                 },
             }),
-            "refused" => Command::RecordAuthFailure(RecordAuthFailure {
+            "auth-failure" => Command::RecordAuthFailure(RecordAuthFailure {
                 by: operator(args)?,
                 rpc: "Halts.Release".to_owned(),
                 reason: "needs role admin".to_owned(),
@@ -283,7 +292,7 @@ impl Script {
         let by = self.owner(args, &session)?;
         let call_number = args.take_key("n").ok_or("missing argument `n`")?.parse()?;
         let params = match args.take_key("params").unwrap_or("clear") {
-            "clear" => Params::Clear,
+            "clear" => Params::Inspectable,
             "hash" => Params::HashOnly,
             "opaque" => Params::Opaque,
             "malformed" => Params::Malformed,
@@ -351,14 +360,14 @@ impl Script {
         })
     }
 
-    fn halt(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
+    fn halt_command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let by = operator(args)?;
         let scope = args.next_pos().ok_or("missing halt scope")?;
         let scope = match scope.strip_prefix("session/") {
             Some(session) => machine::Scope::Session(self.session(session)?),
             None => scope.parse()?,
         };
-        let reason = args.take_key("why").unwrap_or("runaway").to_owned();
+        let reason = args.take_key("reason").unwrap_or("runaway").to_owned();
         let request = required(request(args)?, &format!("{name}{}", self.index));
         Ok(if name == "engage" {
             let incident_id = String::new();
@@ -388,6 +397,7 @@ impl Script {
         })
     }
 
+    /// Resolves a session's number in the script, or a literal session ID.
     fn session(&self, name: &str) -> Result<SessionId, ScriptError> {
         let number: usize = match name.parse() {
             Ok(number) => number,
@@ -406,6 +416,8 @@ impl Script {
         }
     }
 
+    /// Returns the principal of the given agent. `by=` selects another agent, and `key=` gives the
+    /// ID of the API key that it authenticated with.
     fn agent(
         &self,
         args: &mut ArgumentConsumer<'_>,
@@ -436,19 +448,19 @@ impl Script {
 // Applying commands and formatting the results.
 impl Script {
     fn apply(&mut self, commands: Vec<Command>) -> Result<String, ScriptError> {
-        let applied = self.step(commands)?;
+        let applied = self.apply_and_check(commands)?;
         let mut output = String::new();
         for reply in &applied.replies {
             writeln!(output, "{}", format_reply(reply))?;
         }
         // Abbreviate six or more consecutive entries of one kind to the first two and the last.
-        for run in applied.entries.chunk_by(|one, next| one.kind == next.kind) {
-            for (index, entry) in run.iter().enumerate() {
-                match run.len() - index {
-                    left if index < 2 || left == 1 || run.len() < 6 => {
+        for group in applied.entries.chunk_by(|first, next| first.kind == next.kind) {
+            for (index, entry) in group.iter().enumerate() {
+                match group.len() - index {
+                    remaining if index < 2 || remaining == 1 || group.len() < 6 => {
                         writeln!(output, "  {}", format_entry(entry))?
                     }
-                    left if index == 2 => writeln!(output, "  … {}", left - 1)?,
+                    remaining if index == 2 => writeln!(output, "  … {}", remaining - 1)?,
                     _ => {}
                 }
             }
@@ -475,7 +487,7 @@ impl Script {
     }
 
     /// Applies one batch, and checks the audit chain and the invariants.
-    fn step(&mut self, commands: Vec<Command>) -> Result<Applied, ScriptError> {
+    fn apply_and_check(&mut self, commands: Vec<Command>) -> Result<Applied, ScriptError> {
         self.index += 1;
         let batch = Batch {
             proposed: self.now,
@@ -529,6 +541,7 @@ impl Script {
         }
     }
 
+    /// Records the ID of a new session or approval, so that scripts can refer to it by number.
     fn record_ids(&mut self, reply: &Reply) {
         match reply {
             Reply::Registered(registered) if !self.sessions.contains(&registered.session) => {
@@ -544,8 +557,8 @@ impl Script {
         }
     }
 
-    /// Sends many calls with distinct parameters, one per batch: `fill from=1 to=300`.
-    fn fill(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
+    /// Sends many calls with distinct parameters, one per batch: `call-many from=1 to=300`.
+    fn send_many_calls(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
         let (from, to) = (number(args, "from", 1)?, number(args, "to", 1)?);
         let cost = args.take_key("cost").map(str::parse).transpose()?;
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
@@ -558,7 +571,7 @@ impl Script {
                 call_number,
                 tool: ToolName::parse("search")?,
                 digest: Some(Digest::sha256(&call_number.to_be_bytes())),
-                params: Params::Clear,
+                params: Params::Inspectable,
                 estimate: cost,
                 nonce: call_number,
                 request: None,
@@ -588,7 +601,7 @@ impl Script {
                 labels: None,
             });
             let commands = if settle { vec![call, report] } else { vec![call] };
-            for reply in self.step(commands)?.replies {
+            for reply in self.apply_and_check(commands)?.replies {
                 let outcome = match reply {
                     Reply::Verdict(verdict) => format!("{} {}", verdict.verdict, verdict.reason),
                     Reply::Settled(_) => "settled".to_owned(),
@@ -604,7 +617,7 @@ impl Script {
     }
 
     /// Sends many partial reports for one call, with the request IDs `part1` to `part<to>`.
-    fn parts(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
+    fn send_partial_reports(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, ScriptError> {
         let to = number(args, "to", 1)?;
         let report = self.post_exec(args)?;
         let mut counts = BTreeMap::<String, u64>::new();
@@ -618,7 +631,7 @@ impl Script {
                 }),
                 ..report.clone()
             };
-            for reply in self.step(vec![Command::PostExec(report)])?.replies {
+            for reply in self.apply_and_check(vec![Command::PostExec(report)])?.replies {
                 let name = format!("{reply:?}");
                 *counts
                     .entry(name.split('(').next().unwrap_or_default().to_owned())

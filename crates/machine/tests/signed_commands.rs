@@ -15,8 +15,8 @@ mod generator;
 mod log;
 #[path = "properties/lookup.rs"]
 mod lookup;
-#[path = "properties/names.rs"]
-mod names;
+#[path = "properties/sample_values.rs"]
+mod sample_values;
 #[path = "properties/step.rs"]
 mod step;
 
@@ -24,26 +24,29 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, parse_user, revocation_keys};
 use audit::{Entry, Kind};
-use authority::{Authority, Person, statement};
+use authority::{Authority, User, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
 use generator::{Generator, Rows};
 use machine::command::{EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation};
 use machine::signed_command::{self, SignedCommandError, SignedCommandVerifier};
 use machine::{Command, Reply};
-use names::request;
 use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
+use sample_values::request;
 
 const ROOT: &str = "cluster/admin/root";
 const SECOND: u64 = 1_000_000_000;
 
+/// An in-memory state machine and its audit log.
 #[derive(Clone, Default)]
 struct World {
     rows: Rows,
     chain: Vec<Entry>,
     log_index: usize,
+    /// The log time of the next batch, in nanoseconds.
     now: u64,
+    /// The leader's wall clock time, if it differs from log time.
     clock: Option<u64>,
 }
 
@@ -57,7 +60,7 @@ impl World {
             if let Command::Init(init) = &mut command {
                 init.authorities.clone_from(&authorities);
             }
-            assert_eq!(world.refusal(world.signed(authority, command)), None);
+            assert_eq!(world.rejection(world.signed(authority, command)), None);
         }
         world
     }
@@ -65,13 +68,13 @@ impl World {
     /// Signs the command as the principal that it names, if this kind of command is signed.
     fn signed(&self, authority: &Authority, command: Command) -> Command {
         match signed_command::from_command(&command) {
-            Some(_) => self.by(&authority.issue(&command.by().unwrap().name), command),
+            Some(_) => self.signed_by(&authority.issue(&command.by().unwrap().name), command),
             None => command,
         }
     }
 
     /// Signs the command with the given user's key.
-    fn by(&self, signer: &Person, command: Command) -> Command {
+    fn signed_by(&self, signer: &User, command: Command) -> Command {
         signer.sign(command, "chain", self.now)
     }
 
@@ -84,7 +87,8 @@ impl World {
         applied.replies.remove(0)
     }
 
-    fn refusal(&mut self, command: Command) -> Option<String> {
+    /// Sends a command and returns the error message if it is rejected.
+    fn rejection(&mut self, command: Command) -> Option<String> {
         match self.send(command) {
             Reply::Refused(message) => Some(message.to_string()),
             _ => None,
@@ -93,7 +97,7 @@ impl World {
 
     #[track_caller]
     fn assert_rejected(&mut self, command: Command, expected_text: &str) {
-        let message = self.refusal(command).unwrap_or_default();
+        let message = self.rejection(command).unwrap_or_default();
         assert!(
             message.contains(expected_text),
             "expected a rejection containing {expected_text:?}, got {message:?}"
@@ -109,7 +113,8 @@ fn verify_export(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
 }
 
 fn principal(name: &str) -> Principal {
-    let organization = parse_user(name).and_then(|(own, _)| OrganizationId::parse(own?).ok());
+    let organization =
+        parse_user(name).and_then(|(organization, _)| OrganizationId::parse(organization?).ok());
     Principal {
         organization,
         ..Principal::cluster_wide(name)
@@ -126,7 +131,7 @@ fn grant(by: Principal, id: &str) -> Command {
     })
 }
 
-fn set(authorities: TrustStore, id: &str) -> Command {
+fn set_authorities(authorities: TrustStore, id: &str) -> Command {
     Command::SetAuthorities(SetAuthorities {
         by: principal(ROOT),
         authorities,
@@ -150,7 +155,7 @@ fn apply_random_signed_commands(authority: &Authority) -> (World, BTreeMap<Comma
             if let Command::Decide(decide) = &mut command {
                 decide.by.name = decide.by.name.replace("/admin/", "/approver/");
             }
-            let verb = signed_command::from_command(&command).map(|admin_command| admin_command.verb);
+            let verb = signed_command::from_command(&command).map(|admin_command| admin_command.kind);
             let before = verb
                 .filter(|verb| !first_by_kind.contains_key(verb))
                 .map(|verb| (verb, world.clone()));
@@ -263,15 +268,15 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
     let rows = [
         (make_command(ROOT), "is not signed"),
         (
-            world.by(&untrusted_ca.issue(ROOT), make_command(ROOT)),
+            world.signed_by(&untrusted_ca.issue(ROOT), make_command(ROOT)),
             "not issued by a command-signing CA",
         ),
         (
-            world.by(&authority.issue("node/2"), make_command(ROOT)),
+            world.signed_by(&authority.issue("node/2"), make_command(ROOT)),
             "belongs to a different identity",
         ),
         (
-            world.by(&authority.issue(tenant), make_command(ROOT)),
+            world.signed_by(&authority.issue(tenant), make_command(ROOT)),
             "belongs to a different identity",
         ),
         (
@@ -310,12 +315,12 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
     for (command, expected_text) in rows {
         world.assert_rejected(command, expected_text);
     }
-    let (once, before) = (
+    let (command, before) = (
         root.sign(make_command(ROOT), "chain", now - 300 * SECOND),
         world.chain.len(),
     );
     assert_eq!(
-        [world.refusal(once.clone()), world.refusal(once.clone())],
+        [world.rejection(command.clone()), world.rejection(command.clone())],
         [None, None]
     );
     assert_eq!(
@@ -335,19 +340,22 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         two_person: false,
         quorum_checked_at: None,
     });
-    assert_eq!(world.refusal(revoke), None, "a revocation needs no signature");
-    world.assert_rejected(world.by(&root, grant(principal(ROOT), "h")), "revoked (spki/");
+    assert_eq!(world.rejection(revoke), None, "a revocation needs no signature");
+    world.assert_rejected(
+        world.signed_by(&root, grant(principal(ROOT), "h")),
+        "revoked (spki/",
+    );
 
     // Move log time two years ahead. The signature is accepted once the clocks are correct again.
     let root = authority.issue(ROOT);
     world.now += 730 * 86_400 * SECOND;
     world.assert_rejected(
-        world.by(&root, grant(principal(ROOT), "i")),
+        world.signed_by(&root, grant(principal(ROOT), "i")),
         "not valid at the time of signing",
     );
     world.clock = Some(now);
     assert_eq!(
-        world.refusal(root.sign(grant(principal(ROOT), "i"), "chain", now)),
+        world.rejection(root.sign(grant(principal(ROOT), "i"), "chain", now)),
         None
     );
     assert!(verify_export(&world.chain).is_ok());
@@ -357,24 +365,27 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
 fn ca_change_needs_a_signer_trusted_before_and_after() {
     let (old, new) = (Authority::new(), Authority::new());
     let mut world = World::initialized(&old, None);
-    world.assert_rejected(set(old.trust_store(), "a"), "not signed");
+    world.assert_rejected(set_authorities(old.trust_store(), "a"), "not signed");
     assert_eq!(
-        world.refusal(world.signed(&old, set(old.trust_store(), "a"))),
+        world.rejection(world.signed(&old, set_authorities(old.trust_store(), "a"))),
         None
     );
     for signer in [&old, &new] {
         world.assert_rejected(
-            world.signed(signer, set(new.trust_store(), "b")),
+            world.signed(signer, set_authorities(new.trust_store(), "b")),
             "not issued by a command-signing CA",
         );
     }
     let mut both = old.trust_store();
     both.certificates.push(new.certificate.clone().into());
     both.signing_exempt = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
-    assert_eq!(world.refusal(world.signed(&old, set(both, "b"))), None);
+    assert_eq!(
+        world.rejection(world.signed(&old, set_authorities(both, "b"))),
+        None
+    );
 
     assert_eq!(
-        world.refusal(grant(principal(ROOT), "c")),
+        world.rejection(grant(principal(ROOT), "c")),
         None,
         "an exempt user needs no signature"
     );
@@ -383,10 +394,10 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
         grant(principal("org/acme/approver/ada"), "d"),
         "role does not permit",
     );
-    world.assert_rejected(set(new.trust_store(), "e"), "not signed");
+    world.assert_rejected(set_authorities(new.trust_store(), "e"), "not signed");
 
     assert_eq!(
-        world.refusal(world.signed(&new, set(new.trust_store(), "e"))),
+        world.rejection(world.signed(&new, set_authorities(new.trust_store(), "e"))),
         None
     );
     world.assert_rejected(
@@ -416,44 +427,49 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         })
     };
     let now = world.now;
-    let with = |secret: &str, mut command: Command| {
+    let browser_signed = |secret: &str, mut command: Command| {
         let signature = Signature::from_browser_key(&browser_key(secret), &statement(&command, "chain", now));
         command.by_mut().unwrap().signature = Some(Box::new(signature));
         command
     };
     // The user signs sign-in link `a`, which opens console session `b`. A node creates link `c`
-    // without
-    // the user's signature, and that link opens session `d`.
+    // without the user's signature, and that link opens session `d`.
     let opened = [
         world.signed(&authority, open(principal(ROOT), "a")),
-        with("a", open(with_credential("a"), "b")),
+        browser_signed("a", open(with_credential("a"), "b")),
         open(principal(ROOT), "c"),
-        with("c", open(with_credential("c"), "d")),
+        browser_signed("c", open(with_credential("c"), "d")),
     ];
     assert_eq!(
-        BTreeSet::from_iter(opened.map(|item| world.refusal(item))),
+        BTreeSet::from_iter(opened.map(|item| world.rejection(item))),
         [None].into()
     );
-    world.assert_rejected(with("d", grant(with_credential("d"), "g")), "not signed");
     world.assert_rejected(
-        with("d", grant(with_credential("b"), "g")),
+        browser_signed("d", grant(with_credential("d"), "g")),
+        "not signed",
+    );
+    world.assert_rejected(
+        browser_signed("d", grant(with_credential("b"), "g")),
         "not valid for this command",
     );
     world.assert_rejected(
-        with("a", grant(with_credential("b"), "g")),
+        browser_signed("a", grant(with_credential("b"), "g")),
         "not valid for this command",
     );
-    world.assert_rejected(with("b", grant(principal(ROOT), "g")), "malformed");
-    assert_eq!(world.refusal(with("b", grant(with_credential("b"), "g"))), None);
+    world.assert_rejected(browser_signed("b", grant(principal(ROOT), "g")), "malformed");
+    assert_eq!(
+        world.rejection(browser_signed("b", grant(with_credential("b"), "g"))),
+        None
+    );
     let end = EndConsole {
         by: principal(ROOT),
         user: principal(ROOT),
         only: None,
         reason: "out".into(),
     };
-    assert_eq!(world.refusal(Command::EndConsole(end)), None);
+    assert_eq!(world.rejection(Command::EndConsole(end)), None);
     world.assert_rejected(
-        with("b", grant(with_credential("b"), "h")),
+        browser_signed("b", grant(with_credential("b"), "h")),
         "has expired or was revoked",
     );
     assert_eq!(verify_export(&world.chain), Ok((6, 1)));
@@ -497,7 +513,7 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     for (key_name, revocations) in cases {
         for (by, two_person) in revocations {
             assert_eq!(
-                world.refusal(make_command(by, key_name, true, two_person, "revoke")),
+                world.rejection(make_command(by, key_name, true, two_person, "revoke")),
                 None
             );
         }

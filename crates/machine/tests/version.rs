@@ -1,13 +1,16 @@
-//! Tests state machine version activation, which requires every member to support the new version.
-//! Also tests batch metadata (the authenticating node and the state digest), seals, and guard
-//! digests.
+//! Tests the activation of a new state machine version, which requires that every cluster member
+//! supports it.
+//!
+//! This file also tests behavior that must be the same in every version: batch metadata (the
+//! authenticating node and the state digest), seals, stored replies and guard digests. The Makefile
+//! runs it a second time with the `next-version` feature.
 
 #![expect(
     clippy::unwrap_used,
     reason = "a panic fails the test and reports its location"
 )]
 
-#[path = "script/restore.rs"]
+#[path = "script_runner/restore.rs"]
 mod restore;
 use std::collections::BTreeMap;
 
@@ -22,6 +25,7 @@ use machine::{
 
 const MEMBERS: [u64; 3] = [3, 5, 8];
 
+/// An in-memory state machine and its audit log.
 #[derive(Default)]
 struct World {
     rows: BTreeMap<Key, Row>,
@@ -109,7 +113,7 @@ fn activate(version: u32, members: &[u64]) -> Command {
     })
 }
 
-fn members(change: &str) -> Command {
+fn membership_change(change: &str) -> Command {
     Command::RecordMembership(RecordMembership {
         by: root(),
         change: change.into(),
@@ -130,7 +134,7 @@ fn batch_with_another_version_is_not_applied() {
     let (rows, entries) = (world.rows.clone(), world.entries.clone());
     for version in [OLDEST - 1, OLDEST + 1] {
         let replies = world
-            .send(version, vec![members("a"), Command::FireTimers])
+            .send(version, vec![membership_change("a"), Command::FireTimers])
             .unwrap();
         assert_eq!(
             replies,
@@ -146,16 +150,16 @@ fn batch_with_another_version_is_not_applied() {
 #[test]
 fn invalid_version_activations_are_rejected() {
     let mut world = World::initialized();
-    let other = Principal {
+    let tenant = Principal {
         organization: Some(decision::OrganizationId::parse("acme").unwrap()),
         ..root()
     };
     let by_tenant = Command::ActivateVersion(ActivateVersion {
-        by: other,
+        by: tenant,
         version: VERSION,
         members: MEMBERS.to_vec(),
     });
-    let refused = |reply: &Reply| matches!(reply, Reply::Refused(Refusal::Precondition(_)));
+    let is_rejected = |reply: &Reply| matches!(reply, Reply::Refused(Refusal::Precondition(_)));
     for command in [
         activate(OLDEST, &MEMBERS),
         activate(OLDEST - 1, &MEMBERS),
@@ -163,7 +167,7 @@ fn invalid_version_activations_are_rejected() {
         activate(OLDEST + 1, &MEMBERS[1..]),
     ] {
         let replies = world.send(OLDEST, vec![command]).unwrap();
-        assert!(refused(&replies[0]), "{replies:?}");
+        assert!(is_rejected(&replies[0]), "{replies:?}");
     }
     let replies = world.send(OLDEST, vec![by_tenant]).unwrap();
     assert!(
@@ -188,7 +192,10 @@ fn activation_needs_the_exact_members_and_applies_immediately() {
     let replies = world
         .send(
             OLDEST,
-            vec![activate(NEXT, &MEMBERS), members("under the old one")],
+            vec![
+                activate(NEXT, &MEMBERS),
+                membership_change("proposed under the old version"),
+            ],
         )
         .unwrap();
     assert!(matches!(replies[0], Reply::Done(_)), "{replies:?}");
@@ -201,7 +208,7 @@ fn activation_needs_the_exact_members_and_applies_immediately() {
     };
     assert_eq!(audit::Detail::from_entry(entry), Ok(expected));
     assert!(matches!(
-        world.send(NEXT, vec![members("b")]).unwrap()[0],
+        world.send(NEXT, vec![membership_change("b")]).unwrap()[0],
         Reply::Done(_)
     ));
 }
@@ -232,7 +239,11 @@ fn unsupported_version_is_a_version_fault_not_corruption() {
 fn audit_entries_record_the_authenticating_node() {
     let mut world = World::initialized();
     let nodes = vec![Some("n2".to_owned()), None];
-    let commands = vec![members("a"), members("b"), members("c")];
+    let commands = vec![
+        membership_change("a"),
+        membership_change("b"),
+        membership_change("c"),
+    ];
     world.send_with_nodes(OLDEST, commands, nodes).unwrap();
     let names: Vec<_> = world
         .entries
@@ -250,7 +261,7 @@ fn seal_with_an_invalid_signature_is_rejected() {
         node: "n1".into(),
         public: signer.public(),
     });
-    world.send(OLDEST, vec![key, members("a")]).unwrap();
+    world.send(OLDEST, vec![key, membership_change("a")]).unwrap();
     let good = seal(&signer, &world.entries).unwrap();
     let mut entry_broken = good.clone();
     entry_broken.signatures[1][0] ^= 1;
@@ -270,7 +281,7 @@ fn seal_with_an_invalid_signature_is_rejected() {
 
 #[test]
 fn state_digest_is_independent_of_batch_grouping() {
-    let states = |in_one_overlay: bool| {
+    let digests = |in_one_overlay: bool| {
         let mut world = World::initialized();
         let digest = |world: &World| world.rows.chain().unwrap().unwrap().state;
         let before = digest(&world);
@@ -282,7 +293,7 @@ fn state_digest_is_independent_of_batch_grouping() {
                     proposed: Timestamp::from_nanos(index),
                     seed: [0; 16],
                     version: OLDEST,
-                    commands: vec![members(change), register(index)],
+                    commands: vec![membership_change(change), register_key(index)],
                     authenticated_by_node: Vec::new(),
                     clock: None,
                 };
@@ -292,17 +303,17 @@ fn state_digest_is_independent_of_batch_grouping() {
         }
         for (index, change) in [(2, "a"), (3, "b")] {
             world
-                .send(OLDEST, vec![members(change), register(index)])
+                .send(OLDEST, vec![membership_change(change), register_key(index)])
                 .unwrap();
         }
         (before, digest(&world))
     };
-    let (before, after) = states(false);
+    let (before, after) = digests(false);
     assert_ne!(before, after);
-    assert_eq!(states(true), (before, after));
+    assert_eq!(digests(true), (before, after));
 }
 
-fn register(seed: u64) -> Command {
+fn register_key(seed: u64) -> Command {
     let seed = u8::try_from(seed).unwrap();
     Command::RegisterKey(RegisterKey {
         node: format!("n{seed}"),
@@ -329,7 +340,7 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
     };
     let mut world = World::initialized();
     // The last two requests are retries.
-    for (id, before, changes) in [
+    for (id, already_engaged, history_length) in [
         ("a", false, 1),
         ("b", true, 2),
         ("c", true, 3),
@@ -342,7 +353,11 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
         };
         let halt = reply.halt.as_ref().unwrap();
         let was_engaged = halt.was_engaged_before(reply.position.halt_epoch);
-        assert_eq!((was_engaged, halt.history.len()), (before, changes), "{id}");
+        assert_eq!(
+            (was_engaged, halt.history.len()),
+            (already_engaged, history_length),
+            "{id}"
+        );
     }
     let is_stored_without_halt = |row: &Row| match row {
         Row::IdempotencyRecord(recorded) => matches!(&recorded.reply, StoredReply::Reply(reply)
@@ -362,7 +377,7 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
 /// Guard digests are stored in audit entries and tickets, so they must never change.
 #[test]
 fn guard_digests_are_stable() {
-    let older = || Guard {
+    let storm_and_cycle_guard = || Guard {
         breakers: decision::Breakers {
             storm: Some(Default::default()),
             cycle: Some(Default::default()),
@@ -371,13 +386,14 @@ fn guard_digests_are_stable() {
         },
         ..Guard::default()
     };
-    let full = Guard {
+    let extended_guard = Guard {
         budget: Some(decision::NanoUsd::new(1)),
         max_tokens: Some(2),
         parent: Some(decision::GuardId::parse("root").unwrap()),
-        ..older()
+        ..storm_and_cycle_guard()
     };
-    let digests = [older(), full, Guard::default()].map(|guard| guard.digest().to_string());
+    let digests =
+        [storm_and_cycle_guard(), extended_guard, Guard::default()].map(|guard| guard.digest().to_string());
     assert_eq!(
         digests,
         [
@@ -408,17 +424,16 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
     };
     let mut world = World::default();
     world.send(VERSION, vec![init(), put("ceiling", 1)]).unwrap();
-    // Together with the default guard, these 127 guards fill two batches when the restored cluster
-    // records
-    // its guards. The ceiling guard is then recorded in a third batch.
+    // The restored cluster records its guards in batches. These 127 guards and the default guard
+    // fill two batches, so the ceiling guard is recorded in a third.
     world
         .send(
             VERSION,
             (100..227).map(|n| put(&format!("org/o{n}"), n)).collect(),
         )
         .unwrap();
-    let older = Vec::from_iter(world.entries.drain(..).map(|entry| entry.policy_digest));
-    assert_eq!(older.len(), 129);
+    let digests_before_restore = Vec::from_iter(world.entries.drain(..).map(|entry| entry.policy_digest));
+    assert_eq!(digests_before_restore.len(), 129);
     world.entries = restore::restore(&mut world.rows, Timestamp::from_nanos(world.index), 1).unwrap();
     world
         .send(VERSION, vec![put("org/o100", 2), put("org/o226", 3)])
@@ -440,7 +455,7 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
         .iter()
         .for_each(|entry| replayer.push(entry).unwrap());
     replayer.finish().unwrap();
-    for digest in older {
+    for digest in digests_before_restore {
         assert_eq!(bodies.iter().filter(|body| digest == body.as_bytes()).count(), 1);
     }
     assert_eq!(world.rows.cluster().unwrap().unwrap().unrecorded_from, None);

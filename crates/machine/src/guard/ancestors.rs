@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use decision::catalog::Kind;
 use decision::{Keyword, Signal, Signals};
 
-use crate::guard::path::ancestry;
+use crate::guard::path::{ancestry, find_with_fallback};
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
 use crate::scope::GuardScope;
 
@@ -17,28 +17,19 @@ pub(crate) fn on_path(
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut above = guards(rows, [GuardScope::Ceiling])?;
+    let mut ancestors = load_existing(rows, [GuardScope::Ceiling])?;
     if let GuardScope::Named(organization, _) = scope {
-        above.extend(
-            guards(
-                rows,
-                [
-                    GuardScope::Default,
-                    GuardScope::Organization(organization.clone()),
-                ],
-            )?
-            .pop(),
-        );
+        let organization_scope = GuardScope::Organization(organization.clone());
+        ancestors.extend(find_with_fallback(rows, organization_scope)?);
     }
-    if let (Some(organization), Some(parent)) = (scope.organization(), &guard.parent)
-        && rows
-            .guard(&GuardScope::Named(organization.clone(), parent.clone()))?
-            .is_some()
-    {
-        above.extend(ancestry(rows, organization, Some(parent))?);
+    if let (Some(organization), Some(parent)) = (scope.organization(), &guard.parent) {
+        let parent_scope = GuardScope::Named(organization.clone(), parent.clone());
+        if rows.guard(&parent_scope)?.is_some() {
+            ancestors.extend(ancestry(rows, organization, Some(parent))?);
+        }
     }
-    above.retain(|(other, _)| other != scope);
-    Ok(above)
+    ancestors.retain(|(other, _)| other != scope);
+    Ok(ancestors)
 }
 
 /// Returns the guards whose policy keys must sign a change to this guard. These are its ancestors,
@@ -48,21 +39,21 @@ pub(crate) fn guards_that_must_sign(
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut above = on_path(rows, scope, guard)?;
-    let wider = scope.organization().into_iter().flat_map(|organization| {
-        [
-            GuardScope::Default,
-            GuardScope::Organization(organization.clone()),
-        ]
-    });
-    for (scope, replaced) in guards(rows, wider.chain([scope.clone()]))? {
-        above.extend(on_path(rows, &scope, &replaced)?);
-        above.push((scope, replaced));
+    let mut ancestors = on_path(rows, scope, guard)?;
+    let mut overridden = Vec::new();
+    if let Some(organization) = scope.organization() {
+        overridden.push(GuardScope::Default);
+        overridden.push(GuardScope::Organization(organization.clone()));
     }
-    Ok(above)
+    overridden.push(scope.clone());
+    for (scope, replaced) in load_existing(rows, overridden)? {
+        ancestors.extend(on_path(rows, &scope, &replaced)?);
+        ancestors.push((scope, replaced));
+    }
+    Ok(ancestors)
 }
 
-fn guards(
+fn load_existing(
     rows: &(impl Rows + ?Sized),
     scopes: impl IntoIterator<Item = GuardScope>,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
@@ -81,29 +72,28 @@ pub fn lint_warnings(
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<String>, Fault> {
-    let above = on_path(rows, scope, guard)?;
-    let all = || above.iter().map(|(_, above)| &**above).chain([guard]);
+    let ancestors = on_path(rows, scope, guard)?;
+    let all = || ancestors.iter().map(|(_, ancestor)| &**ancestor).chain([guard]);
     let added_labels: BTreeSet<&Keyword> = all().flat_map(Guard::added_labels).collect();
-    let rows = || all().flat_map(Guard::catalog);
-    let types: BTreeSet<&Keyword> = rows().filter_map(|row| row.tool_type.as_ref()).collect();
+    let tools = || all().flat_map(Guard::catalog);
+    let types: BTreeSet<&Keyword> = tools().filter_map(|tool| tool.tool_type.as_ref()).collect();
     let mut warnings = Vec::new();
     for rule in &guard.rules {
         let id = &rule.id;
-        let labels = rule
-            .required_labels()
-            .filter(|label| !added_labels.contains(label));
-        warnings.extend(labels.map(|label| {
-            format!("rule {id}: no tool or rule in this guard or its ancestors adds the label {label}")
-        }));
-        let absent = rule
-            .given
-            .iter()
-            .flat_map(|given| &given.types)
-            .filter(|name| !types.contains(name));
-        warnings
-            .extend(absent.map(|name| {
-                format!("rule {id}: no tool in this guard or its ancestors has the type {name}")
-            }));
+        for label in rule.required_labels() {
+            if !added_labels.contains(label) {
+                warnings.push(format!(
+                    "rule {id}: no tool or rule in this guard or its ancestors adds the label {label}"
+                ));
+            }
+        }
+        for name in rule.given.iter().flat_map(|given| &given.types) {
+            if !types.contains(name) {
+                warnings.push(format!(
+                    "rule {id}: no tool in this guard or its ancestors has the type {name}"
+                ));
+            }
+        }
     }
     let all_signals: Signals = Signal::ALL.iter().copied().collect();
     let tested_signals: Signals = guard
@@ -113,14 +103,11 @@ pub fn lint_warnings(
         .collect();
     // URLs are left out, because every string is searched for them.
     for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
-        let is_inspected = rows()
-            .flat_map(|row| &row.inspect)
+        let is_inspected = tools()
+            .flat_map(|tool| &tool.inspect)
             .any(|inspect| inspect.kind == kind);
-        if !is_inspected
-            && tested_signals
-                .iter()
-                .any(|signal| signal.as_str().starts_with(kind.as_str()))
-        {
+        let is_of_kind = |signal: Signal| signal.as_str().starts_with(kind.as_str());
+        if !is_inspected && tested_signals.iter().any(is_of_kind) {
             warnings.push(format!(
                 "rules on {kind}.*: no tool in this guard or its ancestors has a parameter that is inspected as {kind}"
             ));

@@ -25,7 +25,6 @@ use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
 use crate::guard::path::GuardPath;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
-use crate::scope::AccountId;
 
 /// Runs the first phase, which evaluates the rules' conditions on the call. Returns `None` if no
 /// guard on the path has rules or a tool catalog.
@@ -57,11 +56,9 @@ pub fn evaluate_arguments(
         };
         facts.inspected = Some(inspect(path, &input, context, inspectors));
     } else if path.has_rules() {
-        facts.matched.extend(
-            path.guards()
-                .iter()
-                .map(|(_, guard)| evaluate(&guard.rules, &input)),
-        );
+        for (_, guard) in path.guards() {
+            facts.matched.push(evaluate(&guard.rules, &input));
+        }
     } else {
         return None;
     }
@@ -79,7 +76,7 @@ fn inspect<'p>(
     mut context: CallContext<'p>,
     inspectors: &mut Inspectors,
 ) -> Inspected {
-    let (mut tool, mut rows_seen) = (Tool::default(), None);
+    let (mut tool, mut inspected_catalog_rows) = (Tool::default(), None);
     let mut inspection = input.params.map(|params| inspectors.begin(params));
     context.is_partial = inspection
         .as_ref()
@@ -88,11 +85,13 @@ fn inspect<'p>(
     let (mut results, mut tested_signals, mut needs_inspection) = (BTreeMap::new(), Signals::NONE, false);
     for (index, guard) in path.top_down() {
         tool.merge(guard.tools.as_ref(), input.tool);
-        let is_plain = guard.rules.iter().all(Rule::is_plain);
-        results.insert(index, (guard, is_plain, Hits::default()));
-        needs_inspection |= !is_plain || results.len() == path.guards().len();
-        let before = context;
-        if needs_inspection && rows_seen.replace(tool.rows) != Some(tool.rows) {
+        let ignores_context = guard.rules.iter().all(Rule::is_plain);
+        results.insert(index, (guard, ignores_context, Hits::default()));
+        // The parameters are inspected only once a guard has rules that need the results, or at the
+        // last guard. After that, they are inspected again whenever a catalog adds to the tool.
+        needs_inspection |= !ignores_context || results.len() == path.guards().len();
+        let previous_context = context;
+        if needs_inspection && inspected_catalog_rows.replace(tool.entry_count) != Some(tool.entry_count) {
             let new_inspections = tool.inspect.drain(..);
             context.signals = inspection
                 .as_mut()
@@ -102,8 +101,9 @@ fn inspect<'p>(
             }
             context.target = tool.target;
         }
-        for (at, (guard, is_plain, hits)) in &mut results {
-            if *at == index || !*is_plain && context != before {
+        // Evaluate this guard's rules, and those of its ancestors again if the context has changed.
+        for (guard_index, (guard, ignores_context, hits)) in &mut results {
+            if *guard_index == index || !*ignores_context && context != previous_context {
                 let fuel = match guard.mode {
                     Mode::Enforce => &mut enforcing,
                     Mode::Observe => &mut observing,
@@ -145,10 +145,10 @@ pub(crate) fn is_evaluated(path: &GuardPath, call: &PreExec) -> bool {
 /// Returns a session's labels together with the labels that are retained on its agent.
 pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) -> Result<Labels, Fault> {
     let mut labels = session.labels.clone().unwrap_or_default();
-    let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
-    if let Some(mut held) = rows.scope_state(&agent)?.and_then(|state| state.labels) {
-        held.expire(now);
-        labels.merge(&held.labels);
+    let agent = rows.scope_state(&session.agent_scope())?;
+    if let Some(mut retained) = agent.and_then(|state| state.labels) {
+        retained.expire(now);
+        labels.merge(&retained.labels);
     }
     Ok(labels)
 }
@@ -187,17 +187,14 @@ impl RuleEvaluation {
         now: Timestamp,
     ) -> Result<Self, Fault> {
         let mut evaluation = Self::default();
-        match call
-            .rules
-            .as_ref()
-            .map(|facts| (&facts.matched, &facts.inspected))
-        {
-            Some((_, Some(inspected))) if path.requires_inspection() => {
-                evaluation.findings.labels = labels(rows, session, now)?;
-                evaluation.evaluate_content(path, call, inspected);
-            }
-            Some((matched, _)) if path.has_rules() => evaluation.matched.clone_from(matched),
-            Some(_) | None => {}
+        let Some(facts) = &call.rules else {
+            return Ok(evaluation);
+        };
+        if let Some(inspected) = facts.inspected.as_ref().filter(|_| path.requires_inspection()) {
+            evaluation.findings.labels = labels(rows, session, now)?;
+            evaluation.evaluate_content(path, call, inspected);
+        } else if path.has_rules() {
+            evaluation.matched.clone_from(&facts.matched);
         }
         Ok(evaluation)
     }
@@ -205,13 +202,13 @@ impl RuleEvaluation {
     fn evaluate_content(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
         (self.inspectors, self.findings.signals) = (inspected.version, inspected.signals);
         let mut tool = Tool::default();
-        for (above, (_, guard)) in path.top_down().enumerate() {
+        for (depth, (_, guard)) in path.top_down().enumerate() {
             let before = (tool.types.len(), tool.operations.len());
             tool.merge(guard.tools.as_ref(), &call.tool);
             self.check_tool_type(guard, &tool);
             if before != (tool.types.len(), tool.operations.len()) {
                 path.top_down()
-                    .take(above)
+                    .take(depth)
                     .for_each(|(_, guard)| self.check_tool_type(guard, &tool));
             }
         }
@@ -232,27 +229,21 @@ impl RuleEvaluation {
                 hits.unevaluable_rules(&guard.rules)
                     .flat_map(|rule| rule.labels.iter().flatten().cloned()),
             );
-            self.matched.push(hits.effects(
-                &guard.rules,
-                matches!(call.params, Params::Clear | Params::Opaque),
-            ));
+            let has_params = matches!(call.params, Params::Inspectable | Params::Opaque);
+            self.matched.push(hits.effects(&guard.rules, has_params));
             self.hits.push(hits);
         }
         self.labels_if_allowed.append(&mut tool.adds_labels);
     }
 
     fn check_tool_type(&mut self, guard: &Guard, tool: &Tool<'_>) {
-        if guard
-            .allowed_types
-            .as_ref()
-            .is_some_and(|allowed| !tool.types.iter().all(|own| allowed.contains(own)))
+        if let Some(allowed) = &guard.allowed_types
+            && !tool.types.iter().all(|tool_type| allowed.contains(tool_type))
         {
             self.type_refused.insert(guard.mode);
         }
-        if guard
-            .types
-            .as_ref()
-            .is_some_and(|matrix| !tool.operations_allowed(matrix))
+        if let Some(types) = &guard.types
+            && !tool.operations_allowed(types)
         {
             self.operation_refused.insert(guard.mode);
         }

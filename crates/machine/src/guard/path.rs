@@ -32,12 +32,8 @@ pub struct GuardPath {
 impl GuardPath {
     /// Loads the current guard path of a session.
     pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
-        let path = Self::for_agent(
-            rows,
-            &session.organization,
-            &session.agent,
-            session.guard.as_ref(),
-        )?;
+        let named = session.guard.as_ref();
+        let path = Self::for_agent(rows, &session.organization, &session.agent, named)?;
         if !session.shared_session || path.effective.shared_session == Some(false) {
             return Ok(path);
         }
@@ -56,11 +52,11 @@ impl GuardPath {
         agent: &AgentId,
         named: Option<&GuardId>,
     ) -> Result<Self, Fault> {
-        let own = assigned(rows, organization, agent)?;
+        let assigned = assigned(rows, organization, agent)?;
         // The budget and its scope always come from the agent's assigned guard.
-        let (budget, scope) = (own.1.budget, own.1.budget_scope);
-        let mut guards = ancestry(rows, organization, own.1.parent.as_ref())?;
-        guards.push(own);
+        let (budget, scope) = (assigned.1.budget, assigned.1.budget_scope);
+        let mut guards = ancestry(rows, organization, assigned.1.parent.as_ref())?;
+        guards.push(assigned);
         for (scope, guard) in ancestry(rows, organization, named)? {
             if !guards.iter().any(|(known, _)| *known == scope) {
                 guards.push((scope, guard));
@@ -103,7 +99,8 @@ impl GuardPath {
         self.enforced.as_deref()
     }
 
-    /// Returns the guard that decides whether a session trips. Guards in observe mode are excluded.
+    /// Returns the guard that decides whether a session's circuit breaker trips. Guards in observe
+    /// mode, which only report what they would deny, are excluded.
     pub fn guard_for_trips(&self) -> &Guard {
         self.enforced().unwrap_or(&self.effective)
     }
@@ -130,9 +127,9 @@ impl GuardPath {
 
     /// Iterates over the guards from the ceiling down, with their indexes in `guards`.
     pub(crate) fn top_down(&self) -> impl Iterator<Item = (usize, &Guard)> {
-        let below = self.guards.len() - usize::from(self.ceiling().is_some());
+        let ceiling_index = self.guards.len() - usize::from(self.ceiling().is_some());
         let all = self.guards.iter().map(|(_, guard)| &**guard).enumerate();
-        all.clone().skip(below).chain(all.take(below))
+        all.clone().skip(ceiling_index).chain(all.take(ceiling_index))
     }
 
     /// Returns whether any guard has policy rules.
@@ -177,13 +174,9 @@ impl GuardPath {
             .is_some_and(|account| account.allocated.is_some());
         if let Some(organization) = id.organization().filter(|_| has_allocations) {
             for (guard, _) in self.named().rev() {
-                let below = rows.account(&AccountId::Guard(organization.clone(), guard.clone()))?;
-                if below
-                    .iter()
-                    .flat_map(|below| &below.allocation)
-                    .any(|allocation| allocation.source == *id)
-                {
-                    return Ok(below);
+                let candidate = rows.account(&AccountId::Guard(organization.clone(), guard.clone()))?;
+                if candidate.as_ref().and_then(Account::source) == Some(id) {
+                    return Ok(candidate);
                 }
             }
         }
@@ -195,8 +188,8 @@ impl GuardPath {
         self.named().any(|(named, _)| named.as_str() == id)
     }
 
-    /// Returns whether every guard allows the tool (rule P2). If `enforcing` is set, guards in
-    /// observe mode are ignored.
+    /// Returns whether every guard allows the tool. If `enforcing` is set, guards in observe mode
+    /// are ignored.
     pub fn allows(&self, tool: &ToolName, enforcing: bool) -> bool {
         self.guards
             .iter()
@@ -225,17 +218,22 @@ pub(crate) fn assigned(
     organization: &OrganizationId,
     agent: &AgentId,
 ) -> Result<(GuardScope, SharedGuard), Fault> {
-    let scopes = [
-        GuardScope::Agent(organization.clone(), agent.clone()),
-        GuardScope::Organization(organization.clone()),
-        GuardScope::Default,
-    ];
-    for scope in scopes {
+    let found = find_with_fallback(rows, GuardScope::Agent(organization.clone(), agent.clone()))?;
+    found.ok_or(Fault::Missing(Key::Guard(GuardScope::Default)))
+}
+
+/// Returns the guard of a scope, or else that of the nearest [fallback](GuardScope::fallback) scope
+/// that has one.
+pub(crate) fn find_with_fallback(
+    rows: &(impl Rows + ?Sized),
+    scope: GuardScope,
+) -> Result<Option<(GuardScope, SharedGuard)>, Fault> {
+    for scope in std::iter::successors(Some(scope), GuardScope::fallback) {
         if let Some(guard) = rows.guard(&scope)? {
-            return Ok((scope, guard));
+            return Ok(Some((scope, guard)));
         }
     }
-    Err(Fault::Missing(Key::Guard(GuardScope::Default)))
+    Ok(None)
 }
 
 /// Returns a named guard and its ancestors, outermost first. The result is empty if `named` is

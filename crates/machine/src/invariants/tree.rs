@@ -14,17 +14,12 @@ impl Check<'_> {
     /// Checks that a guard has a version, and that its parents exist and lead to a root.
     pub(super) fn guard(&mut self, scope: &GuardScope, guard: &Guard) {
         self.require(guard.version > 0, || format!("guard {scope} has no version"));
-        let organization = match scope {
-            GuardScope::Ceiling | GuardScope::Default => {
-                return self.require(guard.parent.is_none(), || format!("guard {scope} has a parent"));
-            }
-            GuardScope::Organization(organization)
-            | GuardScope::Agent(organization, _)
-            | GuardScope::Named(organization, _) => organization,
+        let Some(organization) = scope.organization() else {
+            return self.require(guard.parent.is_none(), || format!("guard {scope} has a parent"));
         };
-        let mut above = guard.parent.as_ref();
+        let mut next_parent = guard.parent.as_ref();
         let mut seen = BTreeSet::new();
-        while let Some(parent) = above {
+        while let Some(parent) = next_parent {
             let key = Key::Guard(GuardScope::Named(organization.clone(), parent.clone()));
             let Some(Row::SharedGuard(found)) = self.rows.get(&key) else {
                 return self.require(false, || {
@@ -34,7 +29,7 @@ impl Check<'_> {
             if !seen.insert(parent) {
                 return self.require(false, || format!("guard {scope} is its own ancestor"));
             }
-            above = found.parent.as_ref();
+            next_parent = found.parent.as_ref();
         }
         let depth = seen.len();
         self.require(depth <= GUARD_DEPTH_MAX, || {
@@ -44,7 +39,7 @@ impl Check<'_> {
 
     /// Checks that a hold's accounts belong to its session, are distinct, and are ordered from the
     /// session outwards.
-    pub(super) fn path(&mut self, id: &SessionId, number: u64, hold: &Hold) {
+    pub(super) fn hold_accounts(&mut self, id: &SessionId, number: u64, hold: &Hold) {
         let Some(session) = self.find_session(id) else {
             return self.require(false, || format!("hold {id}/{number} has no session"));
         };
@@ -65,8 +60,8 @@ impl Check<'_> {
             levels.extend(level);
         }
         let distinct: BTreeSet<_> = hold.accounts.iter().collect();
-        let once = distinct.len() == hold.accounts.len();
-        self.require(once && levels.is_sorted(), || {
+        let is_distinct = distinct.len() == hold.accounts.len();
+        self.require(is_distinct && levels.is_sorted(), || {
             format!(
                 "hold {id}/{number} has duplicate or unordered accounts: {:?}",
                 hold.accounts
@@ -75,9 +70,9 @@ impl Check<'_> {
     }
 
     /// Adds a session to the recomputed scope states, and checks that its guard exists.
-    pub(super) fn count(&mut self, session: &Session) {
-        for level in session.scopes() {
-            let state = self.scope_states.entry(level).or_default();
+    pub(super) fn count_session(&mut self, session: &Session) {
+        for scope in session.scopes() {
+            let state = self.scope_states.entry(scope).or_default();
             if session.ended_at.is_none() {
                 state.open = state.open.saturating_add(1);
             }
@@ -85,10 +80,10 @@ impl Check<'_> {
                 state.tripped = state.tripped.saturating_add(1);
             }
         }
-        let above = ancestry(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
-        for guard in above.iter().filter_map(|(scope, _)| scope.named()) {
-            let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
-            let state = self.scope_states.entry(agent).or_default();
+        let ancestors =
+            ancestry(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
+        for guard in ancestors.iter().filter_map(|(scope, _)| scope.named()) {
+            let state = self.scope_states.entry(session.agent_scope()).or_default();
             state.enter(guard);
             if session.ended_at.is_some() {
                 state.leave(guard, Timestamp::ZERO);
@@ -134,7 +129,7 @@ impl Check<'_> {
     pub(super) fn labels(&mut self) {
         let is_valid =
             |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
-        let (mut scheduled, mut holding) = (Vec::new(), Vec::new());
+        let (mut scheduled, mut with_labels) = (Vec::new(), Vec::new());
         for (key, row) in self.rows {
             let valid = match (key, row) {
                 (Key::Timer(_, Timer::LabelsExpiry(owner, agent)), _) => {
@@ -144,22 +139,24 @@ impl Check<'_> {
                 (
                     Key::ScopeState(owner),
                     Row::ScopeState(ScopeState {
-                        labels: Some(held), ..
+                        labels: Some(retained),
+                        ..
                     }),
                 ) => {
-                    holding.push(owner.clone());
-                    is_valid(&held.labels) && held.labels.0.keys().eq(held.until.keys())
+                    with_labels.push(owner.clone());
+                    is_valid(&retained.labels) && retained.labels.0.keys().eq(retained.until.keys())
                 }
-                (_, Row::Session(session)) => {
-                    session.labels.iter().all(|own| is_valid(own) && !own.is_empty())
-                }
+                (_, Row::Session(session)) => session
+                    .labels
+                    .iter()
+                    .all(|labels| is_valid(labels) && !labels.is_empty()),
                 _ => true,
             };
             self.require(valid, || format!("the labels of {key:?} are inconsistent"));
         }
         scheduled.sort();
-        self.require(scheduled == holding, || {
-            format!("labels are retained on {holding:?}, but timers exist for {scheduled:?}")
+        self.require(scheduled == with_labels, || {
+            format!("labels are retained on {with_labels:?}, but timers exist for {scheduled:?}")
         });
     }
 
@@ -221,10 +218,10 @@ impl Check<'_> {
 
     /// Checks that an entry of an organization's approval index points to one of its approvals.
     pub(super) fn approval_index(&mut self, organization: &OrganizationId, id: &ApprovalId) {
-        let own = self
+        let exists = self
             .find_approval(id)
             .is_some_and(|approval| approval.organization == *organization);
-        self.require(own, || {
+        self.require(exists, || {
             format!("the index of {organization} lists approval {id}, which does not exist there")
         });
     }

@@ -1,18 +1,20 @@
 //! Records an approver's decision on a pending call. The first final decision wins.
 
+use audit::{Entry, Kind};
+
 use crate::command::{ApprovalDecision, Decide};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::encoding::Canonical;
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError};
-use crate::row::reply::Reply;
+use crate::row::reply::{ApprovalReply, Reply};
 use crate::row::{Approval, ApprovalStatus, Decided, REJECTED_MAX, Record, Requester, Session, Successor};
 use crate::step::approval;
-use crate::step::dedup::{fresh_nonce, nonce_seen};
-use audit::{Entry, Kind};
+use crate::step::dedup::{fresh_nonce, is_nonce_used};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult {
-    let approval = approval::load(ctx, &decide.approval)?;
     let id = || decide.approval.clone();
+    let approval = ctx.find::<Approval>(&decide.approval)?;
+    let approval = approval.ok_or_else(|| NotFoundError::Approval(id()))?;
     if !decide.by.may_access(&approval.organization) {
         let (error, not_found) = (AccessError::Approval(id()), NotFoundError::Approval(id()));
         return Err(ctx.deny_as_not_found(&decide.by, &approval.organization, error, not_found.into()));
@@ -37,12 +39,19 @@ fn record_decision(
         .put(1, &decide.info_digest)
         .digest();
     if !approval.status.is_open() {
+        // Repeating the same decision is not a conflict.
         let earlier = approval.decided.as_ref();
         if earlier.is_some_and(|decided| decided.payload == payload) {
-            return Ok(Reply::Approval(approval::reply(ctx, &approval, 0)));
+            return Ok(reply(ctx, &approval, 0));
         }
+        return Err(ConflictError::ApprovalClosed(approval.id.clone(), approval.status).into());
     }
-    check_decidable(ctx, decide, &approval)?;
+    if ctx.now() >= approval.expires_at {
+        return Err(ConflictError::ApprovalExpired(approval.id).into());
+    }
+    if decide.info_digest != approval.info_digest {
+        return Err(ConflictError::InfoDigestMismatch.into());
+    }
     approval.status = match &decide.decision {
         ApprovalDecision::Approve => ApprovalStatus::Approved,
         ApprovalDecision::Reject => ApprovalStatus::Rejected,
@@ -66,7 +75,7 @@ fn record_decision(
         request_id: decide.request.id.as_str().to_owned(),
         ..approval::entry(ctx, Kind::ApprovalDecided, &approval)
     });
-    let reply = approval::reply(ctx, &approval, sequence);
+    let reply = reply(ctx, &approval, sequence);
     if approval.status == ApprovalStatus::Rejected {
         let mut session = ctx.require::<Session>(&approval.session)?;
         approval::cancel_call(ctx, &mut session, &approval)?;
@@ -78,25 +87,18 @@ fn record_decision(
     } else {
         approval::save(ctx, approval);
     }
-    Ok(Reply::Approval(reply))
+    Ok(reply)
 }
 
-fn check_decidable(
-    ctx: &ApplyContext<'_>,
-    decide: &Decide,
-    approval: &Record<Approval>,
-) -> Result<(), ConflictError> {
-    let id = &approval.id;
-    if !approval.status.is_open() {
-        return Err(ConflictError::ApprovalClosed(id.clone(), approval.status));
-    }
-    if ctx.now() >= approval.expires_at {
-        return Err(ConflictError::ApprovalExpired(id.clone()));
-    }
-    if decide.info_digest != approval.info_digest {
-        return Err(ConflictError::InfoDigestMismatch);
-    }
-    Ok(())
+/// Returns the reply that describes an approval's current state.
+fn reply(ctx: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> Reply {
+    Reply::Approval(ApprovalReply {
+        id: approval.id.clone(),
+        status: approval.status,
+        info_digest: approval.info_digest,
+        successor: approval.successor.clone(),
+        position: ctx.position(sequence),
+    })
 }
 
 /// Completes the successor, which is the call with the approver's edited parameters. Assigns its
@@ -109,8 +111,8 @@ fn complete_successor(
     if successor.nonce == 0 {
         successor.nonce = fresh_nonce(ctx, &approval.session, approval.nonce)?;
     }
-    let seen = nonce_seen(ctx, &approval.session, successor.nonce)?;
-    if successor.nonce == approval.nonce || seen {
+    let is_used = is_nonce_used(ctx, &approval.session, successor.nonce)?;
+    if successor.nonce == approval.nonce || is_used {
         return Err(InvalidError::SuccessorNonceUsed.into());
     }
     if successor.call_number == 0 {

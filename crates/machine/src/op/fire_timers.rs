@@ -17,10 +17,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
     let until = Key::Timer(ctx.now().just_after(), Timer::first());
     let timers = ctx.scan(&first, &until, WORK_PER_COMMAND_MAX)?;
     let mut row_budget = WORK_PER_COMMAND_MAX;
-    let mut more = timers.len() == WORK_PER_COMMAND_MAX;
+    let mut has_more = timers.len() == WORK_PER_COMMAND_MAX;
     for (key, _) in timers {
         if row_budget == 0 {
-            more = true;
+            has_more = true;
             break;
         }
         let Key::Timer(_, timer) = &key else {
@@ -28,15 +28,15 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
         };
         let timer = timer.clone();
         ctx.delete_key(key);
-        let processed = execute(ctx, timer, row_budget)?;
+        let processed = fire(ctx, timer, row_budget)?;
         row_budget = row_budget.saturating_sub(processed.max(1));
     }
-    Ok(Reply::TimersFired(more))
+    Ok(Reply::TimersFired(has_more))
 }
 
 /// Fires one timer and returns the number of rows that it processed. `row_budget` is the
 /// approximate number of rows that it may process.
-fn execute(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<usize, Fault> {
+fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<usize, Fault> {
     match timer {
         Timer::SessionIdle(id) => return check_idle(ctx, id, row_budget),
         Timer::SessionEnd(id) => return settle_ended(ctx, &id, row_budget),
@@ -44,20 +44,17 @@ fn execute(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Resul
         Timer::RestoredGuards => return guard_audit::record_restored(ctx),
         Timer::PeriodEnd(id) => return meters::end_periods(ctx, &id),
         Timer::HoldExpiry(id, number) => {
-            let metered = ctx
-                .find::<Hold>(&(id.clone(), number))?
-                .and_then(|hold| hold.row.metered);
+            let hold = ctx.find::<Hold>(&(id.clone(), number))?;
+            let metered = hold.and_then(|hold| hold.row.metered).unwrap_or_default();
             hold_expiry::expire_hold(ctx, &id, number, "hold expired")?;
             // Each meter of the hold may add an audit entry.
-            return Ok(metered.map_or(0, |metered| {
-                metered.charges.iter().map(|(_, charges)| charges.len()).sum()
-            }));
+            return Ok(metered.charges.iter().map(|(_, charges)| charges.len()).sum());
         }
         Timer::ApprovalExpiry(id) => approval::expire(ctx, &id)?,
-        Timer::ApprovalRemoval(id) => approval::forget(ctx, id)?,
+        Timer::ApprovalRemoval(id) => approval::remove(ctx, id)?,
         Timer::LabelsExpiry(organization, agent) => labels::expire(ctx, organization, agent)?,
         Timer::DrainEnd(scope) => halts::end_drain(ctx, &scope)?,
-        Timer::RequestExpiry(by, request) => ctx.remove::<IdempotencyRecord>(&(by, request)),
+        Timer::RequestExpiry(requester, request) => ctx.remove::<IdempotencyRecord>(&(requester, request)),
         Timer::CredentialExpiry(id) => credential::expire(ctx, &id)?,
     }
     Ok(1)

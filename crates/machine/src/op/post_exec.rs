@@ -14,24 +14,23 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
 use crate::refusal::{ConflictError, InvalidError, PreconditionError};
-use crate::row::guard::DEFAULT_MAX_OVERDRAFT;
+use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, not_negative_or_unset};
 use crate::row::reply::{Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
-use crate::step::accounts::{self, Settle, own_available, settle};
+use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters::{record_activity, record_outcome, trip_if_over_limit};
 use crate::step::dedup::{close_call, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
-use crate::step::labels;
-use crate::step::meters;
+use crate::step::{labels, meters};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
-    accounts::not_negative("actual_cost", report.actual)?;
+    not_negative_or_unset("actual_cost", &report.actual)?;
     if report.partial && report.request.is_none() {
         return Err(InvalidError::PartialWithoutRequestId.into());
     }
-    let by = Requester::Session(report.session.clone());
-    ctx.idempotent(by, report.request.as_ref(), |ctx| {
+    let requester = Requester::Session(report.session.clone());
+    ctx.idempotent(requester, report.request.as_ref(), |ctx| {
         let Some(request_id) = &report.call else {
             return settle_call(ctx, report, session);
         };
@@ -48,33 +47,37 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
 fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Record<Session>) -> ApplyResult {
     let number = report.call_number;
     let id = (report.session.clone(), number);
-    let Some(call) = ctx.find::<Call>(&id)? else {
-        return Err(PreconditionError::CallNotAllowed(number).into());
-    };
+    let call = ctx.find::<Call>(&id)?;
+    let call = call.ok_or(PreconditionError::CallNotAllowed(number))?;
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
     let guard = path.effective();
     let before = own_available(ctx, &path, &session)?;
-    let late = match call.phase {
-        Phase::Allowed => None,
-        Phase::Expired(charged) => Some(charged),
+    let (is_late, charged_at_expiry) = match call.phase {
+        Phase::Allowed => (false, NanoUsd::ZERO),
+        Phase::Expired(charged) => (true, charged),
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             return Err(PreconditionError::CallNotAllowed(number).into());
         }
-        Phase::Settled { charged, .. } if is_repeated_report(report, call.phase) => {
-            return Ok(settled(ctx, charged, before, 0).into_replayed());
+        // The call was already settled by an identical report.
+        Phase::Settled { charged, .. } if !report.partial && call.phase == settled_phase(report, charged) => {
+            return Ok(reply(ctx, charged, before, 0).into_replayed());
         }
         Phase::Settled { charged, .. } => {
             return Err(ConflictError::AlreadySettled(number, charged).into());
         }
     };
-    check_partial(report, &call, late.is_some())?;
+    if report.partial && is_late {
+        return Err(PreconditionError::HoldExpired(number).into());
+    }
+    if report.partial && call.reports.len() >= PARTIALS_MAX {
+        return Err(PreconditionError::TooManyPartials(number, PARTIALS_MAX).into());
+    }
     check_labels(report, &path)?;
 
     let mut hold = ctx.require::<Hold>(&id)?;
-    let charged_at_expiry = late.unwrap_or(NanoUsd::ZERO);
-    let (charge, basis) = charge(report, &path, &hold, charged_at_expiry);
+    let (charge, cost_source) = charge(report, &path, &hold, charged_at_expiry);
     let amount = charge.min(max_charge(guard, &hold));
-    let used = charge_accounts_and_meters(ctx, report, &mut hold, amount, charged_at_expiry, basis)?;
+    let usage = charge_accounts_and_meters(ctx, report, &mut hold, amount, charged_at_expiry, cost_source)?;
     let remaining = own_available(ctx, &path, &session)?;
     update_session(ctx, report, &mut session, amount);
     labels::add_to_session(ctx, &mut session, &path, report.labels.iter().flatten())?;
@@ -87,10 +90,10 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
         uncharged,
         overdraft: NanoUsd::ZERO.saturating_sub(remaining.unwrap_or(NanoUsd::ZERO)),
     };
-    let kind = match (report.partial, late) {
+    let kind = match (report.partial, is_late) {
         (true, _) => "partial",
-        (false, Some(_)) => "late",
-        (false, None) => "settled",
+        (false, true) => "late",
+        (false, false) => "settled",
     };
     let request = report.request.as_ref();
     let sequence = ctx.record(Entry {
@@ -101,12 +104,12 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         reason: kind.to_owned(),
         detail: detail.to_string(),
-        facts: Some(used.bytes()),
+        facts: Some(usage.bytes()),
         ..ctx.session_entry(Kind::Settlement, &session)
     });
     ctx.emit(Event::Settled { uncharged });
-    let reply = settled(ctx, hold.charged, remaining, sequence);
-    close(ctx, report, &session, call, hold);
+    let reply = reply(ctx, hold.charged, remaining, sequence);
+    save_call_and_hold(ctx, report, &session, call, hold);
     ctx.save(session);
     Ok(reply)
 }
@@ -119,16 +122,16 @@ fn charge_accounts_and_meters<'r>(
     hold: &mut Hold,
     amount: NanoUsd,
     charged_at_expiry: NanoUsd,
-    basis: CostSource,
+    cost_source: CostSource,
 ) -> ApplyResult<Usage<'r>> {
     let (account_settlement, meter_settlement) = match report.partial {
-        true => (Settle::Part(amount), meters::Settled::Part),
+        true => (Settle::Part(amount), meters::Settlement::Partial),
         false if !report.success && report.actual == Some(NanoUsd::ZERO) => {
-            (Settle::Close(amount), meters::Settled::Free)
+            (Settle::Close(amount), meters::Settlement::FailedWithoutCost)
         }
-        false => (Settle::Close(amount), meters::Settled::Final),
+        false => (Settle::Close(amount), meters::Settlement::Final),
     };
-    let estimated = match basis {
+    let estimated = match cost_source {
         CostSource::Reported => NanoUsd::ZERO.saturating_sub(charged_at_expiry),
         CostSource::Priced | CostSource::Held | CostSource::Expired => amount,
     };
@@ -138,37 +141,30 @@ fn charge_accounts_and_meters<'r>(
     let usage = report.usage.as_ref();
     let model = usage.map_or("", |usage| &usage.model);
     Ok(Usage {
-        basis: Some(basis),
+        basis: Some(cost_source),
         labels: report.labels.iter().flatten().cloned().collect(),
         success: (!report.partial).then_some(report.success),
         model,
         tokens_in: report.tokens_in,
         tokens_out: report.tokens_out,
         duration_ms: usage.map_or(0, |usage| usage.duration_ms),
-        tokens_cached: cached(report),
+        tokens_cached: cached_tokens(report),
         closed_periods: meters::settle(ctx, hold, meter_settlement, model, tokens(report))?,
     })
 }
 
-/// Returns whether the call was already settled by an identical report.
-fn is_repeated_report(report: &PostExec, phase: Phase) -> bool {
-    let Phase::Settled {
-        reported,
-        tokens: reported_tokens,
-        usage_fingerprint: fingerprint,
-        ..
-    } = phase
-    else {
-        return false;
-    };
-    !report.partial
-        && reported == report.actual
-        && reported_tokens == tokens(report)
-        && fingerprint == usage_fingerprint(report)
+/// Returns the phase of a call that this final report has settled.
+fn settled_phase(report: &PostExec, charged: NanoUsd) -> Phase {
+    Phase::Settled {
+        charged,
+        reported: report.actual,
+        tokens: tokens(report),
+        usage_fingerprint: usage_fingerprint(report),
+    }
 }
 
 /// Saves the call and its hold after a partial report, or closes them after a final one.
-fn close(
+fn save_call_and_hold(
     ctx: &mut ApplyContext<'_>,
     report: &PostExec,
     session: &Session,
@@ -184,12 +180,7 @@ fn close(
     }
     cancel_timer(ctx, &hold);
     ctx.remove::<Hold>(&hold.id);
-    call.phase = Phase::Settled {
-        charged: hold.charged,
-        reported: report.actual,
-        tokens: tokens(report),
-        usage_fingerprint: usage_fingerprint(report),
-    };
+    call.phase = settled_phase(report, hold.charged);
     close_call(ctx, session, call);
 }
 
@@ -207,29 +198,15 @@ fn update_session(ctx: &ApplyContext<'_>, report: &PostExec, session: &mut Sessi
 /// Checks that each reported label is defined by a guard. Agents cannot invent labels.
 fn check_labels(report: &PostExec, path: &GuardPath) -> Result<(), InvalidError> {
     let defined = || path.guards().iter().flat_map(|(_, guard)| guard.used_labels());
-    match report
-        .labels
-        .iter()
-        .flatten()
-        .find(|label| !defined().any(|defined| defined == *label))
-    {
-        Some(label) => Err(InvalidError::UnknownLabel(label.clone())),
-        None => Ok(()),
-    }
-}
-
-fn check_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), PreconditionError> {
-    let number = report.call_number;
-    if report.partial && late {
-        return Err(PreconditionError::HoldExpired(number));
-    }
-    if report.partial && call.reports.len() >= PARTIALS_MAX {
-        return Err(PreconditionError::TooManyPartials(number, PARTIALS_MAX));
+    for label in report.labels.iter().flatten() {
+        if !defined().any(|defined| defined == label) {
+            return Err(InvalidError::UnknownLabel(label.clone()));
+        }
     }
     Ok(())
 }
 
-fn settled(ctx: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
+fn reply(ctx: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
     Reply::Settled(Settled {
         charged,
         remaining,
@@ -255,29 +232,28 @@ fn charge(
     }
     let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
     let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
-    let (due, basis) = known
+    let (total, cost_source) = known
         .filter(|(actual, _)| !hold.at_least || *actual >= rest_of_hold)
         .unwrap_or((rest_of_hold, CostSource::Held));
-    (due.saturating_sub(charged_at_expiry), basis)
+    (total.saturating_sub(charged_at_expiry), cost_source)
 }
 
 fn tokens(report: &PostExec) -> u64 {
     report.tokens_in.saturating_add(report.tokens_out)
 }
 
-fn cached(report: &PostExec) -> u64 {
+fn cached_tokens(report: &PostExec) -> u64 {
     report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
 }
 
 /// Returns a 64-bit fingerprint of the report's tokens, model and labels, to recognize a retry.
 fn usage_fingerprint(report: &PostExec) -> u64 {
     let mut text = format!("{} {}", report.tokens_in, report.tokens_out);
-    if cached(report) > 0 {
-        text = format!("{text}/{}", cached(report));
+    if cached_tokens(report) > 0 {
+        text = format!("{text}/{}", cached_tokens(report));
     }
     if let Some(model) = &report.model {
-        text.push(' ');
-        text.push_str(model);
+        text = format!("{text} {model}");
     }
     text.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
     let digest = Digest::sha256(text.as_bytes());
@@ -291,7 +267,7 @@ fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
     let tokens = price::Tokens {
         input: report.tokens_in,
-        cached: cached(report),
+        cached: cached_tokens(report),
         output: report.tokens_out,
     };
     // A tenant's model price must not undercut the ceiling's price for unlisted models.
@@ -304,6 +280,6 @@ fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
 /// `max_overdraft`, minus earlier charges.
 fn max_charge(guard: &Guard, hold: &Hold) -> NanoUsd {
     let overdraft = guard.max_overdraft.unwrap_or(DEFAULT_MAX_OVERDRAFT);
-    let left = hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);
-    left.max(NanoUsd::ZERO)
+    let remaining = hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);
+    remaining.max(NanoUsd::ZERO)
 }

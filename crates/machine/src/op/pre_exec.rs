@@ -6,33 +6,36 @@
 //! call. Section 10 of the specification covers retries. Names such as `Rule::R5` are the
 //! specification's names for the built-in rules.
 
+use audit::Entry;
 use audit::facts::Bytes;
 use decision::policy::Denied;
-use decision::{ApprovalId, Decision, Reason, RequestId, Rule, Verdict};
+use decision::{ApprovalId, Decision, NanoUsd, Reason, Rule, Verdict};
 
 use crate::active_halts::ActiveHalts;
 use crate::command::PreExec;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::path::GuardPath;
+use crate::row::guard::not_negative_or_unset;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
-use crate::step::accounts::{self, Accounts};
+use crate::step::accounts::Accounts;
 use crate::step::counters::{
-    count, identical, record_activity, retry_after, trip, warn, warnings, warnings_exhausted,
+    count_allowed_call, identical_last_call, record_activity, record_loop_denial, retry_after, trip,
+    warnings, warnings_exhausted,
 };
 use crate::step::dedup::{
-    CallLookup, forget_request, look_up_call, move_window, nonces, number_in_window, remember,
+    CallLookup, check_call_number, forget_request, look_up_call, move_window, nonces, store_call,
     with_number_and_nonce,
 };
 use crate::step::facts::{CallApproval, CallFacts, has_max_pending, price, rule_results, select_denial};
 use crate::step::retry::answer_retry;
-use crate::step::verdict::{self, VerdictEntry, blocked_by};
+use crate::step::verdict::{self, blocked_by};
 use crate::step::{approval, labels};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
-    accounts::not_negative("estimated_cost", call.estimate)?;
+    not_negative_or_unset("estimated_cost", &call.estimate)?;
     let call = &*with_number_and_nonce(ctx, &session, call)?;
     let (pending, earlier) = match look_up(ctx, &mut session, call)? {
         // The first retry after an approver's decision is evaluated like a new call.
@@ -60,7 +63,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         halts: ActiveHalts::load_with_path(&*ctx.rows, &session, Some(&call.session), &path)?,
         nonces: &nonces,
         now: ctx.now(),
-        drawn: u32::from_be_bytes([a, b, c, d]),
+        random_draw: u32::from_be_bytes([a, b, c, d]),
         pending_limit_reached: false,
     };
     let (mut decision, mut inputs) = facts.decide();
@@ -69,28 +72,15 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         facts.pending_limit_reached = true;
         (decision, inputs) = facts.decide();
     }
-    let decided = PendingDecision {
+    let pending_decision = PendingDecision {
         call,
         path: &path,
-        before: accounts.own_available(),
         decision,
-        inputs,
         evaluation,
-        had_labels: approval.pending.is_some()
-            || approval.replaces.is_some()
-            || earlier.as_ref().is_some_and(|earlier| earlier.labels_added),
-        number_taken: earlier
-            .as_ref()
-            .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedRetryable)),
-        withdrawn_approval: earlier
-            .as_ref()
-            .filter(|earlier| earlier.phase == Phase::DeniedRetryable)
-            .and_then(|earlier| earlier.approval.clone()),
-        earlier_request: earlier
-            .filter(|earlier| earlier.phase == Phase::DeniedRetryable)
-            .and_then(|earlier| earlier.row.request),
+        had_labels: approval.is_call_pending() || earlier.as_ref().is_some_and(|call| call.labels_added),
+        earlier: earlier.map(|earlier| earlier.row),
     };
-    decided.execute(ctx, session, accounts, approval, nonces)
+    pending_decision.execute(ctx, session, accounts, approval, nonces, inputs)
 }
 
 /// Determines whether the call is new or a retry.
@@ -104,12 +94,12 @@ fn look_up(
 ) -> ApplyResult<CallLookup> {
     let found = look_up_call(ctx, call)?;
     if let CallLookup::New(_) = &found {
-        number_in_window(session, call.call_number)?;
+        check_call_number(session, call.call_number)?;
     }
     if session.waiting.is_empty() {
         return Ok(found);
     }
-    let obsolete = approval::obsolete(ctx, session)?;
+    let obsolete = approval::from_released_pause(ctx, session)?;
     let is_affected = match &found {
         CallLookup::New(_) => !obsolete.is_empty(),
         CallLookup::Retry(earlier) => obsolete
@@ -137,21 +127,12 @@ fn is_decided(ctx: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
 struct PendingDecision<'d> {
     call: &'d PreExec,
     path: &'d GuardPath,
-    before: Option<decision::NanoUsd>,
     decision: Decision,
-    /// The encoded inputs of the decision, for the audit entry.
-    inputs: Bytes,
     evaluation: &'d RuleEvaluation,
     /// Whether an earlier attempt of this request already added the labels of its matching rules.
     had_labels: bool,
-    /// Whether the call number belongs to an earlier call that was not denied. A client without
-    /// request IDs may reuse a number, which must not overwrite that call's row.
-    number_taken: bool,
-    /// The request ID of an earlier attempt that got a transient denial.
-    earlier_request: Option<RequestId>,
-    /// The withdrawn approval request of an earlier attempt. It stays attached to the call while
-    /// its denial is transient.
-    withdrawn_approval: Option<ApprovalId>,
+    /// The stored call with the same number, unless that call is pending.
+    earlier: Option<Call>,
 }
 
 /// The effect of a verdict on the call's row.
@@ -159,48 +140,56 @@ struct Outcome {
     phase: Phase,
     approval: Option<ApprovalId>,
     ticket: Option<Ticket>,
-    /// The existing row of the call, if it was pending.
-    pending: Option<Record<Call>>,
     /// Whether the call remains pending, in which case its row is left unchanged.
     stays_pending: bool,
 }
 
 impl PendingDecision<'_> {
+    /// Applies the decision. `inputs` are its encoded inputs, for the audit entry.
     fn execute(
-        mut self,
+        self,
         ctx: &mut ApplyContext<'_>,
         mut session: Record<Session>,
         mut accounts: Accounts,
         approval: CallApproval,
         nonces: Record<Nonces>,
+        inputs: Bytes,
     ) -> ApplyResult {
         let (call, verdict) = (self.call, self.decision.verdict);
+        let budget_before = accounts.own_available().unwrap_or(NanoUsd::ZERO);
+        let pending_request = approval.pending.as_ref().and_then(|call| call.request.clone());
         let denying_approval = self.denying_approval(&approval);
         record_activity(&mut session, ctx.now());
-        let labels_added = self.label(ctx, &mut session)?;
+        let labels_added = self.add_labels(ctx, &mut session)?;
         let outcome = match verdict {
             Verdict::Allow => self.allow(ctx, &mut session, &mut accounts, approval, nonces)?,
             Verdict::Deny => self.deny(ctx, &mut session, &accounts, approval)?,
             Verdict::Hitl => self.require_approval(ctx, &mut session, &accounts, approval),
         };
-        let details = VerdictEntry {
-            path: self.path,
-            before: self.before,
-            after: accounts.own_available(),
-            approval: outcome.approval.as_ref(),
-            facts: std::mem::replace(&mut self.inputs, Vec::new().into()),
+        let approval_id = outcome.approval.as_ref();
+        let entry = Entry {
+            budget_before,
+            budget_after: accounts.own_available().unwrap_or(NanoUsd::ZERO),
+            approval_id: approval_id.map_or(String::new(), ToString::to_string),
+            ..verdict::entry(ctx, &session, call, self.path, inputs)
         };
-        let sequence = verdict::record(ctx, &session, call, &self.decision, details);
+        let sequence = ctx.record(entry.decided(&self.decision));
         let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
         if !outcome.stays_pending {
+            // A client without request IDs may reuse the number of a call that was not denied. That
+            // call's row must not be overwritten.
+            let is_denied = |call: &Call| matches!(call.phase, Phase::Denied | Phase::DeniedRetryable);
+            let is_number_free = self.earlier.as_ref().is_none_or(is_denied);
+            // An earlier attempt that got a transient denial passes on its withdrawn approval
+            // request, which stays attached to the call for as long as the denial is transient.
+            let (denied_request, withdrawn_approval) = match self.earlier {
+                Some(row) if row.phase == Phase::DeniedRetryable => (row.request, row.approval),
+                _ => (None, None),
+            };
             // Only the newest request ID of a call is remembered.
-            let earlier_request = outcome
-                .pending
-                .and_then(|pending| pending.row.request)
-                .or(self.earlier_request);
-            if let Some(earlier_request) = earlier_request {
-                forget_request(ctx, &call.session, earlier_request);
+            if let Some(request) = pending_request.or(denied_request) {
+                forget_request(ctx, &call.session, request);
             }
             let row = Call {
                 request: call.request.as_ref().map(|request| request.id.clone()),
@@ -211,14 +200,14 @@ impl PendingDecision<'_> {
                 digest: call.digest,
                 reports: Vec::new(),
                 approval: match outcome.phase {
-                    Phase::DeniedRetryable => outcome.approval.or(self.withdrawn_approval),
+                    Phase::DeniedRetryable => outcome.approval.or(withdrawn_approval),
                     _ => outcome.approval,
                 },
                 ticket: outcome.ticket,
                 labels_added,
             };
-            if !self.number_taken {
-                remember(ctx, call, row);
+            if is_number_free {
+                store_call(ctx, call, row);
             }
             move_window(ctx, &mut session, call.call_number)?;
         }
@@ -229,15 +218,14 @@ impl PendingDecision<'_> {
     /// Adds labels to the session: those of the matching rules, once per request, and those of the
     /// tool if the call is allowed. Returns whether the rules' labels have now been added for this
     /// request.
-    fn label(&self, ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
-        let RuleEvaluation {
-            rule_labels,
-            labels_if_allowed,
-            ..
-        } = self.evaluation;
+    fn add_labels(&self, ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
+        let rule_labels = &self.evaluation.rule_labels;
+        let labels_if_allowed = &self.evaluation.labels_if_allowed;
         if rule_labels.is_empty() && labels_if_allowed.is_empty() {
             return Ok(false);
         }
+        // These built-in rules, such as those for halts and replayed nonces, are checked before the
+        // policy rules.
         let reached_policy_rules = !matches!(
             (self.decision.verdict, self.decision.rule),
             (
@@ -248,23 +236,24 @@ impl PendingDecision<'_> {
         if !reached_policy_rules {
             return Ok(self.had_labels);
         }
-        let mut gained = rule_labels.clone();
-        if let Some(own) = session.labels.as_ref().filter(|_| self.had_labels) {
+        let mut new_labels = rule_labels.clone();
+        if let Some(existing) = session.labels.as_ref().filter(|_| self.had_labels) {
             // Add only the labels of rules that did not match on the earlier attempt.
-            gained.retain(|label| own.count(label) == 0);
+            new_labels.retain(|label| existing.count(label) == 0);
         }
         if self.decision.verdict == Verdict::Allow {
-            gained.extend(labels_if_allowed.iter().cloned());
+            new_labels.extend(labels_if_allowed.iter().cloned());
         }
-        labels::add_to_session(ctx, session, self.path, gained.iter())?;
+        labels::add_to_session(ctx, session, self.path, new_labels.iter())?;
         Ok(true)
     }
 
     /// Returns the approval that caused a denial, so that the caller can look up its successor.
     fn denying_approval(&self, approval: &CallApproval) -> Option<ApprovalId> {
+        // R4 is the rule that matches a call against its approval.
         let is_by_approval = self.decision.verdict == Verdict::Deny && self.decision.rule == Rule::R4;
-        let known = approval.approval.as_ref().map(|approval| approval.id.clone());
-        known.filter(|_| is_by_approval)
+        let id = approval.approval.as_ref().map(|approval| approval.id.clone());
+        id.filter(|_| is_by_approval)
     }
 
     fn allow(
@@ -279,7 +268,7 @@ impl PendingDecision<'_> {
         accounts.hold(ctx, self.call, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
-        count(session, self.call, guard, ctx.now());
+        count_allowed_call(session, self.call, guard, ctx.now());
         let used_approval = approval.approval.filter(|_| self.decision.approved);
         let id = used_approval.as_ref().map(|approval| approval.id.clone());
         if let Some(approval) = used_approval {
@@ -289,7 +278,6 @@ impl PendingDecision<'_> {
             phase: Phase::Allowed,
             approval: id,
             ticket: issue_ticket(ctx, self.path),
-            pending: approval.pending,
             stays_pending: false,
         })
     }
@@ -303,8 +291,9 @@ impl PendingDecision<'_> {
     ) -> Result<Outcome, Fault> {
         let number = self.call.call_number;
         let is_transient = self.is_transient(accounts);
+        // Q6 is loop detection, and R5 denies a call because the session's budget is exhausted.
         if self.decision.rule == Rule::Q6 {
-            warn(session, self.call, self.path.effective(), &self.decision.reason);
+            record_loop_denial(session, self.call, self.path.effective(), &self.decision.reason);
         }
         let is_budget_only_reserved = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
         let trips = !is_budget_only_reserved && self.trips(session, is_transient);
@@ -312,16 +301,12 @@ impl PendingDecision<'_> {
             trip(ctx, session, self.decision.reason.clone(), number)?;
         }
         let is_retryable = is_transient && !trips;
-        // A retransmitted request is not misbehavior (section 10 of the specification).
-        let is_repeat = self.decision.rule == Rule::R3;
-        if !is_retryable && !is_repeat {
+        // R3 denies a reused nonce. A retransmitted request is not misbehavior.
+        let is_retransmission = self.decision.rule == Rule::R3;
+        if !is_retryable && !is_retransmission {
             session.denials = session.denials.saturating_add(1);
-            if self
-                .path
-                .guard_for_trips()
-                .breakers
-                .denials_exceeded(session.denials)
-            {
+            let breakers = &self.path.guard_for_trips().breakers;
+            if breakers.denials_exceeded(session.denials) {
                 trip(ctx, session, Reason::ConsecutiveDenials, number)?;
             }
         }
@@ -334,8 +319,7 @@ impl PendingDecision<'_> {
             approval: None,
             ticket: None,
             // A pending call that is denied, for example by a halt, stays pending.
-            stays_pending: approval.pending.is_some() || approval.replaces.is_some(),
-            pending: approval.pending,
+            stays_pending: approval.is_call_pending(),
         })
     }
 
@@ -349,7 +333,7 @@ impl PendingDecision<'_> {
         // A call that is already pending keeps its approval. A call that was approved also keeps
         // it, and waits until the pause that blocks it is lifted.
         let granted_id = approval.granted();
-        let stays_pending = approval.pending.is_some() || approval.replaces.is_some() || granted_id.is_some();
+        let stays_pending = approval.is_call_pending() || granted_id.is_some();
         let id = match approval.waits_for(session, self.call).or(granted_id) {
             Some(id) => Some(id.clone()),
             None => approval::open(
@@ -366,7 +350,6 @@ impl PendingDecision<'_> {
             phase: Phase::AwaitingApproval,
             approval: id,
             ticket: None,
-            pending: approval.pending,
             stays_pending,
         }
     }
@@ -381,7 +364,7 @@ impl PendingDecision<'_> {
     ) -> VerdictReply {
         let (call, decision, now) = (self.call, &self.decision, ctx.now());
         let guard = self.path.effective();
-        let repeats = identical(session, call).map_or(0, |last| last.repeats);
+        let repeats = identical_last_call(session, call).map_or(0, |last| last.repeats);
         let is_final = outcome.phase == Phase::Denied;
         let meter = accounts.denying_meter(&decision.reason);
         let retry_delay = || match meter {
@@ -460,8 +443,8 @@ impl PendingDecision<'_> {
                 warnings_exhausted(session, self.path.guard_for_trips())
             }
             TripPolicy::Behavior => decision.rule.trips_by_default(),
-            // A retransmitted request is not misbehavior (section 10 of the specification), and
-            // neither is a call that arrives while another one is pending.
+            // A retransmitted request (rule R3) is not misbehavior, and neither is a call that
+            // arrives while another one is pending.
             TripPolicy::EveryDenial
                 if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused =>
             {

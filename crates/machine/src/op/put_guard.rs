@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use audit::Kind;
 use decision::facts::Mode;
 use decision::labels::LABELS_MAX;
-use decision::{GuardId, OrganizationId};
 
 use crate::command::{PutBundle, PutGuard};
 use crate::context::{ApplyContext, ApplyError, ApplyResult};
@@ -48,11 +47,8 @@ pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> Ap
         });
     }
     ctx.idempotent(Requester::identity(&bundle.by), &bundle.request, |ctx| {
-        check_all(
-            ctx,
-            &puts,
-            Some(bundle).filter(|bundle| !bundle.signature.is_empty()),
-        )?;
+        let signed = Some(bundle).filter(|bundle| !bundle.signature.is_empty());
+        check_all(ctx, &puts, signed)?;
         let mut versions = Vec::new();
         for put in &puts {
             versions.push(write(ctx, put)?.0.version);
@@ -65,28 +61,26 @@ pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> Ap
 /// been written, but signatures are checked against the policy keys from before the bundle.
 fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
     let signed = signed.map(|bundle| (PutBundle::signed_data(&bundle.guards), &bundle.signature));
-    let mut tried = BTreeMap::new();
+    let mut signed_by_key = BTreeMap::new();
     let mut has_signed = |key: &[u8; 32]| {
-        let check = || {
-            signed
-                .as_ref()
-                .is_some_and(|(bundle, signature)| bundle.is_signed(key, signature))
+        let Some((bundle, signature)) = &signed else {
+            return false;
         };
-        *tried.entry(*key).or_insert_with(check)
+        *signed_by_key
+            .entry(*key)
+            .or_insert_with(|| bundle.is_signed(key, signature))
     };
     let before = &*ctx.rows;
     let mut after = Overlay::over(&before);
     for put in puts {
-        let checked =
-            is_signed(&before, put, &mut has_signed).and_then(|()| check(&after, put, signed.is_some()));
-        if let Err(ApplyError::Refused(Refusal::PermissionDenied(error))) = checked {
+        let result = check_policy_signature(&before, put, &mut has_signed)
+            .and_then(|()| check(&after, put, signed.is_some()));
+        if let Err(ApplyError::Refused(Refusal::PermissionDenied(error))) = result {
             return Err(ctx.permission_denied(&put.by, error));
         }
-        checked?;
-        after.put(
-            Key::Guard(put.scope.clone()),
-            Row::SharedGuard(put.guard.clone().into()),
-        );
+        result?;
+        let row = Row::SharedGuard(put.guard.clone().into());
+        after.put(Key::Guard(put.scope.clone()), row);
     }
     Ok(())
 }
@@ -97,7 +91,7 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
 ///
 /// A cluster admin can recover from lost keys. The admin does not need the keys of the guard being
 /// replaced or, if that is a named guard, the keys of its descendants.
-fn is_signed(
+fn check_policy_signature(
     rows: &impl Rows,
     put: &PutGuard,
     has_signed: &mut impl FnMut(&[u8; 32]) -> bool,
@@ -106,7 +100,7 @@ fn is_signed(
         let Some(keys) = &guard.policy_keys else { continue };
         let its_ancestors = ancestors::on_path(rows, &scope, &guard)?;
         let is_its_ancestor =
-            put.scope.named().is_some() && its_ancestors.iter().any(|(above, _)| *above == put.scope);
+            put.scope.named().is_some() && its_ancestors.iter().any(|(ancestor, _)| *ancestor == put.scope);
         let is_required =
             !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || is_its_ancestor));
         if is_required && !keys.iter().any(&mut *has_signed) {
@@ -139,7 +133,13 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
         return Err(Refusal::PermissionDenied(AccessError::GuardRaisesBudget(put.scope.clone())).into());
     }
     check_parent(rows, put)?;
-    check_parent_unchanged(put, earlier.as_deref())?;
+    // Moving a named guard would change the limits and accounts of its whole subtree.
+    let changes_parent = earlier
+        .as_ref()
+        .is_some_and(|earlier| earlier.parent != put.guard.parent);
+    if changes_parent && put.scope.named().is_some() {
+        return Err(PreconditionError::ParentChanged(put.scope.clone()).into());
+    }
     check_label_count(rows, put)?;
     check_leaves_no_halt(rows, put, earlier.as_deref())
 }
@@ -162,15 +162,18 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fau
     let entry = ctx.admin_entry(Kind::GuardPut, &put.by, &put.request, &put.justification);
     let sequence = guard_audit::record(ctx, &put.scope, &guard, entry);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
-        ctx.emit(Event::GuardsMoved);
+        ctx.emit(Event::ApplicableHaltsChanged);
     }
     ctx.save(Record::new(put.scope.clone(), SharedGuard::from(guard.clone())));
     Ok((guard, sequence))
 }
 
 fn check_label_count(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
-    let above = ancestors::on_path(rows, &put.scope, &put.guard)?;
-    let mut labels: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.used_labels()).collect();
+    let ancestors = ancestors::on_path(rows, &put.scope, &put.guard)?;
+    let mut labels: BTreeSet<_> = ancestors
+        .iter()
+        .flat_map(|(_, guard)| guard.used_labels())
+        .collect();
     let max = labels.len().max(LABELS_MAX);
     labels.extend(put.guard.used_labels());
     if labels.len() > max {
@@ -203,25 +206,14 @@ fn check_parent(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     if rows.guard(&named)?.is_none() {
         return Err(InvalidError::ParentMissing(named).into());
     }
-    let above = ancestry(rows, organization, Some(parent))?;
-    if above.iter().any(|(scope, _)| *scope == put.scope) {
+    let ancestors = ancestry(rows, organization, Some(parent))?;
+    if ancestors.iter().any(|(scope, _)| *scope == put.scope) {
         return Err(InvalidError::GuardCycle(put.scope.clone()).into());
     }
-    if above.len() >= GUARD_DEPTH_MAX {
+    if ancestors.len() >= GUARD_DEPTH_MAX {
         return Err(InvalidError::TreeTooDeep(named, GUARD_DEPTH_MAX).into());
     }
     Ok(())
-}
-
-/// Checks that a named guard keeps its parent. Moving it would change the limits and accounts of
-/// its whole subtree.
-fn check_parent_unchanged(put: &PutGuard, earlier: Option<&Guard>) -> Result<(), Refusal> {
-    match earlier.filter(|_| put.scope.named().is_some()) {
-        Some(earlier) if earlier.parent != put.guard.parent => {
-            Err(PreconditionError::ParentChanged(put.scope.clone()).into())
-        }
-        Some(_) | None => Ok(()),
-    }
 }
 
 /// Checks that the change does not move an agent out of a halted guard tree.
@@ -239,17 +231,10 @@ fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard
     let new_branch = ancestry(rows, organization, put.guard.parent.as_ref())?;
     for (scope, _) in ancestry(rows, organization, parent.as_ref())? {
         let is_leaving = new_branch.iter().all(|(retained, _)| *retained != scope);
-        if is_leaving && let Some(id) = scope.named() {
-            check_not_halted(rows, organization, id)?;
+        let halt_scope = Scope::from(scope);
+        if is_leaving && rows.halt(&halt_scope)?.is_some_and(|halt| halt.engaged) {
+            return Err(PreconditionError::LeavesHaltedGuard(halt_scope).into());
         }
-    }
-    Ok(())
-}
-
-fn check_not_halted(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<()> {
-    let scope = Scope::Guard(organization.clone(), id.clone());
-    if rows.halt(&scope)?.is_some_and(|halt| halt.engaged) {
-        return Err(PreconditionError::LeavesHaltedGuard(scope).into());
     }
     Ok(())
 }

@@ -12,28 +12,24 @@ use crate::event::Event;
 use crate::guard::path::GuardPath;
 use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
+use crate::row::key::session_index_range;
 use crate::row::reply::{Registered, Reply};
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::{
     Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Session, SessionKeyIndex,
-    SessionStatus, StoredReply,
+    SessionStatus, StoredReply, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::counters::trip;
 use crate::step::{accounts, session};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult {
-    let Register {
-        by,
-        organization,
-        agent,
-        ..
-    } = register;
-    if !by.may_act_as(organization, agent) {
-        let scope = Scope::Agent(organization.clone(), agent.clone());
+    let by = &register.by;
+    if !by.may_act_as(&register.organization, &register.agent) {
+        let scope = Scope::Agent(register.organization.clone(), register.agent.clone());
         return Err(ctx.permission_denied(by, AccessError::Scope(scope)));
     }
-    forget_removed(ctx, register)?;
+    discard_obsolete_reply(ctx, register)?;
     ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
         let (session, guard, sequence) = match (&register.resume, session_by_key(ctx, register)?) {
             (Some(id), _) => resume(ctx, register, id)?,
@@ -50,15 +46,13 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
 
 /// Discards the stored reply of this request if its session no longer exists, so that a retry opens
 /// a new session instead of returning an unusable ID.
-fn forget_removed(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
+fn discard_obsolete_reply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
     let Some(request) = &register.request else {
         return Ok(());
     };
     let id = (Requester::identity(&register.by), request.id.clone());
-    let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)? else {
-        return Ok(());
-    };
-    if let StoredReply::Reply(reply) = recorded.row.reply_for(request)?
+    if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)?
+        && let StoredReply::Reply(reply) = recorded.row.reply_for(request)?
         && let Reply::Registered(registered) = *reply
         && ctx.session(&registered.session).is_err()
     {
@@ -94,14 +88,14 @@ fn resume(
 
 /// Returns the session that the request's session key refers to, if there is one.
 fn session_by_key(ctx: &ApplyContext<'_>, register: &Register) -> ApplyResult<Option<Record<Session>>> {
-    let Some(name) = register.session_key.clone() else {
+    let Some(key) = register.session_key.clone() else {
         return Ok(None);
     };
-    let id = (register.organization.clone(), register.agent.clone(), name);
-    let Some(session_by_key) = ctx.find::<SessionKeyIndex>(&id)? else {
+    let id = (register.organization.clone(), register.agent.clone(), key);
+    let Some(index) = ctx.find::<SessionKeyIndex>(&id)? else {
         return Ok(None);
     };
-    match ctx.session(&session_by_key.session) {
+    match ctx.session(&index.session) {
         Ok(session) => Ok(Some(session)),
         Err(ApplyError::Refused(_)) => Ok(None),
         Err(fault) => Err(fault),
@@ -145,17 +139,12 @@ fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Session
     if let Some(mut stale) = stale {
         session::release_session_key(ctx, &mut stale);
         // Its holds are settled later by a timer, so that this registration stays cheap.
-        session::terminate(
-            ctx,
-            stale,
-            "",
-            "evicted while stale to make room for a new session",
-            0,
-        )?;
+        let reason = "evicted while stale to make room for a new session";
+        session::terminate(ctx, stale, "", reason, 0)?;
     }
     let mut session = Record::new(id.clone(), session);
     accounts::open(ctx, accounts::own_account(&guard, &session), guard.budget)?;
-    let opened = Detail::Opened {
+    let opened = Detail::SessionOpened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
         shared_session: register.shared_session,
     };
@@ -165,17 +154,22 @@ fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Session
         facts: software(register),
         ..ctx.session_entry(Kind::SessionRegistered, &session)
     });
+    // A new session starts out tripped if an earlier session of its agent has tripped and has not
+    // been reset.
     if guard.latch_scope == LatchScope::Agent {
-        start_tripped(ctx, &mut session)?;
+        let agent = ctx.rows.scope_state(&session.agent_scope())?;
+        if agent.is_some_and(|agent| agent.is_latched()) {
+            trip(ctx, &mut session, Reason::CircuitOpen, 0)?;
+        }
     }
     let enters_a_halt = session.guard.is_some()
         && ActiveHalts::load_with_path(&*ctx.rows, &session, None, &path)?
             .blocking_scope()
             .is_some();
-    session::schedule_idle_check(ctx, &session, &id);
+    ctx.schedule(ctx.now().plus(session.ttl()), Timer::SessionIdle(id.clone()));
     session::insert(ctx, session)?;
     if enters_a_halt {
-        ctx.emit(Event::GuardsMoved);
+        ctx.emit(Event::ApplicableHaltsChanged);
     }
     ctx.emit(Event::SessionOpened);
     Ok((id, guard, sequence))
@@ -210,17 +204,14 @@ fn check_named_guard(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRe
 
 /// Checks that every `required_guard` is on the path, so that an agent cannot avoid its guard tree.
 fn check_required_guards(path: &GuardPath) -> Result<(), Refusal> {
-    let required = path
-        .guards()
-        .iter()
-        .filter_map(|(_, guard)| guard.required_guard.as_ref());
-    match required
-        .into_iter()
-        .find(|required| !path.contains(required.as_str()))
-    {
-        Some(required) => Err(PreconditionError::GuardRequired(required.clone()).into()),
-        None => Ok(()),
+    for (_, guard) in path.guards() {
+        if let Some(required) = &guard.required_guard
+            && !path.contains(required.as_str())
+        {
+            return Err(PreconditionError::GuardRequired(required.clone()).into());
+        }
     }
+    Ok(())
 }
 
 /// Checks drains and session limits. Returns the stale session to evict, if one must end to make
@@ -236,32 +227,28 @@ fn check_capacity(
         return Err(PreconditionError::Draining(drained).into());
     }
     let guard = path.effective();
-    let organization = AccountId::Organization(session.organization.clone());
-    let is_full = |ctx: &ApplyContext<'_>, scope: &AccountId, max: u32, evictions: u32| {
-        let open = ctx.rows.scope_state(scope)?.unwrap_or_default().open;
-        Ok::<_, Fault>(
-            (open.saturating_sub(evictions) >= max)
-                .then(|| PreconditionError::TooManySessions(scope.clone(), open)),
-        )
-    };
-    let mut to_evict = None;
+    let agent = session.agent_scope();
+    let open = ctx.rows.scope_state(&agent)?.unwrap_or_default().open;
     let max = guard.max_agent_sessions.unwrap_or(DEFAULT_MAX_AGENT_SESSIONS);
-    if let Some(refusal) = is_full(ctx, &agent_scope(session), max, 0)? {
+    let mut to_evict = None;
+    if open >= max {
         // If the limit was lowered, evicting one session may not be enough.
-        if is_full(ctx, &agent_scope(session), max, 1)?.is_none() {
+        if open.saturating_sub(1) < max {
             to_evict = find_stale_session(ctx, session)?;
         }
         if to_evict.is_none() {
-            return Err(refusal.into());
+            return Err(PreconditionError::TooManySessions(agent, open).into());
         }
     }
+    let organization = AccountId::Organization(session.organization.clone());
+    let open = ctx.rows.scope_state(&organization)?.unwrap_or_default().open;
     let max = guard
         .max_organization_sessions
         .unwrap_or(DEFAULT_MAX_ORGANIZATION_SESSIONS);
-    match is_full(ctx, &organization, max, u32::from(to_evict.is_some()))? {
-        Some(refusal) => Err(refusal.into()),
-        None => Ok(to_evict),
+    if open.saturating_sub(u32::from(to_evict.is_some())) >= max {
+        return Err(PreconditionError::TooManySessions(organization, open).into());
     }
+    Ok(to_evict)
 }
 
 /// Finds a stale session of the agent that can be evicted.
@@ -272,14 +259,11 @@ fn check_capacity(
 fn find_stale_session(ctx: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option<Record<Session>>> {
     const SAMPLE_SIZE: usize = 64;
     let index_key = |id| Key::SessionIndex(next.organization.clone(), next.agent.clone(), id);
-    let (first, last) = (
-        index_key(SessionId::below_all()),
-        index_key(SessionId::above_all()),
-    );
+    let (first, last) = session_index_range(&next.organization, Some(&next.agent));
     let start = SessionId::parse(&ctx.generate_id("ses_")).map_or(first.clone(), index_key);
     let mut found = ctx.scan(&start, &last, SAMPLE_SIZE)?;
-    let left = SAMPLE_SIZE.saturating_sub(found.len());
-    found.extend(ctx.scan(&first, &start, left)?);
+    let missing = SAMPLE_SIZE.saturating_sub(found.len());
+    found.extend(ctx.scan(&first, &start, missing)?);
     for (key, _) in found {
         let Key::SessionIndex(_, _, id) = key else {
             return Err(Fault::WrongRow(key).into());
@@ -298,32 +282,11 @@ fn check_guard_count(ctx: &ApplyContext<'_>, session: &Session, path: &GuardPath
     if session.guard.is_none() {
         return Ok(());
     }
-    let known = ctx
-        .rows
-        .scope_state(&agent_scope(session))?
-        .and_then(|state| state.guards);
-    let known = known.unwrap_or_default();
+    let agent = ctx.rows.scope_state(&session.agent_scope())?;
+    let known = agent.and_then(|state| state.guards).unwrap_or_default();
     let new = path.named().filter(|(guard, _)| !known.contains_key(*guard));
     if known.len().saturating_add(new.count()) > AGENT_GUARDS_MAX {
         return Err(PreconditionError::TooManyGuards(AGENT_GUARDS_MAX).into());
-    }
-    Ok(())
-}
-
-fn agent_scope(session: &Session) -> AccountId {
-    AccountId::Agent(session.organization.clone(), session.agent.clone())
-}
-
-/// Trips the circuit breaker of a new session if its agent is latched, which means that an earlier
-/// session of the agent tripped and has not been reset.
-fn start_tripped(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> ApplyResult<()> {
-    if ctx
-        .rows
-        .scope_state(&agent_scope(session))?
-        .unwrap_or_default()
-        .is_latched()
-    {
-        trip(ctx, session, Reason::CircuitOpen, 0)?;
     }
     Ok(())
 }

@@ -48,15 +48,15 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
         let mut all = account.meters.take().unwrap_or_default();
         let earlier = all.iter().position(is_named).map(|index| all.remove(index));
         if let MeterChange::Put(meter) = &set.change {
+            let (id, usage) = match earlier {
+                Some(earlier) => (earlier.id, carry_over_usage(&earlier, meter)),
+                None => (ctx.cluster.unique_id(sequence), PeriodUsage::default()),
+            };
             let mut state = MeterState {
                 meter: meter.clone(),
-                id: earlier
-                    .as_ref()
-                    .map_or(ctx.cluster.unique_id(sequence), |state| state.id),
+                id,
                 by_cluster_operator,
-                usage: earlier
-                    .map(|state| carry_over_usage(&state, meter))
-                    .unwrap_or_default(),
+                usage,
             };
             meters::alert(ctx, &set.account, &mut state)?;
             all.push(state);
@@ -70,10 +70,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
 
 fn check_meter(meter: &Meter, earlier: Option<&MeterState>, others: usize) -> Result<(), Refusal> {
     meter.check().map_err(InvalidError::Meter)?;
-    let measure = |set: &Meter| (set.unit, set.period, set.offset_minutes);
+    let fixed_settings = |meter: &Meter| (meter.unit, meter.period, meter.offset_minutes);
     match earlier {
         _ if others >= METERS_MAX => Err(InvalidError::TooManyMeters(METERS_MAX).into()),
-        Some(earlier) if measure(&earlier.meter) != measure(meter) => {
+        Some(earlier) if fixed_settings(&earlier.meter) != fixed_settings(meter) => {
             Err(PreconditionError::MeterChanged.into())
         }
         Some(_) | None => Ok(()),

@@ -9,24 +9,22 @@ use decision::OrganizationId;
 use crate::command::SetRevocation;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
-use crate::row::reply::Reply;
+use crate::row::key::revocation_range;
+use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    Key, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Read as _,
-    Record, Requester, Revoked,
+    PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Read as _, Record,
+    Requester, Revoked,
 };
-use crate::step::credential::end_console;
+use crate::step::credential::{end_console, organization_name};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let error = || AccessError::Identity(command.revocation_key.clone());
-    ctx.check_access(
-        &command.by,
-        key_organization(&command.revocation_key)?.as_ref(),
-        error,
-    )?;
+    let organization = key_organization(&command.revocation_key)?;
+    ctx.check_access(&command.by, organization.as_ref(), error)?;
     // INVARIANT: the caller is not revoked and cannot revoke itself, so at least one admin remains
     // who can undo the revocation.
-    for own in command.caller_keys.iter().chain([&command.by.name]) {
-        if ctx.rows.get::<Revoked>(own)?.is_some() {
+    for key in command.caller_keys.iter().chain([&command.by.name]) {
+        if ctx.rows.get::<Revoked>(key)?.is_some() {
             let error = AccessError::RevokedCaller(command.revocation_key.clone());
             return Err(ctx.permission_denied(&command.by, error));
         }
@@ -34,136 +32,110 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
     if command.revocation_key == command.by.name || command.caller_keys.contains(&command.revocation_key) {
         return Err(PreconditionError::SelfRevocation.into());
     }
-    ctx.idempotent(Requester::identity(&command.by), &command.request, |ctx| {
-        execute(ctx, command)
-    })
+    ctx.idempotent(
+        Requester::identity(&command.by),
+        &command.request,
+        |ctx| match command.revoke {
+            true => revoke(ctx, command),
+            false => reinstate(ctx, command),
+        },
+    )
 }
 
-fn execute(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
+fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let existing = ctx.rows.get::<Revoked>(&command.revocation_key)?;
     let is_tenant = command.by.organization.is_some();
-    let by_cluster_operator = existing
-        .as_ref()
-        .is_some_and(|revoked| revoked.by.starts_with("cluster/"));
+    let by_cluster_operator = existing.as_ref().is_some_and(is_by_cluster_operator);
     // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
     // needs no signature, so it must not be able to weaken a protection.
     let was_two_person = existing.as_ref().is_some_and(|revoked| revoked.two_person);
     let adds_two_person = command.two_person && !was_two_person && !(is_tenant && by_cluster_operator);
-    let kind = match (command.revoke, existing.is_some()) {
-        // Revoking again has no effect, unless it adds the two-person rule or a cluster operator
-        // takes over a tenant's revocation. The tenant can then no longer undo it.
-        (true, true) if (is_tenant || by_cluster_operator) && !adds_two_person => {
-            return Ok(Reply::Done(ctx.position(0)));
-        }
-        (false, true) if is_tenant && by_cluster_operator => {
-            let error = AccessError::RevokedByClusterOperator(command.revocation_key.clone());
-            return Err(ctx.permission_denied(&command.by, error));
-        }
-        // INVARIANT: two concurrent node revocations never destroy the quorum together.
-        (true, _)
-            if command
-                .quorum_checked_at
-                .is_some_and(|at| ctx.cluster.node_revoked_at.is_some_and(|last| last > at)) =>
-        {
-            return Err(PreconditionError::ConcurrentNodeRevocation.into());
-        }
-        (true, _) => {
-            check_capacity(ctx, command)?;
-            let revoked = Revoked {
-                // A cluster operator's revocation keeps its original owner.
-                by: existing
-                    .as_ref()
-                    .filter(|_| by_cluster_operator)
-                    .map_or(&command.by.name, |first| &first.by)
-                    .clone(),
-                at: ctx.now(),
-                reason: command.reason.clone(),
-                two_person: was_two_person || command.two_person,
-                reinstate_requested: None,
-            };
-            ctx.save(Record::new(command.revocation_key.clone(), revoked));
-            update_count(ctx, u32::from(existing.is_none()), 0);
-            // The user must log in again after being reinstated.
-            end_console(ctx, &command.revocation_key, None)?;
-            Kind::IdentityRevoked
-        }
-        (false, false) => return Err(NotFoundError::Revocation(command.revocation_key.clone()).into()),
-        (false, true)
-            if existing
-                .as_ref()
-                .is_some_and(|revoked| needs_second_approver(ctx, command, revoked)) =>
-        {
-            Kind::ReinstateRequested
-        }
-        (false, true) => {
-            ctx.remove::<Revoked>(&command.revocation_key);
-            update_count(ctx, 0, 1);
-            Kind::IdentityReinstated
-        }
-    };
-    let is_first = kind == Kind::ReinstateRequested;
-    if let Some(revoked) = existing.filter(|_| is_first) {
-        let request = PendingRelease {
-            by: command.by.name.clone(),
-            at: ctx.now(),
-        };
-        let revoked = Revoked {
-            reinstate_requested: Some(request),
-            ..revoked
-        };
-        ctx.save(Record::new(command.revocation_key.clone(), revoked));
-    } else {
-        ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
+    // Revoking again has no effect, unless it adds the two-person rule or a cluster operator takes
+    // over a tenant's revocation. The tenant can then no longer undo it.
+    if existing.is_some() && (is_tenant || by_cluster_operator) && !adds_two_person {
+        return Ok(Reply::Done(ctx.position(0)));
     }
-    if kind == Kind::IdentityRevoked && command.quorum_checked_at.is_some() {
+    // INVARIANT: two concurrent node revocations never destroy the quorum together.
+    if command.quorum_checked_at.is_some() && ctx.cluster.node_revoked_at > command.quorum_checked_at {
+        return Err(PreconditionError::ConcurrentNodeRevocation.into());
+    }
+    check_capacity(ctx, command)?;
+    if existing.is_none() {
+        ctx.cluster.revoked = Some(ctx.cluster.revoked.unwrap_or(0).saturating_add(1));
+    }
+    // A cluster operator's revocation keeps its original owner.
+    let original = existing.filter(is_by_cluster_operator);
+    let revoked = Revoked {
+        by: original.map_or_else(|| command.by.name.clone(), |original| original.by),
+        at: ctx.now(),
+        reason: command.reason.clone(),
+        two_person: was_two_person || command.two_person,
+        reinstate_requested: None,
+    };
+    ctx.save(Record::new(command.revocation_key.clone(), revoked));
+    // The user must log in again after being reinstated.
+    end_console(ctx, &command.revocation_key, None)?;
+    ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
+    if command.quorum_checked_at.is_some() {
         ctx.cluster.node_revoked_at = Some(ctx.cluster.halt_epoch);
     }
-    let organization = key_organization(&command.revocation_key)?;
+    record(ctx, command, Kind::IdentityRevoked).map(Reply::Done)
+}
+
+/// Removes a revocation. Under the two-person rule, the first user's command only records a
+/// request.
+fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
+    let (key, user) = (&command.revocation_key, &command.by.name);
+    let revoked = ctx.find::<Revoked>(key)?;
+    let mut revoked = revoked.ok_or_else(|| NotFoundError::Revocation(key.clone()))?;
+    if command.by.organization.is_some() && is_by_cluster_operator(&revoked) {
+        return Err(ctx.permission_denied(&command.by, AccessError::RevokedByClusterOperator(key.clone())));
+    }
+    let first_request = revoked.reinstate_requested.as_ref();
+    let is_confirmed = first_request.is_some_and(|request| request.is_confirmed_by(user, ctx.now()));
+    if revoked.two_person && !is_confirmed {
+        revoked.reinstate_requested = Some(PendingRelease {
+            by: user.clone(),
+            at: ctx.now(),
+        });
+        ctx.save(revoked);
+        return record(ctx, command, Kind::ReinstateRequested).map(Reply::NeedsSecondApprover);
+    }
+    ctx.remove::<Revoked>(key);
+    let remaining = ctx.cluster.revoked.unwrap_or(0).saturating_sub(1);
+    ctx.cluster.revoked = (remaining > 0).then_some(remaining);
+    ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
+    record(ctx, command, Kind::IdentityReinstated).map(Reply::Done)
+}
+
+fn is_by_cluster_operator(revoked: &Revoked) -> bool {
+    revoked.by.starts_with("cluster/")
+}
+
+/// Records the command in the audit log.
+fn record(ctx: &mut ApplyContext<'_>, command: &SetRevocation, kind: Kind) -> ApplyResult<CommitPosition> {
     let sequence = ctx.record(Entry {
-        organization_id: organization.map_or(String::new(), |id| id.as_str().to_owned()),
+        organization_id: organization_name(key_organization(&command.revocation_key)?.as_ref()),
         detail: command.revocation_key.clone(),
         ..ctx.admin_entry(kind, &command.by, &command.request, &command.reason)
     });
-    let position = ctx.position(sequence);
-    Ok(match is_first {
-        true => Reply::NeedsSecondApprover(position),
-        false => Reply::Done(position),
-    })
-}
-
-/// Returns whether reinstating requires two users and no other user has requested it recently.
-fn needs_second_approver(ctx: &ApplyContext<'_>, command: &SetRevocation, revoked: &Revoked) -> bool {
-    let by = &command.by.name;
-    let is_confirmed = |request: &PendingRelease| request.is_confirmed_by(by, ctx.now());
-    revoked.two_person && !revoked.reinstate_requested.as_ref().is_some_and(is_confirmed)
-}
-
-/// Updates the number of revocations in the cluster row.
-fn update_count(ctx: &mut ApplyContext<'_>, added: u32, removed: u32) {
-    let total = ctx
-        .cluster
-        .revoked
-        .unwrap_or(0)
-        .saturating_add(added)
-        .saturating_sub(removed);
-    ctx.cluster.revoked = Some(total).filter(|total| *total > 0);
+    Ok(ctx.position(sequence))
 }
 
 /// Checks the size of the revocation list, which every node stores in memory. An organization
 /// cannot use up the capacity of other organizations or of the cluster operator.
 fn check_capacity(ctx: &ApplyContext<'_>, command: &SetRevocation) -> ApplyResult<()> {
-    let found = |first: String, last: String| {
-        let keys = ctx.scan(&Key::Revoked(first), &Key::Revoked(last), REVOKED_MAX);
-        keys.map(|keys| keys.len())
+    let count = |organization: Option<&OrganizationId>| {
+        let (first, last) = revocation_range(organization);
+        ctx.scan(&first, &last, REVOKED_MAX).map(|keys| keys.len())
     };
-    let all = found(String::new(), "\u{10ffff}".to_owned())?;
+    let total = count(None)?;
     let is_full = match &command.by.organization {
-        // `0` is the character after `/`, so this range covers the prefix.
-        Some(own) => {
-            found(format!("org/{own}/"), format!("org/{own}0"))? >= REVOKED_PER_ORGANIZATION_MAX
-                || all >= REVOKED_MAX.saturating_sub(REVOKED_PER_ORGANIZATION_MAX)
+        Some(organization) => {
+            count(Some(organization))? >= REVOKED_PER_ORGANIZATION_MAX
+                || total >= REVOKED_MAX.saturating_sub(REVOKED_PER_ORGANIZATION_MAX)
         }
-        None => all >= REVOKED_MAX,
+        None => total >= REVOKED_MAX,
     };
     if is_full {
         return Err(PreconditionError::TooManyRevocations.into());
@@ -174,7 +146,7 @@ fn check_capacity(ctx: &ApplyContext<'_>, command: &SetRevocation) -> ApplyResul
 /// Validates a revocation key and returns its organization. Cluster-wide roles, nodes, serial
 /// numbers and public keys have none.
 fn key_organization(key: &str) -> Result<Option<OrganizationId>, InvalidError> {
-    let hex =
+    let is_hex =
         |text: &str| !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let parts: Vec<&str> = key.split('/').collect();
     match parts.as_slice() {
@@ -184,7 +156,7 @@ fn key_organization(key: &str) -> Result<Option<OrganizationId>, InvalidError> {
             .map_err(|_| InvalidError::IdentityFormat),
         ["cluster", role, name] if !role.is_empty() && !name.is_empty() => Ok(None),
         ["node", id] if id.parse::<u32>().is_ok() => Ok(None),
-        ["serial" | "spki", digits] if hex(digits) => Ok(None),
+        ["serial" | "spki", digits] if is_hex(digits) => Ok(None),
         _ => Err(InvalidError::IdentityFormat),
     }
 }

@@ -4,7 +4,9 @@ use std::ops::ControlFlow;
 
 use decision::{NanoUsd, SessionId};
 
-use super::{Listed, Page, ScopeCursor, ScopeRange, list_by_scope, organization_parts, parts, scan};
+use super::{
+    Listed, Page, ScopeCursor, ScopeRange, accessible_ranges, list_by_scope, organization_ranges, scan,
+};
 use crate::principal::Principal;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};
@@ -27,10 +29,10 @@ pub fn accounts<R: Rows>(
     by: &Principal,
     filter: AccountFilter,
 ) -> Result<Listed<(AccountId, Account), ScopeCursor>, Fault> {
-    let parts = match filter.below {
-        None => parts(by),
+    let ranges = match filter.below {
+        None => accessible_ranges(by),
         Some(id) if !may_access_account(rows, by, &id)? => Vec::new(),
-        Some(AccountId::Organization(organization)) => organization_parts(&organization).into(),
+        Some(AccountId::Organization(organization)) => organization_ranges(&organization).into(),
         Some(AccountId::Agent(organization, agent)) => vec![
             ScopeRange::One(Scope::Agent(organization.clone(), agent.clone())),
             ScopeRange::Sessions(organization, Some(agent)),
@@ -42,7 +44,7 @@ pub fn accounts<R: Rows>(
         _ => None,
     };
     let key = |scope| AccountId::from_scope(scope).map(Key::Account);
-    list_by_scope(rows, parts, filter.page, key, item)
+    list_by_scope(rows, ranges, filter.page, key, item)
 }
 
 /// Returns whether the caller may access an account.
@@ -53,9 +55,9 @@ pub fn may_access_account<R: Rows>(rows: &R, by: &Principal, id: &AccountId) -> 
         AccountId::Session(id) => rows
             .session(id)?
             .is_some_and(|session| by.may_access(&session.organization)),
-        named => named
-            .organization()
-            .is_some_and(|organization| by.may_access(organization)),
+        AccountId::Organization(owner) | AccountId::Agent(owner, _) | AccountId::Guard(owner, _) => {
+            by.may_access(owner)
+        }
     })
 }
 

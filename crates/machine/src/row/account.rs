@@ -57,6 +57,11 @@ impl Account {
         self.meters.as_deref().unwrap_or_default()
     }
 
+    /// Returns the source account if this account is an allocation.
+    pub(crate) fn source(&self) -> Option<&AccountId> {
+        self.allocation.as_ref().map(|allocation| &allocation.source)
+    }
+
     /// Adds to the estimated spend, capped at the total spend. Update `spent` before calling this.
     pub(crate) fn add_estimated(&mut self, amount: NanoUsd) {
         let sum = self.estimated.unwrap_or_default().saturating_add(amount);
@@ -91,18 +96,12 @@ impl Account {
     /// It is negative if the account is overdrawn.
     pub fn available(&self) -> Option<NanoUsd> {
         let used = self.spent.saturating_add(self.held);
-        match self.limit {
-            Limit::Amount(amount) => Some(amount.saturating_sub(used)),
-            Limit::Suspended => Some(NanoUsd::ZERO.saturating_sub(used)),
-            Limit::Unlimited => None,
-        }
+        Some(self.granted()?.saturating_sub(used))
     }
 
     /// Returns the amount by which the account is overdrawn, or zero.
     pub fn overdraft(&self) -> NanoUsd {
-        match self.available() {
-            Some(left) if left < NanoUsd::ZERO => NanoUsd::ZERO.saturating_sub(left),
-            Some(_) | None => NanoUsd::ZERO,
-        }
+        let available = self.available().unwrap_or(NanoUsd::ZERO);
+        NanoUsd::ZERO.saturating_sub(available).max(NanoUsd::ZERO)
     }
 }

@@ -98,6 +98,11 @@ impl ApprovalStatus {
         }
     }
 
+    /// Returns whether an approver has allowed a call that has not run yet.
+    pub(crate) const fn is_granted(self) -> bool {
+        matches!(self, Self::Approved | Self::Modified)
+    }
+
     /// Returns whether an approver can still decide.
     pub const fn is_open(self) -> bool {
         matches!(self, Self::Pending | Self::Deferred | Self::Escalated)
@@ -123,6 +128,12 @@ decision::stored! {
 pub const OPEN_APPROVALS_MAX: usize = 64;
 
 impl Approval {
+    /// Returns whether the kill switch's pause mode caused this request and no approver has decided
+    /// on it yet.
+    pub(crate) fn is_waiting_on_pause(&self) -> bool {
+        self.status.is_open() && matches!(self.reason, Reason::RunHalted(_))
+    }
+
     /// Returns the approval's state in the form that `decide` uses (section 8.3 of the
     /// specification). An approval counts as expired from `expires_at` on, even if its timer has
     /// not fired yet.
@@ -158,45 +169,33 @@ impl Approval {
     /// The encoding is a label followed by the fields, each with a 4-byte length prefix. Numbers
     /// have 8 bytes. Lengths and numbers are big-endian.
     pub fn review_bytes(&self, id: &ApprovalId) -> Vec<u8> {
-        let number = |number: u64| number.to_be_bytes().to_vec();
-        let fields = [
-            id.as_str().as_bytes().to_vec(),
-            self.organization.as_str().as_bytes().to_vec(),
-            self.agent.as_str().as_bytes().to_vec(),
-            self.session.as_str().as_bytes().to_vec(),
-            self.requested_by.as_bytes().to_vec(),
-            number(self.call_number),
-            self.tool.as_str().as_bytes().to_vec(),
-            self.digest
-                .map(|digest| digest.as_bytes().to_vec())
-                .unwrap_or_default(),
-            number(self.nonce),
-            self.estimate.nanos().to_be_bytes().to_vec(),
-            self.reason.code().as_bytes().to_vec(),
-            self.policy_digest.as_bytes().to_vec(),
-            number(self.expires_at.nanos()),
-        ];
         let mut bytes = b"haltgate approval v2\n".to_vec();
-        let findings = self
-            .findings
-            .iter()
-            .flat_map(|details| [details.signals.to_string(), details.labels.to_string()]);
-        let metering = (*self.metering != Metering::default()).then(|| self.metering.clone());
-        let metering = metering.into_iter().flat_map(|details| {
-            [
-                details.model.into_bytes(),
-                number(details.tokens),
-                details.exceeded_meter.into_bytes(),
-            ]
-        });
-        for field in fields
-            .into_iter()
-            .chain(findings.map(String::into_bytes))
-            .chain(metering)
-        {
+        let mut append = |field: &[u8]| {
             let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
             bytes.extend_from_slice(&length.to_be_bytes());
-            bytes.extend_from_slice(&field);
+            bytes.extend_from_slice(field);
+        };
+        append(id.as_str().as_bytes());
+        append(self.organization.as_str().as_bytes());
+        append(self.agent.as_str().as_bytes());
+        append(self.session.as_str().as_bytes());
+        append(self.requested_by.as_bytes());
+        append(&self.call_number.to_be_bytes());
+        append(self.tool.as_str().as_bytes());
+        append(self.digest.as_ref().map_or(&[], |digest| digest.as_bytes()));
+        append(&self.nonce.to_be_bytes());
+        append(&self.estimate.nanos().to_be_bytes());
+        append(self.reason.code().as_bytes());
+        append(self.policy_digest.as_bytes());
+        append(&self.expires_at.nanos().to_be_bytes());
+        if let Some(findings) = &self.findings {
+            append(findings.signals.to_string().as_bytes());
+            append(findings.labels.to_string().as_bytes());
+        }
+        if *self.metering != Metering::default() {
+            append(self.metering.model.as_bytes());
+            append(&self.metering.tokens.to_be_bytes());
+            append(self.metering.exceeded_meter.as_bytes());
         }
         bytes
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use decision::RuleSet;
 use decision::breaker::limits::Rate;
-use decision::catalog::{Catalog, DecisionType, TOOL_ROWS_MAX, ToolFact};
+use decision::catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
 use decision::facts::Mode;
 use decision::policy::{Rule, check_rules};
 use decision::{
@@ -47,7 +47,7 @@ pub const DEFAULT_MAX_OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
 /// because older binaries would drop it.
 macro_rules! guard {
     ($($(#[$doc:meta])* $number:literal $setting:ident: $type:ty = $default:expr,
-        $tighten:ident $(, $bound:ident)?;)*) => {
+        $merge:ident $(, $validate:ident)?;)*) => {
         /// A set of limits and policy rules: those of SP/1.0 §5.2, and Haltgate's extensions.
         /// `None` means no limit unless a field says otherwise. The API layer converts the wire
         /// value 0 to `None`.
@@ -79,7 +79,7 @@ macro_rules! guard {
             /// Merges another guard on the same path into this one, taking the stricter value of
             /// each setting.
             pub fn tighten(&mut self, other: &Guard) {
-                $($tighten(&mut self.$setting, &other.$setting);)*
+                $($merge(&mut self.$setting, &other.$setting);)*
             }
 
             /// Merges the ceiling into this guard. Settings that the ceiling leaves at their
@@ -87,14 +87,14 @@ macro_rules! guard {
             pub fn apply_ceiling(&mut self, ceiling: &Guard) {
                 let default = Guard::default();
                 $(if ceiling.$setting != default.$setting {
-                    $tighten(&mut self.$setting, &ceiling.$setting);
+                    $merge(&mut self.$setting, &ceiling.$setting);
                 })*
             }
 
             /// Validates the settings that do not depend on the guard's scope. The API layer
             /// performs the same checks.
             pub(crate) fn check(&self) -> Result<(), InvalidError> {
-                $($($bound(stringify!($setting), &self.$setting)?;)?)*
+                $($($validate(stringify!($setting), &self.$setting)?;)?)*
                 Ok(())
             }
         }
@@ -103,13 +103,13 @@ macro_rules! guard {
 
 guard! {
     /// The number of times that this guard has been written. The state machine sets it.
-    0 version: u64 = 0, own;
+    0 version: u64 = 0, not_merged;
     /// The initial limit of the account that `budget_scope` selects. Registering a session creates
     /// that account if it does not exist. For a named guard, this is instead the initial limit of
     /// the guard's shared account, which is created when the guard is written.
-    1 budget: Option<NanoUsd> = None, own, positive;
+    1 budget: Option<NanoUsd> = None, not_merged, positive;
     /// The account that `budget` applies to.
-    2 budget_scope: BudgetScope = BudgetScope::Session, own;
+    2 budget_scope: BudgetScope = BudgetScope::Session, not_merged;
     /// The number of identical consecutive calls that may run.
     3 max_repeat_calls: Option<u32> = Some(3), min_limit;
     /// Whether repeating a call that just failed counts as a loop.
@@ -144,13 +144,13 @@ guard! {
     17 pause_scope: PauseScope = PauseScope::Session, smaller;
     /// The parent guard. For a named guard, this is its position in the tree. For an agent's or
     /// organization's guard, it is the tree in which the sessions run.
-    18 parent: Option<GuardId> = None, own;
+    18 parent: Option<GuardId> = None, not_merged;
     /// The agents that may register under this named guard. By default, none may.
-    19 agents: Vec<AgentPattern> = Vec::new(), own, bounded_list;
+    19 agents: Vec<AgentPattern> = Vec::new(), not_merged, bounded_list;
     /// Whether the guard enforces its limits or only reports what it would deny.
-    20 mode: Mode = Mode::Enforce, own;
+    20 mode: Mode = Mode::Enforce, not_merged;
     /// The tools that may be called. `None` allows every tool, and an empty list allows none.
-    21 allowed_tools: Option<Vec<ToolPattern>> = None, own, bounded_optional_list;
+    21 allowed_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list;
     /// The limit on calls in a sliding time window.
     22 rate: Option<Rate> = None, stricter_rate, positive_rate;
     /// The settings of the loop and error detectors.
@@ -160,13 +160,13 @@ guard! {
     /// The maximum total cost of a session.
     25 max_cost: Option<NanoUsd> = None, min_limit, positive;
     /// The prices of tools and models.
-    26 prices: Prices = Prices::default(), own, valid_prices;
+    26 prices: Prices = Prices::default(), not_merged, valid_prices;
     /// Limits for individual tools. They can only be stricter than the guard's own.
     27 tool_limits: Vec<ToolLimit> = Vec::new(), concat, bounded_list;
-    /// The built-in rules whose denials [`HitlRule::OnDeny`] turns into approval requests. A budget
-    /// overrun (rule R5b) is always included.
+    /// The built-in rules whose denials [`HitlRule::OnDeny`] turns into approval requests. A denial
+    /// because the call costs more than the remaining budget is always included.
     28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection;
-    /// Whether a trip also blocks the agent's new sessions.
+    /// Whether a tripped circuit breaker also blocks the agent's new sessions.
     29 latch_scope: LatchScope = LatchScope::Session, larger;
     /// The maximum open sessions per agent. The default is [`DEFAULT_MAX_AGENT_SESSIONS`].
     30 max_agent_sessions: Option<u32> = None, min_limit;
@@ -180,26 +180,26 @@ guard! {
     /// The most that a call is charged beyond its hold. The default is [`DEFAULT_MAX_OVERDRAFT`].
     34 max_overdraft: Option<NanoUsd> = None, min_limit, not_negative_or_unset;
     /// The policy rules.
-    35 rules: Vec<Rule> = Vec::new(), own, valid_rules;
+    35 rules: Vec<Rule> = Vec::new(), not_merged, valid_rules;
     /// The maximum expected cost of one call, so that a single hold cannot block a shared budget.
     36 max_call: Option<NanoUsd> = None, min_limit, positive;
     /// A named guard that must be on the guard path of every session.
-    37 required_guard: Option<GuardId> = None, own;
+    37 required_guard: Option<GuardId> = None, not_merged;
     /// Whether a repeated call can use an approval even though its call number and nonce differ
     /// from those that the approver reviewed. `None` means yes.
     38 follow_approvals: Option<bool> = None, min_limit;
     /// Whether a session may be shared by many runs. `None` means yes.
     39 shared_session: Option<bool> = None, min_limit;
     /// The tool catalog.
-    40 tools: Option<Catalog> = None, own, bounded_catalog;
+    40 tools: Option<Catalog> = None, not_merged, bounded_catalog;
     /// The operations that each tool type may perform. `None` allows every operation.
-    41 types: Option<Vec<DecisionType>> = None, own, bounded_optional_list;
+    41 types: Option<Vec<DecisionType>> = None, not_merged, bounded_optional_list;
     /// The tool types that may be called. `None` allows every type.
-    42 allowed_types: Option<Vec<Keyword>> = None, own, bounded_optional_list;
+    42 allowed_types: Option<Vec<Keyword>> = None, not_merged, bounded_optional_list;
     /// How long an agent retains the labels of its sessions.
     43 label_hold: Option<DurationNs> = None, larger;
     /// Ed25519 public keys, one of which must sign any change to this guard or its descendants.
-    44 policy_keys: Option<Vec<[u8; 32]>> = None, own, bounded_optional_list;
+    44 policy_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
     /// The tokens that a call holds on token meters if it gives no estimate.
     45 default_tokens: Option<u64> = None, larger;
 }
@@ -285,7 +285,7 @@ decision::stored! {
         1 max_calls: u32,
     }
 
-    /// The account that is a session's own budget, which rule R5 checks.
+    /// Selects the account that is a session's own budget.
     #[derive(Copy)]
     pub enum BudgetScope {
         /// Each session has its own account.
@@ -343,16 +343,16 @@ impl Guard {
     /// Adapts the guard to a session that many runs share. Identical calls are then not a loop,
     /// denials do not trip the circuit breaker, and a pending call blocks only itself.
     pub(crate) fn for_shared_session(&self) -> Self {
-        let off = Self::unlimited();
+        let unlimited = Self::unlimited();
         let without_repeat_limit = |limit: &ToolLimit| ToolLimit {
             max_repeat_calls: None,
             ..limit.clone()
         };
         Self {
-            max_repeat_calls: off.max_repeat_calls,
-            error_amplification: off.error_amplification,
-            breakers: off.breakers,
-            trip_policy: off.trip_policy,
+            max_repeat_calls: unlimited.max_repeat_calls,
+            error_amplification: unlimited.error_amplification,
+            breakers: unlimited.breakers,
+            trip_policy: unlimited.trip_policy,
             tool_limits: self.tool_limits.iter().map(without_repeat_limit).collect(),
             pause_scope: PauseScope::Call,
             ..self.clone()
@@ -402,10 +402,8 @@ impl Guard {
     /// Iterates over the labels that the guard's tools and rules add.
     pub fn added_labels(&self) -> impl Iterator<Item = &Keyword> {
         let rule_labels = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
-        self.catalog()
-            .iter()
-            .flat_map(|row| &row.adds_labels)
-            .chain(rule_labels)
+        let tool_labels = self.catalog().iter().flat_map(|tool| &tool.adds_labels);
+        tool_labels.chain(rule_labels)
     }
 
     /// Iterates over the labels that the guard adds or that its rules test.
@@ -414,7 +412,7 @@ impl Guard {
             .chain(self.rules.iter().flat_map(Rule::required_labels))
     }
 
-    /// Returns whether this guard allows the tool (rule P2).
+    /// Returns whether this guard's `allowed_tools` permit the tool.
     pub fn allows(&self, tool: &ToolName) -> bool {
         self.allowed_tools
             .as_ref()
@@ -429,7 +427,7 @@ impl Guard {
         max
     }
 
-    /// Returns the call window for a tool, including its tool limits (rule Q4).
+    /// Returns the call window for a tool, including its tool limits.
     pub fn window_for(&self, tool: &ToolName) -> Option<Window> {
         let mut window = self.window;
         self.limits_for(tool)
@@ -437,7 +435,7 @@ impl Guard {
         window
     }
 
-    /// Returns when calls to a tool require approval, including its tool limits (rule R7).
+    /// Returns when calls to a tool require approval, including its tool limits.
     pub fn hitl_for(&self, tool: &ToolName) -> HitlRule {
         if self.limits_for(tool).any(|limit| limit.ask) {
             HitlRule::Always
@@ -457,52 +455,52 @@ impl Guard {
 
 /// Does not merge. The setting describes only its own guard, or each guard's value is applied
 /// separately.
-fn own<T>(_: &mut T, _: &T) {}
+fn not_merged<T>(_: &mut T, _: &T) {}
 
 /// Takes the smaller limit, where `None` is unlimited.
-fn min_limit<T: Ord + Copy>(own: &mut Option<T>, other: &Option<T>) {
-    merge_limits(own, other, T::min);
+fn min_limit<T: Ord + Copy>(value: &mut Option<T>, other: &Option<T>) {
+    merge_limits(value, other, T::min);
 }
 
-fn merge_limits<T: Copy>(own: &mut Option<T>, other: &Option<T>, tighten: impl FnOnce(T, T) -> T) {
-    *own = match (*own, *other) {
-        (Some(own), Some(other)) => Some(tighten(own, other)),
-        (own, other) => own.or(other),
+fn merge_limits<T: Copy>(value: &mut Option<T>, other: &Option<T>, tighten: impl FnOnce(T, T) -> T) {
+    *value = match (*value, *other) {
+        (Some(value), Some(other)) => Some(tighten(value, other)),
+        (value, other) => value.or(other),
     };
 }
 
-fn either(own: &mut bool, other: &bool) {
-    *own |= other;
+fn either(value: &mut bool, other: &bool) {
+    *value |= other;
 }
 
-fn smaller<T: Ord + Copy>(own: &mut T, other: &T) {
-    *own = (*own).min(*other);
+fn smaller<T: Ord + Copy>(value: &mut T, other: &T) {
+    *value = (*value).min(*other);
 }
 
-fn larger<T: Ord + Copy>(own: &mut T, other: &T) {
-    *own = (*own).max(*other);
+fn larger<T: Ord + Copy>(value: &mut T, other: &T) {
+    *value = (*value).max(*other);
 }
 
 /// Takes fewer calls in a longer time, which is at least as strict as both windows.
-fn stricter_window(own: &mut Option<Window>, other: &Option<Window>) {
-    merge_limits(own, other, |own, other| Window {
-        duration: own.duration.max(other.duration),
-        max_calls: own.max_calls.min(other.max_calls),
+fn stricter_window(value: &mut Option<Window>, other: &Option<Window>) {
+    merge_limits(value, other, |value, other| Window {
+        duration: value.duration.max(other.duration),
+        max_calls: value.max_calls.min(other.max_calls),
     });
 }
 
 /// Takes fewer calls in a longer time, which is at least as strict as both rates.
-fn stricter_rate(own: &mut Option<Rate>, other: &Option<Rate>) {
-    merge_limits(own, other, |own, other| Rate {
-        calls: own.calls.min(other.calls),
-        span: own.span.max(other.span),
+fn stricter_rate(value: &mut Option<Rate>, other: &Option<Rate>) {
+    merge_limits(value, other, |value, other| Rate {
+        calls: value.calls.min(other.calls),
+        span: value.span.max(other.span),
     });
 }
 
 /// `Always` is stricter than a threshold, which is stricter than `Never`. `OnDeny` is more
 /// permissive than `Never`, so it applies only if both guards have it.
-fn stricter_hitl(own: &mut HitlRule, other: &HitlRule) {
-    *own = match (*own, *other) {
+fn stricter_hitl(value: &mut HitlRule, other: &HitlRule) {
+    *value = match (*value, *other) {
         (HitlRule::Always, _) | (_, HitlRule::Always) => HitlRule::Always,
         (HitlRule::OnThreshold(one), HitlRule::OnThreshold(two)) => HitlRule::OnThreshold(one.max(two)),
         (HitlRule::OnThreshold(ratio), _) | (_, HitlRule::OnThreshold(ratio)) => HitlRule::OnThreshold(ratio),
@@ -512,24 +510,24 @@ fn stricter_hitl(own: &mut HitlRule, other: &HitlRule) {
 }
 
 /// Takes the policy that trips on more denials.
-fn stricter_trip_policy(own: &mut TripPolicy, other: &TripPolicy) {
-    *own = match (*own, *other) {
+fn stricter_trip_policy(value: &mut TripPolicy, other: &TripPolicy) {
+    *value = match (*value, *other) {
         (TripPolicy::EveryDenial, _) | (_, TripPolicy::EveryDenial) => TripPolicy::EveryDenial,
         (TripPolicy::Behavior, _) | (_, TripPolicy::Behavior) => TripPolicy::Behavior,
         (TripPolicy::Never, TripPolicy::Never) => TripPolicy::Never,
     };
 }
 
-fn stricter_breakers(own: &mut Breakers, other: &Breakers) {
-    *own = own.tightened(other);
+fn stricter_breakers(value: &mut Breakers, other: &Breakers) {
+    *value = value.tightened(other);
 }
 
-fn concat<T: Clone>(own: &mut Vec<T>, other: &[T]) {
-    own.extend_from_slice(other);
+fn concat<T: Clone>(value: &mut Vec<T>, other: &[T]) {
+    value.extend_from_slice(other);
 }
 
-fn intersection(own: &mut RuleSet, other: &RuleSet) {
-    *own = own.intersection(*other);
+fn intersection(value: &mut RuleSet, other: &RuleSet) {
+    *value = value.intersection(*other);
 }
 
 // Validation functions. Each one receives the name of the setting for its error.
@@ -548,7 +546,8 @@ fn not_negative(setting: &str, amount: &NanoUsd) -> Result<(), InvalidError> {
     Ok(())
 }
 
-fn not_negative_or_unset(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError> {
+/// Rejects a negative amount, which would offset any limit. The API layer performs the same check.
+pub(crate) fn not_negative_or_unset(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError> {
     amount.map_or(Ok(()), |amount| not_negative(setting, &amount))
 }
 
@@ -563,9 +562,15 @@ fn bounded_optional_list<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), 
     bounded_list(setting, list.as_deref().unwrap_or_default())
 }
 
-fn bounded_catalog(setting: &str, rows: &Option<Catalog>) -> Result<(), InvalidError> {
-    if rows.as_ref().is_some_and(|rows| rows.0.len() > TOOL_ROWS_MAX) {
-        return Err(InvalidError::TooManyEntries(setting.to_owned(), TOOL_ROWS_MAX));
+fn bounded_catalog(setting: &str, tools: &Option<Catalog>) -> Result<(), InvalidError> {
+    if tools
+        .as_ref()
+        .is_some_and(|tools| tools.0.len() > CATALOG_ENTRIES_MAX)
+    {
+        return Err(InvalidError::TooManyEntries(
+            setting.to_owned(),
+            CATALOG_ENTRIES_MAX,
+        ));
     }
     Ok(())
 }

@@ -47,12 +47,8 @@ decision::stored! {
 impl Halt {
     /// Returns whether the halt was already engaged before the change with this epoch.
     pub fn was_engaged_before(&self, epoch: u64) -> bool {
-        let mut earlier = self
-            .history
-            .iter()
-            .rev()
-            .skip_while(|change| change.epoch >= epoch);
-        earlier.next().is_some_and(|change| change.engaged)
+        let previous = self.history.iter().rfind(|change| change.epoch < epoch);
+        previous.is_some_and(|change| change.engaged)
     }
 }
 
@@ -67,7 +63,7 @@ impl PendingRelease {
 
 /// Returns the user name in an identity, without the role. Two certificates with the same user name
 /// count as one user.
-pub(crate) fn user_name(name: &str) -> &str {
+fn user_name(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 

@@ -59,21 +59,17 @@ decision::stored! {
 }
 
 impl Hold {
+    /// Returns whether the allocation already existed when the call was allowed.
     pub(crate) fn has_allocation(&self, allocation: &Allocation) -> bool {
-        self.allocations
-            .iter()
-            .flatten()
-            .any(|(_, own)| own == allocation)
+        let mut allocations = self.allocations.iter().flatten();
+        allocations.any(|(_, recorded)| recorded == allocation)
     }
 
     /// If the account `id` was an allocation that has since been returned, returns the source
     /// account that took over this hold.
     pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
-        let (_, allocation) = self
-            .allocations
-            .as_ref()?
-            .iter()
-            .find(|(account_id, _)| account_id == id)?;
+        let allocations = self.allocations.as_ref()?;
+        let (_, allocation) = allocations.iter().find(|(account_id, _)| account_id == id)?;
         (account.allocation.as_deref() != Some(allocation)).then_some(&allocation.source)
     }
 }

@@ -47,7 +47,7 @@ decision::stored! {
         14 Approval(ApprovalId),
         /// An index of approvals by organization.
         15 ApprovalIndex(OrganizationId, ApprovalId),
-        /// The state of an organization, agent or named guard.
+        /// The state that an organization, agent or named guard shares across its sessions.
         16 ScopeState(AccountId),
         /// A revocation, by its revocation key.
         17 Revoked(String),
@@ -64,9 +64,7 @@ decision::stored! {
         /// The command-signing CAs.
         23 Authorities,
     }
-}
 
-decision::stored! {
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
     #[derive(PartialOrd, Ord)]
     pub enum Requester {
@@ -105,6 +103,27 @@ decision::stored! {
         /// Closes the periods of the account's meters that have ended.
         14 PeriodEnd(AccountId),
     }
+}
+
+/// Returns the bounds for scanning the session index of one agent, or of the whole organization if
+/// `agent` is `None`.
+pub(crate) fn session_index_range(organization: &OrganizationId, agent: Option<&AgentId>) -> (Key, Key) {
+    let first_agent = agent.cloned().unwrap_or_else(AgentId::below_all);
+    let last_agent = agent.cloned().unwrap_or_else(AgentId::above_all);
+    let first = Key::SessionIndex(organization.clone(), first_agent, SessionId::below_all());
+    let last = Key::SessionIndex(organization.clone(), last_agent, SessionId::above_all());
+    (first, last)
+}
+
+/// Returns the bounds for scanning the revocations of one organization, or all revocations if
+/// `organization` is `None`.
+pub(crate) fn revocation_range(organization: Option<&OrganizationId>) -> (Key, Key) {
+    let (first, last) = match organization {
+        // `0` is the character after `/`, so this range covers the prefix.
+        Some(id) => (format!("org/{id}/"), format!("org/{id}0")),
+        None => (String::new(), char::MAX.to_string()),
+    };
+    (Key::Revoked(first), Key::Revoked(last))
 }
 
 impl Requester {

@@ -145,20 +145,16 @@ fn matches_any(patterns: &[Pattern], name: &str) -> bool {
 /// Formats all settings except the name. This text is signed and written to the audit log.
 impl fmt::Display for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} {} period {}",
-            self.unit.format(self.amount),
-            self.unit,
-            self.period
-        )?;
+        let amount = self.unit.format(self.amount);
+        write!(f, "{amount} {} period {}", self.unit, self.period)?;
         if self.offset_minutes != 0 {
             write!(f, " offset_minutes {}", self.offset_minutes)?;
         }
         for (name, list) in [("tool", &self.tools), ("model", &self.models)] {
             // Patterns are quoted because they may contain spaces.
-            list.iter()
-                .try_for_each(|pattern| write!(f, " {name} \"{}\"", pattern.as_str().replace('"', "\"\"")))?;
+            for pattern in list {
+                write!(f, " {name} \"{}\"", pattern.as_str().replace('"', "\"\""))?;
+            }
         }
         self.alerts
             .iter()

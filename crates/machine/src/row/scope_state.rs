@@ -19,8 +19,8 @@ decision::stored! {
         0 open: u32,
         /// The number of tripped sessions, including ended ones until they are deleted.
         1 tripped: u32,
-        /// The trip of a session that has been deleted. It latches the scope until an operator
-        /// resets it.
+        /// The circuit breaker trip of a session that has been deleted. It continues to block the
+        /// scope until an operator resets it.
         2 latch: Option<Latch>,
         /// The number of tripped sessions that no longer latch the scope, because the scope was
         /// reset after they tripped.
@@ -70,7 +70,7 @@ decision::stored! {
 
 impl GuardMembership {
     /// Returns whether the agent has been under the guard at any time since `at`.
-    pub fn since(&self, at: Timestamp) -> bool {
+    pub fn was_member_since(&self, at: Timestamp) -> bool {
         self.open > 0 || self.left_at.is_some_and(|left| left >= at)
     }
 }
@@ -161,16 +161,11 @@ impl ScopeState {
 impl Session {
     /// Returns the scopes whose [`ScopeState`] counts this session.
     pub fn scopes(&self) -> Vec<AccountId> {
-        let organization = self.organization.clone();
-        let mut scopes = vec![
-            AccountId::Organization(organization.clone()),
-            AccountId::Agent(organization.clone(), self.agent.clone()),
-        ];
-        scopes.extend(
-            self.guard
-                .clone()
-                .map(|guard| AccountId::Guard(organization, guard)),
-        );
+        let organization = AccountId::Organization(self.organization.clone());
+        let mut scopes = vec![organization, self.agent_scope()];
+        if let Some(guard) = &self.guard {
+            scopes.push(AccountId::Guard(self.organization.clone(), guard.clone()));
+        }
         scopes
     }
 }

@@ -52,7 +52,8 @@ decision::stored! {
         5 metadata: BTreeMap<String, String>,
         /// The number of allowed calls.
         6 total_calls: u64,
-        /// The value of `total_calls` when a reset last cleared that limit.
+        /// The value of `total_calls` when an operator last reset a circuit breaker that
+        /// `max_total_calls` had tripped. Only the calls since then count toward that limit.
         7 total_calls_base: u64,
         /// The log time of the first allowed call, since the session was opened or its timeout was
         /// reset.
@@ -156,6 +157,7 @@ impl Session {
             cost: NanoUsd::ZERO,
         }
     }
+
     /// Returns the session as of the current log time, with the status `Stale` if it is active and
     /// has been idle for too long.
     ///
@@ -195,11 +197,23 @@ impl Session {
         }
     }
 
+    /// Returns whether the session has ended and its retention period is over.
+    pub(crate) fn is_past_retention(&self, now: Timestamp) -> bool {
+        let deleted_from = self.ended_at.map(|ended| ended.plus(self.retention()));
+        deleted_from.is_some_and(|from| now >= from)
+    }
+
+    /// Returns the ID under which the account and the shared state of the session's agent are
+    /// stored.
+    pub(crate) fn agent_scope(&self) -> AccountId {
+        AccountId::Agent(self.organization.clone(), self.agent.clone())
+    }
+
     /// Returns the account that a budget scope selects for this session.
     pub fn account(&self, id: &SessionId, scope: BudgetScope) -> AccountId {
         match scope {
             BudgetScope::Session => AccountId::Session(id.clone()),
-            BudgetScope::Agent => AccountId::Agent(self.organization.clone(), self.agent.clone()),
+            BudgetScope::Agent => self.agent_scope(),
             BudgetScope::Organization => AccountId::Organization(self.organization.clone()),
         }
     }
@@ -239,7 +253,8 @@ decision::stored! {
         0 reason: Reason,
         /// The log time of the trip.
         1 at: Timestamp,
-        /// The call that caused it, or 0 if the session was opened with its agent latched.
+        /// The call that caused the trip. It is 0 if the session started out tripped because an
+        /// earlier session of its agent had tripped.
         2 call_number: u64,
     }
 

@@ -52,7 +52,7 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         Kind::BudgetGranted => with_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
         // The entry of an unlimited account has no balances from which to derive the amount.
         Kind::Adjustment => match Detail::from_entry(entry) {
-            Ok(Detail::Limited {
+            Ok(Detail::AccountLimit {
                 limit: Limit::Unlimited,
                 ..
             }) => with_account(CommandKind::Adjust),
@@ -67,7 +67,7 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
             let guard = entry.guard_body().and_then(Guard::from_body);
             with_request(CommandKind::PutGuards).with(
                 "guard",
-                guard.map_or("?".to_owned(), |guard| named(detail_word(0), guard)),
+                guard.map_or("?".to_owned(), |guard| guard_identifier(detail_word(0), guard)),
             )
         }
         Kind::ApprovalDecided if entry.reason != "reject" => AdminCommand::new(CommandKind::Decide)
@@ -97,15 +97,16 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
     })
 }
 
-/// Returns whether a release belongs to a drill, which releases its own halt without a signature.
-/// No certificate can have an identity in the drill's organization.
+/// Returns whether a release belongs to a drill, which is a self-test of the kill switch. A drill
+/// releases its own halt without a signature. No certificate can have an identity in the drill's
+/// organization.
 pub(super) fn is_drill(name: &str, organization: &str) -> bool {
     organization == PROBE_ORGANIZATION && name.starts_with(&format!("org/{organization}/"))
 }
 
 /// Identifies a guard by its scope and digest. The version is left out, because it differs between
 /// the command and the stored guard.
-pub(super) fn named(scope: impl std::fmt::Display, guard: Guard) -> String {
+pub(super) fn guard_identifier(scope: impl std::fmt::Display, guard: Guard) -> String {
     format!("{scope} {}", Guard { version: 0, ..guard }.digest())
 }
 
@@ -156,11 +157,12 @@ impl SignedCommandVerifier {
     /// Fails if a correct node could not have written this entry.
     pub fn push(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
         match (from_entry(entry), &entry.signed_command) {
-            (Some(from_entry), Some(proof)) => self.signed(entry, &from_entry, proof)?,
-            (Some(from_entry), None) => self.unsigned(entry, &from_entry)?,
-            (None, Some(first)) if entry.kind == Kind::Genesis => {
-                let named = AdminCommand::parse(first).and_then(|text| TrustStore::from_command(&text));
-                self.authorities = Some(named.ok_or(SignedCommandError::Malformed)?);
+            (Some(recorded), Some(proof)) => self.check_signed(entry, &recorded, proof)?,
+            (Some(recorded), None) => self.check_unsigned(entry, &recorded)?,
+            // The genesis entry lists the initial command-signing CAs.
+            (None, Some(text)) if entry.kind == Kind::Genesis => {
+                let trust_store = AdminCommand::parse(text).and_then(|text| TrustStore::from_command(&text));
+                self.authorities = Some(trust_store.ok_or(SignedCommandError::Malformed)?);
             }
             (None, Some(_)) => return Err(SignedCommandError::Mismatch),
             (None, None) => {}
@@ -173,25 +175,25 @@ impl SignedCommandVerifier {
         Ok(())
     }
 
-    fn unsigned(&mut self, entry: &Entry, from_entry: &AdminCommand) -> Result<(), SignedCommandError> {
+    fn check_unsigned(&mut self, entry: &Entry, recorded: &AdminCommand) -> Result<(), SignedCommandError> {
         let requires_signature =
-            |known: &TrustStore| known.requires_signature(from_entry.verb, &entry.operator_id);
-        if from_entry.verb == CommandKind::SetAuthorities
+            |trust_store: &TrustStore| trust_store.requires_signature(recorded.kind, &entry.operator_id);
+        if recorded.kind == CommandKind::SetAuthorities
             || self.authorities.as_ref().is_some_and(requires_signature)
         {
             return Err(SignedCommandError::Unsigned);
         }
-        if self.authorities.is_some() && !is_permitted(entry, from_entry) {
+        if self.authorities.is_some() && !is_permitted(entry, recorded) {
             return Err(SignedCommandError::NotPermitted);
         }
         self.unsigned = self.unsigned.saturating_add(1);
         Ok(())
     }
 
-    fn signed(
+    fn check_signed(
         &mut self,
         entry: &Entry,
-        from_entry: &AdminCommand,
+        recorded: &AdminCommand,
         proof: &str,
     ) -> Result<(), SignedCommandError> {
         let proof = Proof::parse(proof).ok_or(SignedCommandError::Malformed)?;
@@ -200,21 +202,18 @@ impl SignedCommandVerifier {
         let trust_stores = TrustStore::applicable(self.authorities.as_ref(), next.as_ref());
         let keys = trust_stores.map(|store| store.check(&proof)).reduce(Result::and);
         let keys = keys.ok_or(SignatureError::Untrusted)??;
-        if !matches_entry(entry, from_entry, last) {
+        if !matches_entry(entry, recorded, last) {
             return Err(SignedCommandError::Mismatch);
         }
-        if !is_permitted(entry, from_entry) {
+        if !is_permitted(entry, recorded) {
             return Err(SignedCommandError::NotPermitted);
         }
-        if keys
-            .iter()
-            .chain([&last.by])
-            .any(|key| self.revoked.contains(key))
-        {
+        let is_revoked = |key: &String| self.revoked.contains(key);
+        if keys.iter().any(is_revoked) || is_revoked(&last.by) {
             return Err(SignedCommandError::Revoked);
         }
         // A command without a request ID is legitimately recorded again if its reply was lost.
-        let digest = Digest::sha256(format!("{last}{from_entry}").as_bytes());
+        let digest = Digest::sha256(format!("{last}{recorded}").as_bytes());
         if !entry.request_id.is_empty() && !self.executed.insert(digest) {
             return Err(SignedCommandError::Replayed);
         }
@@ -224,20 +223,21 @@ impl SignedCommandVerifier {
     }
 }
 
-fn matches_entry(entry: &Entry, from_entry: &AdminCommand, signed: &Statement) -> bool {
-    let has_all_fields = from_entry
+fn matches_entry(entry: &Entry, recorded: &AdminCommand, signed: &Statement) -> bool {
+    let has_all_fields = recorded
         .fields
         .iter()
         .all(|field| signed.command.fields.contains(field));
     let request = signed.command.values("request").next().unwrap_or_default();
     signed.cluster == entry.chain_id
         && signed.by == entry.operator_id
-        && signed.command.verb == from_entry.verb
+        && signed.command.kind == recorded.kind
         && request == entry.request_id
         && has_all_fields
 }
 
-fn is_permitted(entry: &Entry, from_entry: &AdminCommand) -> bool {
-    let own = parse_user(&entry.operator_id).and_then(|(organization, _)| organization);
-    from_entry.verb.is_permitted_for(&entry.operator_id) && own.is_none_or(|own| own == entry.organization_id)
+fn is_permitted(entry: &Entry, recorded: &AdminCommand) -> bool {
+    let organization = parse_user(&entry.operator_id).and_then(|(organization, _)| organization);
+    recorded.kind.is_permitted_for(&entry.operator_id)
+        && organization.is_none_or(|organization| organization == entry.organization_id)
 }

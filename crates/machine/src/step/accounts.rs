@@ -16,11 +16,11 @@ use decision::{GuardId, Limit, NanoUsd, Reason, Timestamp};
 use crate::command::{PreExec, Principal, Request};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::path::GuardPath;
-use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
+use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::hold::Metered;
 use crate::row::meter::CALL_TOKENS_MAX;
 use crate::row::reply::Reply;
-use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled};
+use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer};
 use crate::scope::AccountId;
 use crate::step::meters::MeterShortfall;
 
@@ -30,10 +30,13 @@ pub(crate) struct Accounts {
     accounts: Vec<Record<Account>>,
     /// The index in `accounts` of the session's own account (selected by the guard's budget scope),
     /// or of the allocation that pays for it.
-    own: Option<usize>,
+    own_index: Option<usize>,
     own_id: AccountId,
-    denied: Option<String>,
-    observed: Option<String>,
+    /// The first enforced guard or account below the organization that blocks the call.
+    pub denied_ancestor: Option<String>,
+    /// The first guard or account in observe mode that would block the call.
+    pub observed_ancestor: Option<String>,
+    /// Whether the organization's account is missing or does not cover the call.
     pub organization_exceeded: bool,
     /// The amount that the call holds if it is allowed.
     pub hold: NanoUsd,
@@ -56,10 +59,10 @@ impl Accounts {
         let tokens = call.tokens.or(path.effective().default_tokens).unwrap_or(0);
         let mut accounts = Self {
             accounts: Vec::with_capacity(3),
-            own: None,
+            own_index: None,
             own_id: own_id.clone(),
-            denied: None,
-            observed: None,
+            denied_ancestor: None,
+            observed_ancestor: None,
             organization_exceeded: false,
             hold,
             metered: Metered {
@@ -69,23 +72,21 @@ impl Accounts {
             shortfalls: Vec::new(),
             own_meter: None,
         };
-        for (id, mode) in accounts_above(session, path, &own_id) {
+        for (id, mode) in charged_accounts(session, path, &own_id) {
             accounts.add_account(ctx, call, id, mode)?;
         }
         // A tripped session blocks the sessions under its guard's descendants. It does not block
         // the other sessions directly under that guard, so the session's own guard is skipped here.
         let own_guard = session.guard.as_ref();
-        for (guard, by) in path.named().rev().filter(|(guard, _)| Some(*guard) != own_guard) {
-            let owner = AccountId::Guard(session.organization.clone(), guard.clone());
-            if ctx.rows.scope_state(&owner)?.unwrap_or_default().is_latched() {
-                accounts.block(guard.as_str().to_owned(), by.mode);
+        for (id, guard) in path.named().rev().filter(|(id, _)| Some(*id) != own_guard) {
+            let scope = AccountId::Guard(session.organization.clone(), id.clone());
+            if ctx.rows.scope_state(&scope)?.unwrap_or_default().is_latched() {
+                accounts.block(id.to_string(), guard.mode);
             }
         }
         // A claimed guard that is not on the path is treated like an exhausted one.
-        if let Some(claimed) = call
-            .parent_guard
-            .as_ref()
-            .filter(|claimed| !path.contains(claimed))
+        if let Some(claimed) = &call.parent_guard
+            && !path.contains(claimed)
         {
             accounts.block(claimed.clone(), Mode::Enforce);
         }
@@ -106,9 +107,8 @@ impl Accounts {
             return Ok(());
         };
         let is_own = id == self.own_id;
-        // If the session has a budget of its own, `decide` checks it (rules R5 and R5b), and an
-        // approver can override the result. An account that is shared with other sessions is always
-        // checked here.
+        // If the session has a budget of its own, `decide` checks it, and an approver can override
+        // the result. An account that is shared with other sessions is always checked here.
         let checked_by_decide = is_own && matches!(id, AccountId::Session(_));
         let payer = self.paying_allocation(&account);
         let is_suspended = account.limit == Limit::Suspended;
@@ -125,24 +125,21 @@ impl Accounts {
             // An allocation is enforced even in observe mode, because no account behind it would
             // stop the call.
             let always_enforced = is_suspended || account.allocation.is_some();
-            self.refuse(
-                &id,
-                display_name(&id),
-                if always_enforced { Mode::Enforce } else { mode },
-            );
+            let mode = if always_enforced { Mode::Enforce } else { mode };
+            self.refuse(&id, display_name(&id), mode);
         }
         if account.meters.is_some() && !is_suspended {
-            for unmet in self.metered.plan(&account, call, self.hold, ctx.now()) {
-                let mode = if unmet.fits { mode } else { Mode::Enforce };
-                if !(checked_by_decide && unmet.fits) {
-                    self.refuse(&id, meter_display_name(&unmet), mode);
+            for meter in self.metered.plan(&account, call, self.hold, ctx.now()) {
+                let mode = if meter.fits { mode } else { Mode::Enforce };
+                if !(checked_by_decide && meter.fits) {
+                    self.refuse(&id, meter_display_name(&meter), mode);
                 }
-                self.own_meter = self.own_meter.max(is_own.then_some(unmet.shortfall));
-                self.shortfalls.push((unmet, mode));
+                self.own_meter = self.own_meter.max(is_own.then_some(meter.shortfall));
+                self.shortfalls.push((meter, mode));
             }
         }
         if is_own {
-            self.own = payer.or(Some(self.accounts.len()));
+            self.own_index = payer.or(Some(self.accounts.len()));
         }
         if payer.is_none() {
             self.accounts.push(account);
@@ -153,20 +150,12 @@ impl Accounts {
     /// Returns the index of the allocation that pays in place of this account. It also pays in
     /// place of other allocations from the same source, so that nothing is charged twice.
     fn paying_allocation(&self, account: &Record<Account>) -> Option<usize> {
-        let source = account
-            .allocation
-            .as_ref()
-            .map_or(&account.id, |allocation| &allocation.source);
-        let pays = |candidate: &Record<Account>| {
-            candidate
-                .allocation
-                .as_ref()
-                .is_some_and(|allocation| allocation.source == *source)
-        };
-        self.accounts.iter().position(pays)
+        let source = account.source().unwrap_or(&account.id);
+        let has_same_source = |candidate: &Record<Account>| candidate.source() == Some(source);
+        self.accounts.iter().position(has_same_source)
     }
 
-    /// Records that an account does not cover the call (rules Q1 and Q2).
+    /// Records that an account does not cover the call.
     fn refuse(&mut self, id: &AccountId, name: String, mode: Mode) {
         match id {
             AccountId::Organization(_) => self.organization_exceeded = true,
@@ -177,16 +166,16 @@ impl Accounts {
     /// Returns the meter that caused a denial. Returns `None` if the account's overall limit is
     /// also too low for the call, because waiting for the meter's next period would not help.
     pub fn denying_meter(&self, reason: &Reason) -> Option<&MeterShortfall> {
-        let unmet = self.enforced_shortfalls().find(|unmet| match reason {
-            Reason::BudgetExhausted | Reason::BudgetOverrun => unmet.account == self.own_id,
-            Reason::ParentGuardDenied(name) => *name == meter_display_name(unmet),
-            Reason::OrganizationQuotaExceeded => matches!(unmet.account, AccountId::Organization(_)),
+        let meter = self.enforced_shortfalls().find(|meter| match reason {
+            Reason::BudgetExhausted | Reason::BudgetOverrun => meter.account == self.own_id,
+            Reason::ParentGuardDenied(name) => *name == meter_display_name(meter),
+            Reason::OrganizationQuotaExceeded => matches!(meter.account, AccountId::Organization(_)),
             _ => false,
         })?;
-        let account = self.accounts.iter().find(|account| account.id == unmet.account);
+        let account = self.accounts.iter().find(|account| account.id == meter.account);
         account
             .is_none_or(|account| covers(&without_holds(account), self.hold))
-            .then_some(unmet)
+            .then_some(meter)
     }
 
     /// Returns the tokens that the call holds if it is allowed.
@@ -197,26 +186,26 @@ impl Accounts {
     /// Returns the time from which all meters will cover the call, or `None` if one never will.
     pub fn meters_cover_at(&self) -> Option<Timestamp> {
         self.enforced_shortfalls()
-            .try_fold(Timestamp::ZERO, |latest, unmet| Some(latest.max(unmet.until?)))
+            .try_fold(Timestamp::ZERO, |latest, meter| Some(latest.max(meter.until?)))
     }
 
     /// Describes the first meter that does not cover the call, preferring enforced ones.
     pub fn exceeded_meter(&self) -> Option<&str> {
-        let (shortfalls, _) = self.shortfalls.iter().min_by_key(|(_, mode)| *mode)?;
-        Some(&shortfalls.description)
+        let (meter, _) = self.shortfalls.iter().min_by_key(|(_, mode)| *mode)?;
+        Some(&meter.description)
     }
 
     fn enforced_shortfalls(&self) -> impl Iterator<Item = &MeterShortfall> {
         self.shortfalls
             .iter()
-            .filter_map(|(shortfalls, mode)| (*mode == Mode::Enforce).then_some(shortfalls))
+            .filter_map(|(meter, mode)| (*mode == Mode::Enforce).then_some(meter))
     }
 
-    /// Records the first guard or account that blocks the call, separately for each mode (rule Q1).
+    /// Records the first guard or account that blocks the call, separately for each mode.
     fn block(&mut self, name: String, mode: Mode) {
         match mode {
-            Mode::Enforce => self.denied.get_or_insert(name),
-            Mode::Observe => self.observed.get_or_insert(name),
+            Mode::Enforce => self.denied_ancestor.get_or_insert(name),
+            Mode::Observe => self.observed_ancestor.get_or_insert(name),
         };
     }
 
@@ -229,39 +218,26 @@ impl Accounts {
     /// Returns whether the session's own account would be empty even if all open holds were
     /// released.
     pub fn own_is_spent(&self) -> bool {
-        let left = self.own().map(without_holds).and_then(|own| own.available());
-        left.is_some_and(|left| left <= NanoUsd::ZERO)
+        let available = self.own().map(without_holds).and_then(|own| own.available());
+        available.is_some_and(|available| available <= NanoUsd::ZERO)
     }
 
     /// Returns whether the call lacks budget only because other calls have open holds. That is the
     /// case if at least one account is insufficient, and releasing the holds would fix every such
     /// account.
     pub fn is_blocked_only_by_holds(&self) -> bool {
-        let shortfalls = |account: &&Record<Account>| !covers(account, self.hold);
-        let mut shortfalls = self.accounts.iter().filter(shortfalls).peekable();
-        shortfalls.peek().is_some() && shortfalls.all(|account| covers_without_holds(account, self.hold))
+        let is_insufficient = |account: &&Record<Account>| !covers(account, self.hold);
+        let mut insufficient = self.accounts.iter().filter(is_insufficient).peekable();
+        insufficient.peek().is_some() && insufficient.all(|account| covers_without_holds(account, self.hold))
     }
 
-    /// Returns the session's own account, which rule R5 checks.
+    /// Returns the session's own account, which the guard's budget scope selects.
     pub fn own(&self) -> Option<&Account> {
-        self.own
-            .and_then(|index| self.accounts.get(index))
-            .map(|account| &account.row)
+        Some(&self.accounts.get(self.own_index?)?.row)
     }
 
     pub fn own_available(&self) -> Option<NanoUsd> {
         self.own().and_then(Account::available)
-    }
-
-    /// Returns the first enforced guard or account below the organization that blocks the call
-    /// (rule Q1).
-    pub fn denied_ancestor(&self) -> Option<&str> {
-        self.denied.as_deref()
-    }
-
-    /// Returns the first guard or account in observe mode that would block the call (rule Q1).
-    pub fn observed_ancestor(&self) -> Option<&str> {
-        self.observed.as_deref()
     }
 
     /// Reserves an allowed call's hold on every account on its path.
@@ -272,24 +248,16 @@ impl Accounts {
         path: &GuardPath,
     ) -> Result<(), Fault> {
         let guard = path.effective();
-        let charges_at_least_hold = |ceiling: &&Guard| ceiling.settle_at_least_hold;
-        let unsettled = guard.unsettled.min(
-            path.ceiling()
-                .filter(charges_at_least_hold)
-                .unwrap_or(guard)
-                .unsettled,
-        );
+        let unsettled = match path.ceiling() {
+            Some(ceiling) if ceiling.settle_at_least_hold => guard.unsettled.min(ceiling.unsettled),
+            _ => guard.unsettled,
+        };
         for account in &mut self.accounts {
             account.held = account.held.saturating_add(self.hold);
             ctx.save(account.clone());
         }
         self.metered.hold(ctx)?;
-        let allocation = |account: &Record<Account>| {
-            account
-                .allocation
-                .as_deref()
-                .map(|allocation| (account.id.clone(), allocation.clone()))
-        };
+        let allocation = |account: &Record<Account>| Some((account.id.clone(), *account.allocation.clone()?));
         let allocations: Vec<_> = self.accounts.iter().filter_map(allocation).collect();
         let hold = Hold {
             amount: self.hold,
@@ -311,14 +279,14 @@ impl Accounts {
 
 /// Iterates over the accounts that a session is charged to, innermost first, with the mode in which
 /// each applies.
-fn accounts_above<'p>(
+fn charged_accounts<'p>(
     session: &'p Record<Session>,
     path: &'p GuardPath,
     own: &'p AccountId,
 ) -> impl Iterator<Item = (AccountId, Mode)> + 'p {
     let organization = &session.organization;
     let guard_account =
-        |(guard, by): (&GuardId, &Guard)| (AccountId::Guard(organization.clone(), guard.clone()), by.mode);
+        |(id, guard): (&GuardId, &Guard)| (AccountId::Guard(organization.clone(), id.clone()), guard.mode);
     // Observe mode extends to the session's own account, but an organization's account is always
     // enforced.
     let with_mode = |id: AccountId| match &id {
@@ -326,13 +294,13 @@ fn accounts_above<'p>(
         _ if id == *own && !path.enforces_own_account() => (id, Mode::Observe),
         _ => (id, Mode::Enforce),
     };
-    let agent = AccountId::Agent(organization.clone(), session.agent.clone());
+    let outer = [
+        session.agent_scope(),
+        AccountId::Organization(organization.clone()),
+    ];
     std::iter::once(with_mode(AccountId::Session(session.id.clone())))
         .chain(path.named().rev().map(guard_account))
-        .chain([
-            with_mode(agent),
-            with_mode(AccountId::Organization(organization.clone())),
-        ])
+        .chain(outer.map(with_mode))
 }
 
 /// Returns an account's name in a denial reason: the ID for a guard, and the full scope otherwise.
@@ -362,20 +330,12 @@ pub(crate) fn own_available(
     Ok(account.as_ref().and_then(Account::available))
 }
 
-/// Rejects a negative amount, which would offset any limit. The API layer performs the same check.
-pub(crate) fn not_negative(field: &str, amount: Option<NanoUsd>) -> Result<(), InvalidError> {
-    match amount {
-        Some(amount) if amount.is_negative() => Err(InvalidError::Negative(field.to_owned())),
-        Some(_) | None => Ok(()),
-    }
-}
-
 /// Returns whether the account covers a hold. An exact fit is enough, but an empty account does not
 /// cover even a free call.
 pub(crate) fn covers(account: &Account, hold: NanoUsd) -> bool {
     account
         .available()
-        .is_none_or(|left| Shortfall::check(left.nanos(), hold.nanos()).is_none())
+        .is_none_or(|available| Shortfall::check(available.nanos(), hold.nanos()).is_none())
 }
 
 /// Returns whether a limited account would cover a hold if all open holds were released.
@@ -417,7 +377,7 @@ pub(crate) fn settle(
     settle: Settle,
     estimated: NanoUsd,
 ) -> Result<bool, Fault> {
-    let (charge, freed) = match settle {
+    let (charge, released) = match settle {
         Settle::Part(charge) => (charge, charge.min(hold.open)),
         Settle::Close(charge) => (charge, hold.open),
     };
@@ -429,10 +389,8 @@ pub(crate) fn settle(
         }
         // The account became an allocation after this hold was taken. Its source is charged
         // directly, and would be charged again when the allocation is returned.
-        if account
-            .allocation
-            .as_deref()
-            .is_some_and(|allocation| !hold.has_allocation(allocation))
+        if let Some(allocation) = &account.allocation
+            && !hold.has_allocation(allocation)
         {
             continue;
         }
@@ -445,20 +403,16 @@ pub(crate) fn settle(
         };
         account.spent = spent;
         account.add_estimated(estimated);
-        account.held = account.held.saturating_sub(freed);
-        if let Some(allocation) = account
-            .allocation
-            .as_ref()
-            .filter(|_| account.overdraft() != overdraft)
-        {
+        account.held = account.held.saturating_sub(released);
+        if let Some(source) = account.source().filter(|_| account.overdraft() != overdraft) {
             // An allocation may never be returned, so its overdraft is held on the source
             // immediately.
-            let mut source = ctx.require::<Account>(&allocation.source)?;
-            let more = account.overdraft().saturating_sub(overdraft);
-            if source.held.checked_add(more).is_none() {
+            let mut source = ctx.require::<Account>(source)?;
+            let added_overdraft = account.overdraft().saturating_sub(overdraft);
+            if source.held.checked_add(added_overdraft).is_none() {
                 return Ok(false);
             }
-            source.add_allocated(more);
+            source.add_allocated(added_overdraft);
             updated.push(source);
         }
         updated.push(account);
@@ -467,17 +421,9 @@ pub(crate) fn settle(
         return Ok(false);
     };
     hold.charged = charged;
-    hold.open = hold.open.saturating_sub(freed);
+    hold.open = hold.open.saturating_sub(released);
     updated.into_iter().for_each(|account| ctx.save(account));
     Ok(true)
-}
-
-/// Returns the amount to charge for a hold that expires.
-pub(crate) fn unsettled_charge(hold: &Hold) -> NanoUsd {
-    match hold.unsettled {
-        Unsettled::Charge => hold.open,
-        Unsettled::Release => NanoUsd::ZERO,
-    }
 }
 
 /// Creates an account with a guard's budget, unless there is no budget or the account exists.
@@ -503,7 +449,7 @@ fn is_raised(before: Option<&Account>, after: &Account, was_unlimited: bool) -> 
 }
 
 /// Returns the balance to record in an audit entry, which is zero for an unlimited account.
-pub(crate) fn left(account: &Account) -> NanoUsd {
+pub(crate) fn audited_balance(account: &Account) -> NanoUsd {
     account.available().unwrap_or(NanoUsd::ZERO)
 }
 
@@ -531,27 +477,20 @@ macro_rules! account_command {
 pub(crate) use account_command;
 
 impl AccountCommand<'_> {
-    /// Checks that the caller may access the account, and then runs `act` at most once per request
-    /// ID. `act` receives the audit entry to complete and record.
+    /// Checks that the caller may access the account, and then runs `action` at most once per
+    /// request ID. `action` receives the audit entry to complete and record.
     pub fn run_once(
         &self,
         ctx: &mut ApplyContext<'_>,
-        act: impl FnOnce(&mut ApplyContext<'_>, Entry) -> ApplyResult,
+        action: impl FnOnce(&mut ApplyContext<'_>, Entry) -> ApplyResult,
     ) -> ApplyResult {
-        let organization = match self.account {
-            AccountId::Session(session) => ctx.accessible_session(self.by, session)?.organization.clone(),
-            AccountId::Organization(owner) | AccountId::Agent(owner, _) | AccountId::Guard(owner, _) => {
-                owner.clone()
-            }
-        };
-        ctx.check_access(self.by, Some(&organization), || {
-            AccessError::Scope(self.account.clone().into())
-        })?;
         let entry = Entry {
-            organization_id: organization.as_str().to_owned(),
+            organization_id: ctx.check_scope_access(self.by, &self.account.clone().into())?,
             ..ctx.admin_entry(self.kind, self.by, self.request, self.justification)
         };
-        ctx.idempotent(Requester::identity(self.by), self.request, |ctx| act(ctx, entry))
+        ctx.idempotent(Requester::identity(self.by), self.request, |ctx| {
+            action(ctx, entry)
+        })
     }
 
     /// Loads the account, which must exist.
@@ -575,30 +514,27 @@ impl AccountCommand<'_> {
             let before = ctx.rows.account(self.account)?;
             // Changing an allocation would create money that its source never gave, or destroy
             // money that it should get back.
-            if before
-                .as_ref()
-                .is_some_and(|account| account.allocation.is_some())
-            {
+            if before.as_ref().and_then(Account::source).is_some() {
                 return Err(PreconditionError::IsAllocation(self.account.clone()).into());
             }
             let mut after = change(before.clone())?;
+            // Cap the estimated spend, because the total spend may have been lowered.
             after.add_estimated(NanoUsd::ZERO);
-            let own = self.is_tenant_changing_own_organization();
+            let is_tenant = self.is_tenant_changing_own_organization();
             let was_unlimited = ctx.cluster.allow_unbudgeted_organizations;
-            if own && is_raised(before.as_ref(), &after, was_unlimited) {
+            if is_tenant && is_raised(before.as_ref(), &after, was_unlimited) {
                 return Err(ctx.permission_denied(self.by, AccessError::RaisesBudget(self.account.clone())));
             }
-            let entry = Entry {
-                budget_before: before.as_ref().map_or(NanoUsd::ZERO, left),
-                budget_after: left(&after),
-                detail: Detail::Limited {
-                    account: self.account.to_string(),
-                    limit: after.limit,
-                }
-                .to_string(),
-                ..entry
+            let detail = Detail::AccountLimit {
+                account: self.account.to_string(),
+                limit: after.limit,
             };
-            let sequence = ctx.record(entry);
+            let sequence = ctx.record(Entry {
+                budget_before: before.as_ref().map_or(NanoUsd::ZERO, audited_balance),
+                budget_after: audited_balance(&after),
+                detail: detail.to_string(),
+                ..entry
+            });
             ctx.save(Record::new(self.account.clone(), after.clone()));
             Ok(Reply::Account(after, ctx.position(sequence)))
         })

@@ -1,6 +1,7 @@
 //! The life cycle of approvals (section 15 of the specification).
 //!
-//! A HITL verdict opens an approval. An approval allows at most one call, at most once.
+//! A HITL (human in the loop) verdict opens an approval request. Once it is granted, it allows one
+//! call to run once.
 
 use audit::{Entry, Kind};
 use decision::labels::Findings;
@@ -8,24 +9,16 @@ use decision::{ApprovalId, Digest, Reason};
 
 use crate::active_halts::ActiveHalts;
 use crate::command::PreExec;
-use crate::context::{ApplyContext, ApplyResult};
+use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::GuardPath;
-use crate::refusal::NotFoundError;
 use crate::row::approval::Metering;
-use crate::row::reply::ApprovalReply;
 use crate::row::{
     Approval, ApprovalStatus, Call, Fault, Key, PauseScope, PendingCall, Phase, Record, SESSION_RETENTION,
     Session, SessionStatus, Timer,
 };
 use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, mark_nonce_used};
-
-/// Loads the approval that a command refers to.
-pub(crate) fn load(ctx: &ApplyContext<'_>, id: &ApprovalId) -> ApplyResult<Record<Approval>> {
-    let found = ctx.find(id)?;
-    Ok(found.ok_or_else(|| NotFoundError::Approval(id.clone()))?)
-}
 
 /// Opens an approval for a call that got HITL, and pauses the session if its guard requires that.
 pub(crate) fn open(
@@ -106,9 +99,9 @@ fn stop_waiting(ctx: &ApplyContext<'_>, session: &mut Session, call_number: u64)
         .retain(|waiting| waiting.call_number != call_number);
     if session.waiting.is_empty() {
         session.last_activity = session.last_activity.max(ctx.now());
-    }
-    if session.waiting.is_empty() && session.status == SessionStatus::Paused && !session.paused_by_operator {
-        session.status = SessionStatus::Active;
+        if session.status == SessionStatus::Paused && !session.paused_by_operator {
+            session.status = SessionStatus::Active;
+        }
     }
 }
 
@@ -151,14 +144,14 @@ pub(crate) fn consume(
 
 /// Returns the undecided approval requests that were caused by the kill switch's pause mode. The
 /// result is empty while a pause or halt still applies to the session.
-pub(crate) fn obsolete(
+pub(crate) fn from_released_pause(
     ctx: &ApplyContext<'_>,
     session: &Record<Session>,
 ) -> Result<Vec<Record<Approval>>, Fault> {
     let mut obsolete = Vec::new();
     for waiting in &session.waiting {
         let approval = ctx.require::<Approval>(&waiting.approval_id)?;
-        if approval.status.is_open() && matches!(approval.reason, Reason::RunHalted(_)) {
+        if approval.is_waiting_on_pause() {
             obsolete.push(approval);
         }
     }
@@ -217,8 +210,7 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), 
         return Ok(());
     };
     let mut session = ctx.require::<Session>(&approval.session)?;
-    let is_from_pause = approval.status.is_open() && matches!(approval.reason, Reason::RunHalted(_));
-    if is_from_pause {
+    if approval.is_waiting_on_pause() {
         make_retryable(ctx, &mut session, &approval)?;
     } else {
         cancel_call(ctx, &mut session, &approval)?;
@@ -230,23 +222,12 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), 
 }
 
 /// Deletes a finished approval at the end of its retention period.
-pub(crate) fn forget(ctx: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), Fault> {
+pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), Fault> {
     if let Some(approval) = ctx.find::<Approval>(&id)? {
         ctx.delete_key(Key::ApprovalIndex(approval.organization.clone(), id.clone()));
         ctx.remove::<Approval>(&id);
     }
     Ok(())
-}
-
-/// Returns the reply that describes an approval's current state.
-pub(crate) fn reply(ctx: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> ApprovalReply {
-    ApprovalReply {
-        id: approval.id.clone(),
-        status: approval.status,
-        info_digest: approval.info_digest,
-        successor: approval.successor.clone(),
-        position: ctx.position(sequence),
-    }
 }
 
 /// Returns an audit entry for an approval.

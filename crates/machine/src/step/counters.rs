@@ -14,7 +14,6 @@ use crate::event::Event;
 use crate::row::reply::Warning;
 use crate::row::{
     Account, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOW_TOOLS_MAX,
-    Window,
 };
 use crate::scope::AccountId;
 
@@ -42,16 +41,16 @@ pub(crate) fn current_call(session: &Session, call: &PreExec, breakers: &Breaker
 }
 
 /// Returns the last allowed call if it has the same tool and parameters as this one.
-pub(crate) fn identical<'s>(session: &'s Session, call: &PreExec) -> Option<&'s LastCall> {
+pub(crate) fn identical_last_call<'s>(session: &'s Session, call: &PreExec) -> Option<&'s LastCall> {
     let last = session.last_call.as_ref();
     last.filter(|last| last.tool == call.tool && last.digest == call.digest)
 }
 
 /// Updates the counters for an allowed call.
-pub(crate) fn count(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
+pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
     session.total_calls = session.total_calls.saturating_add(1);
     session.first_call_at = session.first_call_at.or(Some(now));
-    let before = identical(session, call).map_or(0, |last| last.repeats);
+    let repeats = identical_last_call(session, call).map_or(0, |last| last.repeats);
     let breakers = &guard.breakers;
     if breakers.loops.is_some() {
         let current_call = current_call(session, call, breakers);
@@ -60,18 +59,18 @@ pub(crate) fn count(session: &mut Session, call: &PreExec, guard: &Guard, now: T
             .get_or_insert_default()
             .record_allowed(call.call_number, current_call);
     }
-    let before = breakers.repeats(before, &session.recent, &candidate(call));
+    let repeats = breakers.repeats(repeats, &session.recent, &candidate(call));
     session.last_call = Some(LastCall {
         call_number: call.call_number,
         tool: call.tool.clone(),
         digest: call.digest,
-        repeats: before.saturating_add(1),
+        repeats: repeats.saturating_add(1),
         failed: false,
     });
     session.denials = 0;
     count_in_window(session, call, guard, now);
     if let Some(rate) = guard.rate {
-        session.rate.count(now, rate);
+        session.rate.record_call(now, rate);
     }
     remember_recent(session, call, breakers.recent_needed());
 }
@@ -81,14 +80,14 @@ fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Ti
         return;
     };
     if session.windows.len() >= WINDOW_TOOLS_MAX {
-        session.windows.retain(|tool, counted| {
+        session.windows.retain(|tool, tool_window| {
             guard
                 .window_for(tool)
-                .is_some_and(|window| now.since(counted.start) < window.duration)
+                .is_some_and(|window| now.since(tool_window.start) < window.duration)
         });
     }
-    let counted = session.windows.entry(call.lowercase_tool()).or_default();
-    *counted = counted.at(now, window.duration).counted();
+    let tool_window = session.windows.entry(call.lowercase_tool()).or_default();
+    *tool_window = tool_window.at(now, window.duration).with_call();
 }
 
 /// Appends a call to the recent calls, and retains only the last `needed`.
@@ -101,24 +100,22 @@ fn remember_recent(session: &mut Session, call: &PreExec, needed: usize) {
         numbers: call.numbers.clone(),
     });
     session.recent_numbers.push(call.call_number);
-    let over = session.recent.len().saturating_sub(needed);
-    session.recent.drain(..over);
-    session.recent_numbers.drain(..over);
+    let excess = session.recent.len().saturating_sub(needed);
+    session.recent.drain(..excess);
+    session.recent_numbers.drain(..excess);
 }
 
-/// Returns whether the tool's window is full, or too many tools already have open windows (rule
-/// Q4).
-pub(crate) fn window_exceeded(session: &Session, call: &PreExec, window: Window, now: Timestamp) -> bool {
-    let open = |session: &Session| {
-        let windows = session.windows.values();
-        windows
-            .filter(|counted| now.since(counted.start) < window.duration)
-            .count()
+/// Returns whether the tool's window is full, or too many tools already have open windows.
+pub(crate) fn window_exceeded(session: &Session, call: &PreExec, guard: &Guard, now: Timestamp) -> bool {
+    let Some(window) = guard.window_for(&call.tool) else {
+        return false;
     };
-    match session.windows.get(&call.lowercase_tool()) {
-        Some(counted) => counted.at(now, window.duration).is_full(window.max_calls),
-        None => window.max_calls == 0 || open(session) >= WINDOW_TOOLS_MAX,
+    if let Some(tool_window) = session.windows.get(&call.lowercase_tool()) {
+        return tool_window.at(now, window.duration).is_full(window.max_calls);
     }
+    let windows = session.windows.values();
+    let open = windows.filter(|other| now.since(other.start) < window.duration);
+    window.max_calls == 0 || open.count() >= WINDOW_TOOLS_MAX
 }
 
 /// Returns the time until a full rate or window accepts another call.
@@ -132,8 +129,8 @@ pub(crate) fn retry_after(
     match reason {
         Reason::RateExceeded => guard.rate.map(|rate| session.rate.retry_after(now, rate)),
         Reason::WindowExceeded => {
-            let counted = session.windows.get(&call.lowercase_tool())?;
-            Some(counted.retry_after(now, guard.window_for(&call.tool)?.duration))
+            let tool_window = session.windows.get(&call.lowercase_tool())?;
+            Some(tool_window.retry_after(now, guard.window_for(&call.tool)?.duration))
         }
         _ => None,
     }
@@ -150,40 +147,29 @@ pub(crate) fn warnings(
     let Some(warn_at) = guard.warn_at else {
         return Vec::new();
     };
-    let parts = |amount: u128, ratio: PerBillion| amount.saturating_mul(u128::from(ratio.parts()));
-    let near = |used: u128, limit: u128| parts(used, PerBillion::ONE) >= parts(limit, warn_at);
-    let nanos = |amount: NanoUsd| u128::try_from(amount.nanos()).unwrap_or(0);
+    let scaled = |amount: u64, ratio: PerBillion| u128::from(amount).saturating_mul(ratio.parts().into());
+    let mut warnings = Vec::new();
+    let mut check = |warning: Warning, used: u64, limit: Option<u64>| {
+        if limit.is_some_and(|limit| scaled(used, PerBillion::ONE) >= scaled(limit, warn_at)) {
+            warnings.push(warning);
+        }
+    };
+    let nanos = |amount: NanoUsd| u64::try_from(amount.nanos()).unwrap_or(0);
+    if let Some(account) = account {
+        let used = account.spent.saturating_add(account.held);
+        check(Warning::Budget, nanos(used), account.granted().map(nanos));
+    }
     let calls = session.total_calls.saturating_sub(session.total_calls_base);
-    let used = |account: &Account| nanos(account.spent.saturating_add(account.held));
-    let span = session.first_call_at.map(|first| now.since(first).nanos());
-    let usage = |used: u64, max: Option<u64>| Some((u128::from(used), u128::from(max?)));
-    let rows = [
-        (
-            Warning::Budget,
-            account.and_then(|account| Some((used(account), nanos(account.granted()?)))),
-        ),
-        (
-            Warning::TotalCalls,
-            usage(calls, guard.max_total_calls.map(u64::from)),
-        ),
-        (
-            Warning::Repeats,
-            usage(u64::from(repeats), guard.max_repeat_calls.map(u64::from)),
-        ),
-        (Warning::Tokens, usage(session.tokens, guard.max_tokens)),
-        (
-            Warning::Cost,
-            guard.max_cost.map(|max| (nanos(session.cost), nanos(max))),
-        ),
-        (
-            Warning::Timeout,
-            span.and_then(|span| usage(span, guard.timeout.map(|limit| limit.nanos()))),
-        ),
-    ];
-    rows.into_iter()
-        .filter(|(_, row)| row.is_some_and(|(used, limit)| near(used, limit)))
-        .map(|(warning, _)| warning)
-        .collect()
+    check(Warning::TotalCalls, calls, guard.max_total_calls.map(u64::from));
+    let max_repeats = guard.max_repeat_calls.map(u64::from);
+    check(Warning::Repeats, repeats.into(), max_repeats);
+    check(Warning::Tokens, session.tokens, guard.max_tokens);
+    check(Warning::Cost, nanos(session.cost), guard.max_cost.map(nanos));
+    if let Some(first_call_at) = session.first_call_at {
+        let elapsed = now.since(first_call_at).nanos();
+        check(Warning::Timeout, elapsed, guard.timeout.map(DurationNs::nanos));
+    }
+    warnings
 }
 
 /// Records a call's outcome and result, which the breakers use for later calls.
@@ -218,31 +204,23 @@ pub(crate) fn trip_if_over_limit(
     guard: &Guard,
     call_number: u64,
 ) -> Result<(), Fault> {
-    match exceeded_limit(guard, session) {
-        Some(reason) => trip(ctx, session, reason, call_number),
-        None => Ok(()),
-    }
+    let reason = if session.status == SessionStatus::Terminated {
+        return Ok(());
+    } else if guard.max_tokens.is_some_and(|max| session.tokens >= max) {
+        Reason::TokenCeiling
+    } else if guard.max_cost.is_some_and(|max| session.cost >= max) {
+        Reason::CostCeiling
+    } else if guard.breakers.error_rate_exceeded(&session.outcomes) {
+        Reason::ErrorRateExceeded
+    } else {
+        return Ok(());
+    };
+    trip(ctx, session, reason, call_number)
 }
 
-fn exceeded_limit(guard: &Guard, session: &Session) -> Option<Reason> {
-    if session.status == SessionStatus::Terminated {
-        return None;
-    }
-    if guard.max_tokens.is_some_and(|max| session.tokens >= max) {
-        return Some(Reason::TokenCeiling);
-    }
-    if guard.max_cost.is_some_and(|max| session.cost >= max) {
-        return Some(Reason::CostCeiling);
-    }
-    guard
-        .breakers
-        .error_rate_exceeded(&session.outcomes)
-        .then_some(Reason::ErrorRateExceeded)
-}
-
-/// Records that loop detection (rule Q6) denied a call. The first few such denials are only
-/// warnings, and do not trip the circuit breaker.
-pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
+/// Records that loop detection denied a call. The first few such denials are only warnings, and do
+/// not trip the circuit breaker.
+pub(crate) fn record_loop_denial(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
     let current_call = current_call(session, call, &guard.breakers);
     if let Some(loops) = &mut session.loop_state {
         loops.record_denial(current_call, *reason == Reason::LoopDetected);
@@ -257,11 +235,8 @@ pub(crate) fn warn(session: &mut Session, call: &PreExec, guard: &Guard, reason:
 /// Returns whether loop detection has used up its warnings, so that its next denial trips the
 /// circuit breaker.
 pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
-    let warned = session
-        .loop_state
-        .as_ref()
-        .map_or(u32::MAX, |loops| loops.denials);
-    warned > guard.breakers.warnings()
+    let loops = session.loop_state.as_ref();
+    loops.map_or(u32::MAX, |loops| loops.denials) > guard.breakers.warnings()
 }
 
 /// Trips the circuit breaker. If it is already tripped, the first reason is retained.
@@ -308,8 +283,8 @@ pub(crate) fn update_scopes(
     Ok(())
 }
 
-/// Records activity in a session. A stale session needs a registration instead, and an ended one is
-/// never revived.
+/// Records activity in a session. This does not revive a stale session, which must register again,
+/// or one that has ended.
 pub(crate) fn record_activity(session: &mut Session, now: Timestamp) {
     match session.status {
         SessionStatus::Active | SessionStatus::Paused => {

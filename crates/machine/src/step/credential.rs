@@ -20,10 +20,10 @@ pub(crate) fn is_valid(
     command: &Command,
 ) -> Result<bool, Fault> {
     let found = ctx.find::<Credential>(id)?;
-    let opens = matches!(command, Command::OpenConsole(_));
+    let opens_console = matches!(command, Command::OpenConsole(_));
     Ok(found.is_some_and(|found| {
         let is_link = found.console.as_ref().is_some_and(|console| console.is_link);
-        found.holder.name == by.name && ctx.now() < found.expires_at && is_link == opens
+        found.holder.name == by.name && ctx.now() < found.expires_at && is_link == opens_console
     }))
 }
 
@@ -32,24 +32,22 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<()
     let Some(credential) = ctx.find::<Credential>(id)? else {
         return Ok(());
     };
-    if credential
-        .console
-        .as_ref()
-        .is_some_and(|console| !console.is_link)
+    if let Some(console) = &credential.console
+        && !console.is_link
     {
         let holder = &credential.holder;
-        let entry = Entry {
+        ctx.record(Entry {
             detail: format!("{id} of {}", holder.name),
             reason: "expired".to_owned(),
             organization_id: organization_name(holder.organization.as_ref()),
             ..ctx.entry(Kind::ConsoleEnded)
-        };
-        ctx.record(entry);
+        });
     }
     remove(ctx, credential);
     Ok(())
 }
 
+/// Deletes a credential with its timer and index entry.
 pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) {
     let Record { id, row } = credential;
     ctx.cancel(row.expires_at, Timer::CredentialExpiry(id.clone()));
@@ -88,6 +86,7 @@ pub(crate) fn end_console(
     Ok(ids)
 }
 
+/// Returns an organization's ID for an audit entry, which is an empty string if there is none.
 pub(crate) fn organization_name(organization: Option<&OrganizationId>) -> String {
-    organization.map_or(String::new(), |own| own.as_str().to_owned())
+    organization.map_or(String::new(), |id| id.as_str().to_owned())
 }

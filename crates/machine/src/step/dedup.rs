@@ -13,7 +13,7 @@ use crate::context::{ApplyContext, ApplyResult, request_id_reused};
 use crate::refusal::{ConflictError, InvalidError};
 use crate::row::{
     CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record, Requester,
-    Row, Session, StoredReply, Table as _,
+    Row, Session, StoredReply,
 };
 
 /// The result of looking up an incoming call.
@@ -43,27 +43,27 @@ pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResul
     // call.
     let required_approval = match earlier.phase {
         Phase::AwaitingApproval | Phase::Cancelled | Phase::DeniedRetryable => earlier.approval.is_some(),
-        // A final denial is replayed only to clients that use request IDs. Rule R3 denies the
-        // others.
+        // A final denial is replayed only to clients that use request IDs. For other clients, the
+        // call is denied because its nonce has been used.
         Phase::Denied => earlier.approval.is_some() && earlier.request.is_some(),
         Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => false,
     };
     if required_approval && earlier.nonce == call.nonce && is_identical {
         return Ok(classify_retry(earlier));
     }
-    let taken = ConflictError::CallNumberReused(call.call_number);
+    let conflict = ConflictError::CallNumberReused(call.call_number);
     if call.request.is_some() || earlier.nonce != call.nonce {
-        return Err(taken.into());
+        return Err(conflict.into());
     }
     // INVARIANT: a call without a request ID never replaces a stored call that has one. Otherwise
     // it could overwrite the reply that a retry of the stored call must receive.
-    let same = earlier.request.is_none() && is_identical;
+    let is_same_call = earlier.request.is_none() && is_identical;
     match earlier.phase {
         // Without a request ID, only a call that required approval is recognized as a retry.
-        Phase::Cancelled if same => Ok(CallLookup::Retry(earlier)),
-        Phase::Denied | Phase::DeniedRetryable if same => Ok(CallLookup::New(Some(earlier))),
-        Phase::AwaitingApproval | Phase::Denied | Phase::DeniedRetryable => Err(taken.into()),
-        // The nonce is used, so rule R3 denies the call.
+        Phase::Cancelled if is_same_call => Ok(CallLookup::Retry(earlier)),
+        Phase::Denied | Phase::DeniedRetryable if is_same_call => Ok(CallLookup::New(Some(earlier))),
+        Phase::AwaitingApproval | Phase::Denied | Phase::DeniedRetryable => Err(conflict.into()),
+        // The nonce has been used, so the evaluation will deny the call.
         Phase::Cancelled | Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => {
             Ok(CallLookup::New(Some(earlier)))
         }
@@ -123,10 +123,8 @@ pub(crate) fn find_call_by_request(
     request: &RequestId,
 ) -> Result<Option<Record<Call>>, Fault> {
     let id = (Requester::Session(session.clone()), request.clone());
-    match ctx
-        .find::<IdempotencyRecord>(&id)?
-        .map(|recorded| recorded.row.reply)
-    {
+    let recorded = ctx.find::<IdempotencyRecord>(&id)?;
+    match recorded.map(|recorded| recorded.row.reply) {
         Some(StoredReply::Call(number)) => ctx.require(&(session.clone(), number)).map(Some),
         Some(StoredReply::Reply(_)) | None => Ok(None),
     }
@@ -134,7 +132,7 @@ pub(crate) fn find_call_by_request(
 
 /// Checks that a call number is within the window. Numbers must be unique but can arrive in any
 /// order, and the window bounds how many are stored.
-pub(crate) fn number_in_window(session: &Session, number: u64) -> Result<(), InvalidError> {
+pub(crate) fn check_call_number(session: &Session, number: u64) -> Result<(), InvalidError> {
     let highest = session.highest_call;
     if number > highest.saturating_add(CALL_JUMP_MAX) {
         return Err(InvalidError::CallNumberTooHigh {
@@ -143,7 +141,7 @@ pub(crate) fn number_in_window(session: &Session, number: u64) -> Result<(), Inv
             max: CALL_JUMP_MAX,
         });
     }
-    if behind_window(highest, number) {
+    if is_below_window(highest, number) {
         return Err(InvalidError::CallNumberTooLow {
             number,
             highest,
@@ -154,15 +152,15 @@ pub(crate) fn number_in_window(session: &Session, number: u64) -> Result<(), Inv
 }
 
 /// Returns whether a call number is below the window.
-fn behind_window(highest: u64, number: u64) -> bool {
+fn is_below_window(highest: u64, number: u64) -> bool {
     number.saturating_add(CALL_WINDOW) < highest
 }
 
 /// Stores a call and the idempotency record of its request.
-pub(crate) fn remember(ctx: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
+pub(crate) fn store_call(ctx: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
-        ctx.remember(id, request, StoredReply::Call(call.call_number));
+        ctx.store_reply(id, request, StoredReply::Call(call.call_number));
     }
     ctx.save(Record::new((call.session.clone(), call.call_number), row));
 }
@@ -183,9 +181,6 @@ pub(crate) fn move_window(
     let oldest = session.highest_call.saturating_sub(CALL_WINDOW);
     let new_oldest = number.saturating_sub(CALL_WINDOW);
     session.highest_call = number;
-    if oldest >= new_oldest {
-        return Ok(());
-    }
     let id = &session.id;
     if new_oldest.saturating_sub(oldest) <= POINT_LOOKUPS_MAX {
         for number in oldest..new_oldest {
@@ -198,12 +193,10 @@ pub(crate) fn move_window(
     // Call numbers can jump, so scan the rows that exist instead of trying each number.
     let (from, below) = (Key::Call(id.clone(), oldest), Key::Call(id.clone(), new_oldest));
     for (key, row) in ctx.scan(&from, &below, usize::MAX)? {
-        let (Key::Call(_, number), Row::Call(_)) = (&key, &row) else {
+        let (Key::Call(_, number), Row::Call(call)) = (&key, row) else {
             return Err(Fault::WrongRow(key));
         };
-        if let Some(call) = Call::from_row(row) {
-            forget_call(ctx, Record::new((id.clone(), *number), call));
-        }
+        forget_call(ctx, Record::new((id.clone(), *number), *call));
     }
     Ok(())
 }
@@ -228,7 +221,7 @@ pub(crate) fn forget_request(ctx: &mut ApplyContext<'_>, session: &SessionId, re
 
 /// Saves a call that has closed, or deletes it if it has fallen below the window.
 pub(crate) fn close_call(ctx: &mut ApplyContext<'_>, session: &Session, call: Record<Call>) {
-    if behind_window(session.highest_call, call.id.1) {
+    if is_below_window(session.highest_call, call.id.1) {
         forget_call(ctx, call);
     } else {
         ctx.save(call);
@@ -244,7 +237,7 @@ pub(crate) fn nonces(
     ctx.find_or_default(&(session.clone(), Nonces::block(nonce)))
 }
 
-pub(crate) fn nonce_seen(ctx: &ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<bool, Fault> {
+pub(crate) fn is_nonce_used(ctx: &ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<bool, Fault> {
     Ok(nonces(ctx, session, nonce)?.has(nonce))
 }
 
@@ -258,7 +251,7 @@ pub(crate) fn fresh_nonce(
         let [a, b, c, d, e, f, g, h, ..] = ctx.random();
         // Use 53 bits, which a JSON number represents exactly in every language.
         let nonce = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 11;
-        if nonce != 0 && nonce != except && !nonce_seen(ctx, session, nonce)? {
+        if nonce != 0 && nonce != except && !is_nonce_used(ctx, session, nonce)? {
             return Ok(nonce);
         }
     }

@@ -19,7 +19,18 @@ use crate::row::{
     Approval, Call, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session, SessionStatus,
 };
 use crate::step::accounts::Accounts;
-use crate::step::counters::{candidate, current_call, identical, window_exceeded};
+use crate::step::counters::{candidate, current_call, identical_last_call, window_exceeded};
+
+/// A granted approval that is not bound to any nonce or digest, so that it allows no call.
+pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
+    decision: HumanDecision::Approve,
+    original_nonce: None,
+    original_digest: None,
+    successor_nonce: None,
+    successor_digest: None,
+    terminal: None,
+    resume_attempt: false,
+};
 
 /// Returns the amount to hold for a call: its expected cost, but at least the cost that any
 /// matching rule sets.
@@ -29,10 +40,12 @@ pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> Na
         .max(min_cost.unwrap_or(NanoUsd::ZERO))
 }
 
-/// The approval that applies to a call, which is the input of rule R4.
+/// The approval that applies to a call. Rule R4 checks that the call is the one that was approved.
+#[derive(Default)]
 pub(crate) struct CallApproval {
     pub approval: Option<Record<Approval>>,
-    /// The approval's state for rule R4, if it has been decided or does not belong to the session.
+    /// The approval's state in the form that `decide` uses. It is set if the approval has been
+    /// decided or does not belong to the session.
     pub transition: Option<Transition>,
     /// The stored row of this call, if it was pending.
     pub pending: Option<Record<Call>>,
@@ -55,27 +68,27 @@ impl CallApproval {
         ctx: &ApplyContext<'_>,
         session: &Session,
         call: &PreExec,
-        held: Option<Record<Call>>,
+        pending: Option<Record<Call>>,
         earlier: Option<&Record<Call>>,
         guard: &Guard,
     ) -> Result<Self, Fault> {
         let paused = session.status == SessionStatus::Paused;
         let awaited = session.waiting.first().filter(|_| paused);
-        if held.is_none()
+        if pending.is_none()
             && call.approval.is_none()
             && call.follow_approval
             && guard.follow_approvals != Some(false)
             && let Some(approval) = find_matching_approval(ctx, session, call)?
         {
-            return Ok(Self::following(ctx, call, approval));
+            return Ok(Self::for_matching_call(ctx, call, approval));
         }
         // A withdrawn approval has no effect, even if the call presents it.
         let withdrawn = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
         let withdrawn = withdrawn.and_then(|earlier| earlier.approval.as_ref());
         let presented = call.approval.as_ref();
         let presented = presented.filter(|id| withdrawn != Some(*id));
-        let id = match &held {
-            Some(held) => held.approval.clone(),
+        let id = match &pending {
+            Some(pending) => pending.approval.clone(),
             None => presented
                 .cloned()
                 .or_else(|| awaited.map(|waiting| waiting.approval_id.clone()))
@@ -84,67 +97,61 @@ impl CallApproval {
                     None => earlier?.approval.clone(),
                 }),
         };
-        let none = |held, can_proceed| Self {
-            approval: None,
-            transition: None,
-            pending: held,
-            can_proceed,
-            replaces: None,
-        };
         let Some(id) = id else {
-            return Ok(none(held, false));
+            return Ok(Self {
+                pending,
+                ..Self::default()
+            });
         };
-        let own = |found: &Record<Approval>| found.session == call.session;
-        let approval = ctx.find::<Approval>(&id)?.filter(own);
-        let is_implicit = held.is_none() && presented.is_none() && awaited.is_some();
+        let approval = ctx.find::<Approval>(&id)?;
+        let approval = approval.filter(|approval| approval.session == call.session);
+        // The approval for which the session is paused does not apply to an unrelated call.
+        let is_implicit = pending.is_none() && presented.is_none() && awaited.is_some();
         if is_implicit
             && approval
                 .as_ref()
-                .is_some_and(|approval| !is_approved_call(approval, call))
+                .is_some_and(|found| !is_approved_call(found, call))
         {
-            return Ok(none(held, are_decided(ctx, session)?));
+            return Ok(Self {
+                can_proceed: are_decided(ctx, session)?,
+                ..Self::default()
+            });
         }
         let transition = match &approval {
             Some(approval) if approval.status.is_open() => None,
             Some(approval) => Some(approval.transition(ctx.now())),
-            // The presented approval does not belong to this session. Use a transition that matches
-            // no call, so that it allows nothing.
-            None => Some(Transition {
-                decision: HumanDecision::Approve,
-                original_nonce: None,
-                original_digest: None,
-                successor_nonce: None,
-                successor_digest: None,
-                terminal: None,
-                resume_attempt: false,
-            }),
+            // The presented approval does not belong to this session.
+            None => Some(UNBOUND_TRANSITION),
         };
         Ok(Self {
             approval,
             transition,
-            pending: held,
-            can_proceed: false,
-            replaces: None,
+            pending,
+            ..Self::default()
         })
     }
 
     /// Applies an approval to a call with another number and nonce. Only the tool, the parameters
     /// and the amounts must match.
-    fn following(ctx: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
+    fn for_matching_call(ctx: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
         let successor = approval.successor.as_ref();
         let is_successor = successor.is_some_and(|successor| Some(successor.digest) == call.digest);
-        let bound = Transition {
+        let rebound = Transition {
             original_nonce: Some(call.nonce).filter(|_| !is_successor),
             successor_nonce: Some(call.nonce).filter(|_| is_successor),
             ..approval.transition(ctx.now())
         };
         Self {
-            transition: (!approval.status.is_open()).then_some(bound),
+            transition: (!approval.status.is_open()).then_some(rebound),
             replaces: (!approval.status.is_final()).then_some(approval.call_number),
             approval: Some(approval),
-            pending: None,
-            can_proceed: false,
+            ..Self::default()
         }
+    }
+
+    /// Returns whether the call was already pending, under its own number or another one.
+    pub fn is_call_pending(&self) -> bool {
+        self.pending.is_some() || self.replaces.is_some()
     }
 
     /// Returns the call number under which approval was requested.
@@ -166,8 +173,7 @@ impl CallApproval {
     /// else blocks the call.
     pub fn granted(&self) -> Option<&ApprovalId> {
         let approval = self.approval.as_ref()?;
-        let is_granted = !approval.status.is_open() && !approval.status.is_final();
-        is_granted.then_some(&approval.id)
+        approval.status.is_granted().then_some(&approval.id)
     }
 
     /// Returns the approval if this call is already pending on it.
@@ -201,7 +207,7 @@ fn find_matching_approval(
         if approval.tool != call.tool || ![approval.digest, successor].contains(&Some(digest)) {
             continue;
         }
-        if !approval.status.is_open() && !approval.status.is_final() {
+        if approval.status.is_granted() {
             return Ok(Some(approval));
         }
         open = open.or(Some(approval));
@@ -240,7 +246,7 @@ pub(crate) struct CallFacts<'a> {
     pub nonces: &'a Nonces,
     pub now: Timestamp,
     /// A random value for probabilistic denial.
-    pub drawn: u32,
+    pub random_draw: u32,
     /// Whether the session has the maximum number of pending calls, so that the call is denied
     /// instead of requiring approval.
     pub pending_limit_reached: bool,
@@ -249,12 +255,12 @@ pub(crate) struct CallFacts<'a> {
 impl CallFacts<'_> {
     /// Returns the decision and the encoded facts for its audit entry.
     pub fn decide(&self) -> (Decision, Bytes) {
-        let (all, enforced) = (self.path.effective(), self.path.enforced());
+        let (effective, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
         let inputs = DecisionInputs {
             metadata: self.call_metadata(),
-            enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
-            observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
+            enforced: self.facts(enforced.unwrap_or(effective), Mode::Enforce, budget_off),
+            observed: enforced.map(|_| self.facts(effective, Mode::Observe, false)),
         };
         decide_on(&inputs, self.call)
     }
@@ -277,10 +283,11 @@ impl CallFacts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
         let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
         let applies = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
-        let approval_rule = self
-            .matched(enforcing)
-            .find_map(|found| found.approval_rule.as_ref());
-        let denied = select_denial(self.matched(enforcing));
+        let matched = || rule_results(self.path, &self.evaluation.matched, enforcing);
+        let approval_rule = matched().find_map(|found| found.approval_rule.as_ref());
+        let denied = select_denial(matched());
+        let needs_params = guard.require_params || matched().any(|found| found.params_needed);
+        let calls = session.total_calls.saturating_sub(session.total_calls_base);
         Facts {
             halt: self.halts.halt.clone(),
             pause: self.halts.pause.clone(),
@@ -307,39 +314,37 @@ impl CallFacts<'_> {
             type_not_allowed: self.evaluation.type_refused.first().is_some_and(applies),
             operation_not_allowed: self.evaluation.operation_refused.first().is_some_and(applies),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
-            params_missing: self.params_missing(guard, enforcing),
+            // A rule that denies without looking at the parameters takes precedence.
+            params_missing: call.params == Params::HashOnly && needs_params && denied.is_none(),
             call_limit_exceeded: guard.max_call.is_some_and(|max| accounts.hold > max),
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,
             meter: accounts.own_meter,
-            ancestor_denied: accounts.denied_ancestor(),
-            ancestor_observed: accounts.observed_ancestor(),
+            ancestor_denied: accounts.denied_ancestor.as_deref(),
+            ancestor_observed: accounts.observed_ancestor.as_deref(),
             organization_exceeded: accounts.organization_exceeded,
-            timed_out: self.timed_out(guard),
+            timed_out: guard
+                .timeout
+                .is_some_and(|limit| timed_out(session.first_call_at, self.now, limit)),
             rate_exceeded: guard
                 .rate
                 .is_some_and(|rate| session.rate.is_full(self.now, rate)),
-            window_exceeded: self.window_exceeded(guard),
-            total_calls_reached: self.total_calls_reached(guard),
+            window_exceeded: window_exceeded(session, call, guard, self.now),
+            total_calls_reached: guard
+                .max_total_calls
+                .is_some_and(|max| total_calls_reached(calls, max)),
             hitl: guard.hitl_for(&call.tool),
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque,
             policy_hitl: approval_rule.map(|rule| rule.as_str()),
             draw: guard.probabilistic.map(|jitter| ProbabilisticDraw {
-                drawn: self.drawn,
+                random_number: self.random_draw,
                 jitter,
             }),
             mode,
             ..behavior_facts(session, guard, call)
         }
-    }
-
-    fn params_missing(&self, guard: &Guard, enforcing: bool) -> bool {
-        let needed = || self.matched(enforcing).any(|found| found.params_needed);
-        // A rule that denies without looking at the parameters takes precedence.
-        let denied = || select_denial(self.matched(enforcing)).is_some();
-        self.call.params == Params::HashOnly && (guard.require_params || needed()) && !denied()
     }
 
     fn budget(&self) -> Option<BudgetFacts> {
@@ -350,34 +355,8 @@ impl CallFacts<'_> {
         })
     }
 
-    fn timed_out(&self, guard: &Guard) -> bool {
-        let first = self.session.first_call_at;
-        guard
-            .timeout
-            .is_some_and(|limit| timed_out(first, self.now, limit))
-    }
-
-    fn window_exceeded(&self, guard: &Guard) -> bool {
-        guard
-            .window_for(&self.call.tool)
-            .is_some_and(|window| window_exceeded(self.session, self.call, window, self.now))
-    }
-
-    fn total_calls_reached(&self, guard: &Guard) -> bool {
-        let session = self.session;
-        let calls = session.total_calls.saturating_sub(session.total_calls_base);
-        guard
-            .max_total_calls
-            .is_some_and(|max| total_calls_reached(calls, max))
-    }
-
-    /// Iterates over the guards' rule results, outermost first. If `enforcing` is set, guards in
-    /// observe mode are skipped.
-    fn matched(&self, enforcing: bool) -> impl Iterator<Item = &Matched> {
-        rule_results(self.path, &self.evaluation.matched, enforcing)
-    }
-
-    /// Checks that the session's named guard still permits its agent (rule P1).
+    /// Returns the name of the failed check if the session's named guard no longer permits its
+    /// agent.
     fn delegation_failed(&self) -> Option<&'static str> {
         let named = self.session.guard.as_ref()?;
         let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
@@ -388,7 +367,7 @@ impl CallFacts<'_> {
 /// Computes a decision and encodes its inputs.
 ///
 /// INVARIANT: the recorded facts are exactly those that the decision was computed from (property
-/// I16).
+/// I16 in the specification).
 pub(crate) fn decide_on(inputs: &DecisionInputs<'_>, call: &PreExec) -> (Decision, Bytes) {
     let facts = inputs.bytes(Some(call.nonce), call.digest);
     (inputs.decide(), facts)
@@ -407,22 +386,21 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
     }
 }
 
-/// Returns only the facts that depend on the session's recent calls (rules R6 and Q6).
+/// Returns only the facts that depend on the session's recent calls, which are those for detecting
+/// repeats and loops.
 pub(crate) fn behavior_facts<'f>(session: &Session, guard: &Guard, call: &PreExec) -> Facts<'f> {
     let breakers = &guard.breakers;
     let recent = session.recent.as_slice();
     let (candidate, current_call) = (candidate(call), current_call(session, call, breakers));
     let state = session.loop_state.as_ref().zip(breakers.loops.as_ref());
-    let identical = identical(session, call);
-    let repeats = identical.map_or(0, |last| last.repeats);
+    let identical_call = identical_last_call(session, call);
+    let repeats = identical_call.map_or(0, |last| last.repeats);
+    let last_call = session.last_call.as_ref();
     Facts {
         max_repeat: guard.max_repeats_for(&call.tool),
         repeats: breakers.repeats(repeats, recent, &candidate),
-        same_tool: session
-            .last_call
-            .as_ref()
-            .is_some_and(|last| last.tool == call.tool),
-        last_error_signal: identical.is_some_and(|last| last.failed),
+        same_tool: last_call.is_some_and(|last| last.tool == call.tool),
+        last_error_signal: identical_call.is_some_and(|last| last.failed),
         error_amplification: guard.error_amplification,
         name_repeat_exceeded: breakers.name_repeat_exceeded(recent, &candidate)
             || state.is_some_and(|(state, loops)| state.has_unreported_streak(loops, current_call)),
@@ -449,7 +427,8 @@ pub(crate) fn rule_results<'m>(
         .map(|(_, found)| found)
 }
 
-/// Selects among the guards' policy denials: the first that trips, or else the first (rule P3).
+/// Selects one of the guards' policy denials: the first that trips the circuit breaker, or else the
+/// first.
 pub(crate) fn select_denial<'m>(matched: impl Iterator<Item = &'m Matched>) -> Option<&'m Denied> {
     let mut first = None;
     for denied in matched.filter_map(|found| found.denied.as_ref()) {
@@ -468,27 +447,19 @@ pub(crate) fn has_max_pending(session: &Session) -> bool {
 
 /// Returns the session's status as it applies to one call.
 pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Status {
-    let is_pending = session
-        .waiting
-        .iter()
-        .any(|waiting| waiting.call_number == call_number);
+    let is_pending_call = session.waiting.iter().any(|call| call.call_number == call_number);
+    let has_too_many_pending = !decided && has_max_pending(session) && !session.shared_session;
     match session.status {
         // With `pause_scope` set to the call, a pending call blocks only itself. Other calls
         // continue until too many are pending.
-        SessionStatus::Active if is_pending => Status::Paused {
-            is_pending_call: is_pending,
+        SessionStatus::Active if is_pending_call || has_too_many_pending => Status::Paused {
+            is_pending_call,
             decided,
         },
-        SessionStatus::Active if !decided && has_max_pending(session) && !session.shared_session => {
-            Status::Paused {
-                is_pending_call: is_pending,
-                decided,
-            }
-        }
         SessionStatus::Active => Status::Active,
         // An approval cannot override an operator's pause.
         SessionStatus::Paused => Status::Paused {
-            is_pending_call: is_pending,
+            is_pending_call,
             decided: decided && !session.paused_by_operator,
         },
         SessionStatus::Terminated => Status::Terminated,

@@ -15,7 +15,7 @@ const BATCH_SIZE: usize = 64;
 
 /// Records an audit entry with a guard's body, and returns its sequence number.
 pub(crate) fn record(ctx: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard, entry: Entry) -> u64 {
-    let detail = Detail::Version {
+    let detail = Detail::GuardVersion {
         guard: scope.to_string(),
         version: guard.version,
     };
@@ -59,12 +59,8 @@ pub(crate) fn record_restored(ctx: &mut ApplyContext<'_>) -> Result<usize, Fault
 /// Records a restored guard that is replaced before its batch is reached. A verdict may already
 /// refer to it.
 pub(crate) fn record_replaced(ctx: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard) {
-    if ctx
-        .cluster
-        .unrecorded_from
-        .as_ref()
-        .is_some_and(|from| from <= scope)
-    {
+    let unrecorded_from = ctx.cluster.unrecorded_from.as_ref();
+    if unrecorded_from.is_some_and(|from| from <= scope) {
         record(ctx, scope, guard, ctx.entry(Kind::GuardRecorded));
     }
 }

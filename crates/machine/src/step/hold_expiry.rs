@@ -1,4 +1,5 @@
-//! Settles holds that were not reported before they expired or their session ended.
+//! Settles the hold (the reserved budget) of a call whose cost was not reported before the hold
+//! expired or the session ended.
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
@@ -7,8 +8,8 @@ use decision::{NanoUsd, SessionId};
 use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::GuardPath;
-use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer};
-use crate::step::accounts::{self, Settle, own_available, settle};
+use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer, Unsettled};
+use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::meters;
@@ -31,20 +32,23 @@ pub(crate) fn expire_hold(
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
     let before = own_available(ctx, &path, &session)?;
     let partial_charges = hold.charged;
-    let charge = accounts::unsettled_charge(&hold);
+    let charge = match hold.unsettled {
+        Unsettled::Charge => hold.open,
+        Unsettled::Release => NanoUsd::ZERO,
+    };
     if !settle(ctx, &mut hold, Settle::Close(charge), charge)? {
         // The charge would overflow an account. Release the hold instead; the audit entry shows
         // what was charged.
         settle(ctx, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
     }
     let after = own_available(ctx, &path, &session)?;
-    let used = Usage {
+    let usage = Usage {
         basis: Some(CostSource::Expired),
-        closed_periods: meters::settle(ctx, &mut hold, meters::Settled::Expired, "", 0)?,
+        closed_periods: meters::settle(ctx, &mut hold, meters::Settlement::Expired, "", 0)?,
         ..Usage::default()
     };
     let entry = Entry {
-        facts: Some(used.bytes()),
+        facts: Some(usage.bytes()),
         call_number: number,
         tool_name: call.tool.as_str().to_owned(),
         budget_before: before.unwrap_or(NanoUsd::ZERO),

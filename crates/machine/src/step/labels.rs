@@ -23,45 +23,45 @@ pub(crate) fn add_to_session<'l>(
     if labels.clone().next().is_none() {
         return Ok(());
     }
-    let add = |to: &mut Labels| labels.clone().map(|label| to.add(label)).collect();
+    let add = |target: &mut Labels| labels.clone().map(|label| target.add(label)).collect();
     add(session.labels.get_or_insert_default());
-    hold(ctx, session, path.effective().label_hold, add)
+    retain_on_agent(ctx, session, path.effective().label_hold, add)
 }
 
 /// Restarts the retention period of a session's labels on its agent, when the session ends.
-pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<(), Fault> {
-    let Some(Labels(own)) = &session.labels else {
+pub(crate) fn retain_after_session_end(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<(), Fault> {
+    let Some(Labels(session_labels)) = &session.labels else {
         return Ok(());
     };
-    let span = GuardPath::for_session(&*ctx.rows, session)?
-        .effective()
-        .label_hold;
-    hold(ctx, session, span, |held| {
-        own.iter()
-            .map(|(label, count)| held.raise(label, *count))
+    let path = GuardPath::for_session(&*ctx.rows, session)?;
+    let duration = path.effective().label_hold;
+    retain_on_agent(ctx, session, duration, |retained| {
+        session_labels
+            .iter()
+            .map(|(label, count)| retained.raise(label, *count))
             .collect()
     })
 }
 
-/// Applies a change to the agent's labels, and retains the labels that `change` returns for `span`.
-fn hold(
+/// Applies a change to the agent's labels. The labels that `change` returns are retained for
+/// `duration`.
+fn retain_on_agent(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
-    span: Option<DurationNs>,
+    duration: Option<DurationNs>,
     change: impl FnOnce(&mut Labels) -> Vec<Keyword>,
 ) -> Result<(), Fault> {
-    let Some(span) = span else { return Ok(()) };
-    let (organization, agent, until) = (&session.organization, &session.agent, ctx.now().plus(span));
-    let mut state =
-        ctx.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
+    let Some(duration) = duration else { return Ok(()) };
+    let (organization, agent, until) = (&session.organization, &session.agent, ctx.now().plus(duration));
+    let mut state = ctx.find_or_default::<ScopeState>(&session.agent_scope())?;
     if state.labels.is_none() {
         ctx.schedule(until, Timer::LabelsExpiry(organization.clone(), agent.clone()));
     }
-    let held = state.labels.get_or_insert_default();
-    held.expire(ctx.now());
-    for label in change(&mut held.labels) {
-        let longest = held.until.entry(label).or_insert(until);
-        *longest = until.max(*longest);
+    let retained = state.labels.get_or_insert_default();
+    retained.expire(ctx.now());
+    for label in change(&mut retained.labels) {
+        let expiry = retained.until.entry(label).or_insert(until);
+        *expiry = until.max(*expiry);
     }
     ctx.save(state);
     Ok(())
@@ -73,12 +73,10 @@ pub(crate) fn expire(
     organization: OrganizationId,
     agent: AgentId,
 ) -> Result<(), Fault> {
-    let mut state =
-        ctx.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
-    let last = state
-        .labels
-        .as_ref()
-        .and_then(|held| held.until.values().max().copied());
+    let scope = AccountId::Agent(organization.clone(), agent.clone());
+    let mut state = ctx.find_or_default::<ScopeState>(&scope)?;
+    let retained = state.labels.as_ref();
+    let last = retained.and_then(|labels| labels.until.values().max().copied());
     match last.filter(|last| *last > ctx.now()) {
         Some(last) => ctx.schedule(last, Timer::LabelsExpiry(organization, agent)),
         None => state.labels = None,

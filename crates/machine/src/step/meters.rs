@@ -38,11 +38,8 @@ impl Metered {
         now: Timestamp,
     ) -> Vec<MeterShortfall> {
         let (mut charges, mut shortfalls) = (Vec::new(), Vec::new());
-        for state in account
-            .meters()
-            .iter()
-            .filter(|item| item.meter.counts_tool(&call.tool))
-        {
+        let counts_tool = |state: &&MeterState| state.meter.counts_tool(&call.tool);
+        for state in account.meters().iter().filter(counts_tool) {
             let (meter, usage) = (&state.meter, state.at(now));
             let counts = meter.counts_model(call.model.as_deref().unwrap_or_default());
             let open = match meter.unit {
@@ -77,14 +74,14 @@ impl Metered {
 
     /// Reserves the computed charges on their meters.
     pub(crate) fn hold(&mut self, ctx: &mut ApplyContext<'_>) -> Result<(), Fault> {
-        self.each(ctx, "", |_, state, charge| {
+        self.update_each(ctx, "", |_, state, charge| {
             state.usage.held = state.usage.held.saturating_add(charge.open);
         })
     }
 
     /// Applies a change to each meter that counts the call, including those that match the reported
     /// `model`. Meters that have been removed are skipped.
-    fn each(
+    fn update_each(
         &mut self,
         ctx: &mut ApplyContext<'_>,
         model: &str,
@@ -115,13 +112,13 @@ impl Metered {
 
 /// The kind of a settlement.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Settled {
+pub(crate) enum Settlement {
     /// A partial report.
-    Part,
+    Partial,
     /// A final report.
     Final,
     /// A final report of a call that failed and cost nothing.
-    Free,
+    FailedWithoutCost,
     /// The expiry of the hold.
     Expired,
 }
@@ -131,7 +128,7 @@ pub(crate) enum Settled {
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
-    settled: Settled,
+    settlement: Settlement,
     model: &str,
     tokens: u64,
 ) -> Result<Vec<String>, Fault> {
@@ -145,35 +142,31 @@ pub(crate) fn settle(
         .min(CALL_TOKENS_MAX);
     let (held, reported) = (metered.tokens_held, metered.tokens_reported);
     // As with money, unreported tokens are charged at the amount that was held.
-    let tokens = match settled {
-        Settled::Final if reported == 0 || hold.at_least => held.max(reported),
-        Settled::Free if hold.at_least => held.max(reported),
-        Settled::Expired if hold.unsettled == Unsettled::Charge => held.max(reported),
-        Settled::Part | Settled::Final | Settled::Free | Settled::Expired => reported,
+    let tokens = match settlement {
+        Settlement::Final if reported == 0 || hold.at_least => held.max(reported),
+        Settlement::FailedWithoutCost if hold.at_least => held.max(reported),
+        Settlement::Expired if hold.unsettled == Unsettled::Charge => held.max(reported),
+        _ => reported,
     };
-    metered.each(ctx, model, |id, MeterState { meter, usage, .. }, charge| {
+    metered.update_each(ctx, model, |id, MeterState { meter, usage, .. }, charge| {
         let charged = match meter.unit {
             Unit::Usd => hold.charged.nanos(),
             Unit::Tokens => tokens,
             Unit::Calls => 1,
         };
-        let more = charged.saturating_sub(charge.charged);
-        let freed = if settled == Settled::Part {
-            more.min(charge.open)
+        let added = charged.saturating_sub(charge.charged);
+        let released = if settlement == Settlement::Partial {
+            added.min(charge.open)
         } else {
             charge.open
         };
-        (charge.charged, charge.open) = (charged, charge.open.saturating_sub(freed));
+        (charge.charged, charge.open) = (charged, charge.open.saturating_sub(released));
         if charge.start == usage.start {
-            usage.spent = usage.spent.saturating_add(more).max(0);
-            usage.held = usage.held.saturating_sub(freed);
+            usage.spent = usage.spent.saturating_add(added).max(0);
+            usage.held = usage.held.saturating_sub(released);
         } else if closed.len() < METERS_MAX {
-            let (name, unit) = (&meter.name, meter.unit);
-            closed.push(format!(
-                "{id}#{name} {} {unit} since {}",
-                unit.format(more),
-                charge.start.utc()
-            ));
+            let (name, unit, start) = (&meter.name, meter.unit, charge.start.utc());
+            closed.push(format!("{id}#{name} {} {unit} since {start}", unit.format(added)));
         }
     })?;
     Ok(closed)
@@ -214,11 +207,11 @@ pub(crate) fn close_ended_periods(
     account: &mut Record<Account>,
 ) -> Result<(), Fault> {
     for state in account.row.meters.iter_mut().flatten() {
-        let present = state.at(ctx.now());
-        if present.start != state.usage.start && state.usage.is_used {
+        let current = state.at(ctx.now());
+        if current.start != state.usage.start && state.usage.is_used {
             ctx.record(entry(ctx, Kind::PeriodClosed, &account.id, state)?);
         }
-        state.usage = present;
+        state.usage = current;
     }
     Ok(())
 }
@@ -253,6 +246,6 @@ pub(crate) fn describe(id: &AccountId, meter: &Meter, usage: &PeriodUsage) -> St
         Period::Total => "in total".to_owned(),
         _ => format!("since {}", usage.start.utc()),
     };
-    let [spent, held, amount] = [usage.spent, usage.held, meter.amount].map(|item| unit.format(item));
+    let [spent, held, amount] = [usage.spent, usage.held, meter.amount].map(|amount| unit.format(amount));
     format!("{id}#{name} spent {spent} held {held} of {amount} {unit} {span}")
 }

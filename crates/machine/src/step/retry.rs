@@ -1,7 +1,8 @@
 //! Answers the retry of a call that already has a verdict (section 10 of the specification).
 
+use audit::Entry;
 use audit::facts::DecisionInputs;
-use decision::{Facts, HumanDecision, Rule, Status, Terminal, Transition, Verdict};
+use decision::{Facts, Rule, Status, Terminal, Transition, Verdict};
 
 use crate::active_halts::ActiveHalts;
 use crate::command::{Params, PreExec};
@@ -10,8 +11,8 @@ use crate::guard::path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::own_available;
-use crate::step::facts::{call_metadata, decide_on, status};
-use crate::step::verdict::{self, VerdictEntry, blocked_by};
+use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, status};
+use crate::step::verdict::{self, blocked_by};
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
 /// gets a denial with its own audit entry. That denial does not trip the circuit breaker or change
@@ -26,11 +27,10 @@ pub(crate) fn answer_retry(
         return Ok(replay(earlier.row.reply));
     }
     let path = GuardPath::for_session(&*ctx.rows, session)?;
-    let approval_state = ApprovalState::load(ctx, call, &earlier)?;
     let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), &path)?;
     let inputs = DecisionInputs {
         metadata: call_metadata(&path, call),
-        enforced: facts(session, call, &earlier, &approval_state, &halts),
+        enforced: facts(ctx, session, call, &earlier, &halts)?,
         observed: None,
     };
     let (decision, facts) = decide_on(&inputs, call);
@@ -47,17 +47,16 @@ pub(crate) fn answer_retry(
         _ => {}
     }
     let available = own_available(ctx, &path, session)?;
-    let details = VerdictEntry {
-        path: &path,
-        before: available,
-        after: available,
-        approval: None,
-        facts,
+    let entry = Entry {
+        budget_before: available.unwrap_or_default(),
+        budget_after: available.unwrap_or_default(),
+        ..verdict::entry(ctx, session, call, &path, facts)
     };
-    let sequence = verdict::record(ctx, session, call, &decision, details);
-    // A denial of a canceled call by rule R4 is final. A denial by a halt is not.
-    let is_final = earlier.phase == Phase::Cancelled && decision.rule == Rule::R4;
+    let sequence = ctx.record(entry.decided(&decision));
+    // Rule R4 denies a call because of its approval. For a canceled call, that denial is final,
+    // whereas a denial by a halt is not.
     let is_by_approval = decision.rule == Rule::R4;
+    let is_final = earlier.phase == Phase::Cancelled && is_by_approval;
     let reply = VerdictReply {
         verdict: decision.verdict,
         blocked_by: blocked_by(&decision.reason, session),
@@ -81,51 +80,23 @@ pub(crate) fn answer_retry(
     Ok(Reply::Verdict(reply))
 }
 
-/// The state of the approval of a retried call.
-struct ApprovalState {
-    /// The transition of a deferred or escalated approval.
-    postponed: Option<Transition>,
-    /// The transition for rule R4 if the call was canceled.
-    finished: Transition,
-}
-
-impl ApprovalState {
-    fn load(ctx: &ApplyContext<'_>, call: &PreExec, earlier: &Call) -> Result<Self, Fault> {
-        let approval = match &earlier.approval {
-            Some(id) => ctx.find::<Approval>(id)?,
-            None => None,
-        };
-        let transition = approval.as_ref().map(|approval| approval.transition(ctx.now()));
-        let is_postponed = |approval: &Record<Approval>| {
-            matches!(
-                approval.status,
-                ApprovalStatus::Deferred | ApprovalStatus::Escalated
-            )
-        };
-        // An approval is deleted only after it has finished.
-        let forgotten = Transition {
-            decision: HumanDecision::Approve,
-            original_nonce: Some(earlier.nonce),
-            original_digest: call.digest,
-            successor_nonce: None,
-            successor_digest: None,
-            terminal: Some(Terminal::Cancelled),
-            resume_attempt: false,
-        };
-        Ok(Self {
-            postponed: transition.filter(|_| approval.as_ref().is_some_and(is_postponed)),
-            finished: transition.unwrap_or(forgotten),
-        })
-    }
-}
-
+/// Returns the facts from which the verdict for a retry is computed.
 fn facts(
+    ctx: &ApplyContext<'_>,
     session: &Session,
     call: &PreExec,
     earlier: &Call,
-    approval_state: &ApprovalState,
     halts: &ActiveHalts,
-) -> Facts<'static> {
+) -> Result<Facts<'static>, Fault> {
+    let approval = match &earlier.approval {
+        Some(id) => ctx.find::<Approval>(id)?,
+        None => None,
+    };
+    let transition = approval.as_ref().map(|approval| approval.transition(ctx.now()));
+    let is_postponed = matches!(
+        approval.map(|approval| approval.status),
+        Some(ApprovalStatus::Deferred | ApprovalStatus::Escalated)
+    );
     let facts = Facts {
         halt: halts.halt.clone(),
         circuit_tripped: session.trip.is_some(),
@@ -138,7 +109,7 @@ fn facts(
         },
         ..Facts::default()
     };
-    match earlier.phase {
+    Ok(match earlier.phase {
         // An ALLOW is not replayed under a pause, because the call would now require approval.
         Phase::Allowed => Facts {
             halt: halts.blocking_scope().cloned(),
@@ -149,16 +120,22 @@ fn facts(
             ..facts
         },
         Phase::AwaitingApproval => Facts {
-            status: status(session, call.call_number, approval_state.postponed.is_some()),
+            status: status(session, call.call_number, is_postponed),
             malformed: call.params == Params::Malformed,
-            transition: approval_state.postponed,
+            transition: transition.filter(|_| is_postponed),
             ..facts
         },
         Phase::Cancelled => Facts {
-            transition: Some(approval_state.finished),
+            // If the approval has been deleted, it must have finished.
+            transition: transition.or(Some(Transition {
+                original_nonce: Some(earlier.nonce),
+                original_digest: call.digest,
+                terminal: Some(Terminal::Cancelled),
+                ..UNBOUND_TRANSITION
+            })),
             ..facts
         },
-    }
+    })
 }
 
 fn replay(reply: VerdictReply) -> Reply {

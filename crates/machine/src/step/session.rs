@@ -2,7 +2,7 @@
 //! specification).
 
 use audit::{Entry, Kind};
-use decision::{GuardId, RequestId, SessionId};
+use decision::{GuardId, RequestId, SessionId, Timestamp};
 
 use crate::active_halts;
 use crate::context::ApplyContext;
@@ -19,13 +19,10 @@ use crate::step::{approval, halts, labels};
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
 /// next command, so that no log entry takes long to apply.
+///
+/// INVARIANT: a timer that continues unfinished work is scheduled for a strictly later time, so the
+/// command that scheduled it never fires it.
 pub(crate) const WORK_PER_COMMAND_MAX: usize = 256;
-// INVARIANT: a timer schedules its successor strictly later, so one command never fires both.
-
-/// Schedules the first check of whether the session has been idle for too long.
-pub(crate) fn schedule_idle_check(ctx: &mut ApplyContext<'_>, session: &Session, id: &SessionId) {
-    ctx.schedule(ctx.now().plus(session.ttl()), Timer::SessionIdle(id.clone()));
-}
 
 /// Saves a new session with its indexes, and adds it to the counts of its scopes.
 pub(crate) fn insert(ctx: &mut ApplyContext<'_>, session: Record<Session>) -> Result<(), Fault> {
@@ -33,18 +30,18 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_>, session: Record<Session>) -> Re
         state.open = state.open.saturating_add(1);
     })?;
     update_memberships(ctx, &session, ScopeState::enter)?;
-    ctx.put_key(index(&session));
+    ctx.put_key(index_key(&session));
     if let Some(id) = session_key_id(&session) {
         // A session that still has this key is past its retention period and is being deleted.
-        if let Some(before) = ctx.find::<SessionKeyIndex>(&id)? {
-            let mut before = ctx.require::<Session>(&before.session)?;
-            before.key = None;
-            ctx.save(before);
+        if let Some(previous) = ctx.find::<SessionKeyIndex>(&id)? {
+            let mut previous = ctx.require::<Session>(&previous.session)?;
+            previous.key = None;
+            ctx.save(previous);
         }
-        let run = SessionKeyIndex {
+        let index_row = SessionKeyIndex {
             session: session.id.clone(),
         };
-        ctx.save(Record::new(id, run));
+        ctx.save(Record::new(id, index_row));
     }
     ctx.save(session);
     Ok(())
@@ -65,7 +62,8 @@ pub(crate) fn release_session_key(ctx: &mut ApplyContext<'_>, session: &mut Sess
     }
 }
 
-/// Applies a change to the agent's membership in each named guard on the session's branch.
+/// Applies a change to the agent's membership in the session's named guard and each of its
+/// ancestors.
 fn update_memberships(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
@@ -77,20 +75,16 @@ fn update_memberships(
     let named = ancestry(&*ctx.rows, &session.organization, session.guard.as_ref())?;
     update_scopes(ctx, session, |scope, state| {
         if matches!(scope, AccountId::Agent(..)) {
-            named
-                .iter()
-                .filter_map(|(scope, _)| scope.named())
-                .for_each(|guard| change(state, guard));
+            for guard in named.iter().filter_map(|(scope, _)| scope.named()) {
+                change(state, guard);
+            }
         }
     })
 }
 
-fn index(session: &Record<Session>) -> Key {
-    Key::SessionIndex(
-        session.organization.clone(),
-        session.agent.clone(),
-        session.id.clone(),
-    )
+fn index_key(session: &Record<Session>) -> Key {
+    let (organization, agent) = (session.organization.clone(), session.agent.clone());
+    Key::SessionIndex(organization, agent, session.id.clone())
 }
 
 /// The result of ending a session: its audit entry and the number of holds that were settled.
@@ -116,7 +110,7 @@ pub(crate) fn terminate(
         state.open = state.open.saturating_sub(1);
     })?;
     update_memberships(ctx, &session, |state, guard| state.leave(guard, now))?;
-    labels::leave(ctx, &session)?;
+    labels::retain_after_session_end(ctx, &session)?;
     let sequence = ctx.record(Entry {
         operator_id: by.to_owned(),
         reason: reason.to_owned(),
@@ -132,22 +126,19 @@ pub(crate) fn terminate(
 
 /// Ends the session if it has been idle for too long, and otherwise schedules the next check.
 /// Returns the number of rows that it processed.
-pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, left: usize) -> Result<usize, Fault> {
+pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
     let Some(mut session) = ctx.find::<Session>(&id)? else {
         return Ok(1);
     };
     let now = ctx.now();
     // Heartbeats could not be recorded while there was no leader, so that time does not count.
-    let term = ctx.cluster.leader_term;
-    let last_seen = session
-        .last_activity
-        .max(term.map_or(session.last_activity, |term| term.since));
-    let end = last_seen.plus(session.ttl());
+    let term_start = ctx.cluster.leader_term.map_or(Timestamp::ZERO, |term| term.since);
+    let end = session.last_activity.max(term_start).plus(session.ttl());
     let next_check = match session.status {
         SessionStatus::Terminated => return Ok(1),
         SessionStatus::Stale | SessionStatus::Paused if now >= end => {
             release_session_key(ctx, &mut session);
-            return Ok(terminate(ctx, session, "", "idle timeout", left)?.settled);
+            return Ok(terminate(ctx, session, "", "idle timeout", limit)?.settled);
         }
         SessionStatus::Stale => end,
         // The session was active in the meantime, has a pending call, or is within a new leader's
@@ -170,7 +161,7 @@ pub(crate) fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: us
         let until = Key::Hold(id.clone(), u64::MAX);
         let max = WORK_PER_COMMAND_MAX.min(limit.saturating_add(1));
         let page = ctx.scan(&Key::Hold(id.clone(), from), &until, max)?;
-        let last = page.len() < max;
+        let is_last_page = page.len() < max;
         for (key, _) in page {
             let Key::Hold(_, number) = key else {
                 return Err(Fault::WrongRow(key));
@@ -184,7 +175,7 @@ pub(crate) fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: us
             }
             from = number.saturating_add(1);
         }
-        if last {
+        if is_last_page {
             return Ok(settled);
         }
     }
@@ -193,7 +184,7 @@ pub(crate) fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: us
 /// Deletes up to `limit` rows of an ended session, and returns how many it processed. The session's
 /// own row is deleted last.
 pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
-    let Some(session) = ctx.find::<Session>(&id)? else {
+    let Some(mut session) = ctx.find::<Session>(&id)? else {
         return Ok(1);
     };
     if ties_agent_to_halt(ctx, &session)? {
@@ -203,17 +194,17 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
     // After a long outage, holds may still be open. They must be settled before their rows are
     // deleted.
     let settled = settle_ended(ctx, &id, limit)?;
-    let mut left = limit.saturating_sub(settled);
-    for (from, until) in &ranges(&id) {
-        if left == 0 {
+    let mut row_budget = limit.saturating_sub(settled);
+    for (from, until) in &row_ranges(&id) {
+        if row_budget == 0 {
             break;
         }
-        for (key, _) in ctx.scan(from, until, left)? {
+        for (key, _) in ctx.scan(from, until, row_budget)? {
             ctx.delete_key(key);
-            left = left.saturating_sub(1);
+            row_budget = row_budget.saturating_sub(1);
         }
     }
-    if left == 0 {
+    if row_budget == 0 {
         ctx.schedule(ctx.now().just_after(), Timer::SessionRemoval(id));
         return Ok(limit);
     }
@@ -223,13 +214,11 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
     update_memberships(ctx, &session, ScopeState::forget)?;
     ctx.remove::<Account>(&AccountId::Session(id.clone()));
     // The halt of a deleted session could never be released, and its ID is never reused.
-    halts::forget(ctx, &Scope::Session(id.clone()))?;
-    ctx.delete_key(index(&session));
-    if let Some(run) = session_key_id(&session) {
-        ctx.remove::<SessionKeyIndex>(&run);
-    }
+    halts::remove(ctx, &Scope::Session(id.clone()))?;
+    ctx.delete_key(index_key(&session));
+    release_session_key(ctx, &mut session);
     ctx.remove::<Session>(&id);
-    Ok(limit.saturating_sub(left))
+    Ok(limit.saturating_sub(row_budget))
 }
 
 /// Returns whether this ended session is the reason why a guard's halt applies to its agent.
@@ -252,10 +241,8 @@ fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool,
 /// Updates the scopes of a tripped session that is being deleted. Its trip continues to block its
 /// guard, and also its agent if `latch_scope` is the agent, until an operator resets them.
 fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
-    let latches_agent = GuardPath::for_session(&*ctx.rows, session)?
-        .effective()
-        .latch_scope
-        == LatchScope::Agent;
+    let path = GuardPath::for_session(&*ctx.rows, session)?;
+    let latches_agent = path.effective().latch_scope == LatchScope::Agent;
     update_scopes(ctx, session, |scope, state| {
         let latches = match scope {
             AccountId::Guard(..) => true,
@@ -276,12 +263,12 @@ fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &
 
 /// Returns the key ranges of a session's rows in the order in which they are deleted. A row is
 /// deleted before the rows that it refers to.
-fn ranges(id: &SessionId) -> [(Key, Key); 4] {
-    let by = Requester::Session(id.clone());
+fn row_ranges(id: &SessionId) -> [(Key, Key); 4] {
+    let requester = Requester::Session(id.clone());
     [
         (
-            Key::Request(by.clone(), RequestId::below_all()),
-            Key::Request(by, RequestId::above_all()),
+            Key::Request(requester.clone(), RequestId::below_all()),
+            Key::Request(requester, RequestId::above_all()),
         ),
         (Key::Hold(id.clone(), 0), Key::Hold(id.clone(), u64::MAX)),
         (Key::Call(id.clone(), 0), Key::Call(id.clone(), u64::MAX)),

@@ -25,19 +25,20 @@ pub(crate) fn check_signature(ctx: &mut ApplyContext<'_>, command: &Command) -> 
     let (Some(by), Some(text)) = (command.by(), signed_command::from_command(command)) else {
         return Ok(());
     };
-    let present = ctx.rows.get::<TrustStore>(&())?;
+    let current = ctx.rows.get::<TrustStore>(&())?;
     let next = TrustStore::from_command(&text);
-    let trust_stores = Vec::from_iter(TrustStore::applicable(present.as_ref(), next.as_ref()));
-    let (verb, Some(first)) = (text.verb, trust_stores.first()) else {
+    let trust_stores = Vec::from_iter(TrustStore::applicable(current.as_ref(), next.as_ref()));
+    let (verb, Some(first)) = (text.kind, trust_stores.first()) else {
         return Ok(());
     };
-    let own = by.organization.as_ref().map(OrganizationId::as_str);
-    if !verb.is_permitted_for(&by.name) || parse_user(&by.name).is_none_or(|(named, _)| named != own) {
+    let organization = by.organization.as_ref().map(OrganizationId::as_str);
+    let name_matches_organization = parse_user(&by.name).is_some_and(|(parsed, _)| parsed == organization);
+    if !verb.is_permitted_for(&by.name) || !name_matches_organization {
         return Err(ctx.permission_denied(by, AccessError::Role(verb)));
     }
     let proof = match &by.signature {
         Some(signature) => verify(ctx, by, text, signature, &trust_stores)?,
-        None => Err(unsigned(verb)),
+        None => Err(unsigned_error(verb)),
     };
     match proof {
         Ok(proof) => ctx.proof = Some(proof),
@@ -50,7 +51,7 @@ pub(crate) fn check_signature(ctx: &mut ApplyContext<'_>, command: &Command) -> 
     Ok(())
 }
 
-const fn unsigned(verb: CommandKind) -> ProofError {
+const fn unsigned_error(verb: CommandKind) -> ProofError {
     match verb {
         CommandKind::SetAuthorities => ProofError::Unsigned,
         _ => ProofError::SignatureRequired,
@@ -75,12 +76,11 @@ fn verify(
             certificates: signature.certificates.clone(),
         },
         Some(id) => {
-            let signed_in = ctx
-                .find::<Credential>(id)?
-                .and_then(|credential| credential.row.console?.proof);
+            let credential = ctx.find::<Credential>(id)?;
+            let signed_in = credential.and_then(|credential| credential.row.console?.proof);
             match signed_in.as_deref().and_then(Proof::parse) {
                 Some(proof) => proof,
-                None => return Ok(Err(unsigned(text.verb))),
+                None => return Ok(Err(unsigned_error(text.kind))),
             }
         }
     };

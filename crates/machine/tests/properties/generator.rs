@@ -1,4 +1,7 @@
-//! Converts random steps into commands that refer to existing sessions, approvals and holds.
+//! Converts random steps into state machine commands.
+//!
+//! A step refers to sessions, approvals and holds by index. The generator resolves each index
+//! against the current state, so that most commands refer to objects that exist.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +19,8 @@ use machine::row::Approval;
 use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, GuardScope, Scope};
 
-use super::lookup::{approval_at, decide_approval, facts, halted_scope, hold_at, seal, used};
-use super::names::{
+use super::lookup::{amount_in_use, approval_at, decide_approval, halted_scope, hold_at, rule_results, seal};
+use super::sample_values::{
     ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, allocation, digest, guard_at,
     guards, request, root, set_meter, user,
 };
@@ -29,6 +32,7 @@ pub type Rows = BTreeMap<Key, Row>;
 /// they can resend.
 #[derive(Default)]
 pub struct Generator {
+    /// The sessions that steps can refer to, each with the index of its agent in `AGENTS`.
     sessions: Vec<(SessionId, usize)>,
     recent_commands: Vec<Command>,
 }
@@ -45,21 +49,21 @@ impl Generator {
                 by: root(),
                 account: account.parse().unwrap(),
                 limit,
-                request: request(&format!("formed-{account}"), ""),
+                request: request(&format!("initial-{account}"), ""),
                 justification: String::new(),
             })
         };
-        let put = |scope: &str, index| {
+        let put_guard = |scope: &str, index| {
             let scope: GuardScope = scope.parse().unwrap();
             Command::PutGuard(PutGuard {
                 by: root(),
                 guard: guard_at(&scope, index),
-                request: request(&format!("formed-{scope}"), ""),
+                request: request(&format!("initial-{scope}"), ""),
                 scope,
                 justification: String::new(),
             })
         };
-        let open = |agent: usize, guard: Option<&str>| {
+        let open_session = |agent: usize, guard: Option<&str>| {
             let (organization, name) = AGENTS[agent];
             Command::Register(Register {
                 by: agent_principal(agent),
@@ -84,11 +88,11 @@ impl Generator {
             }),
             fund("org/acme", Limit::Amount(NanoUsd::new(400))),
             fund("org/globex", Limit::Unlimited),
-            put("org/acme/guard/team", 10),
-            put("org/acme/guard/left", 10),
-            open(0, Some("left")),
-            open(1, None),
-            open(2, None),
+            put_guard("org/acme/guard/team", 10),
+            put_guard("org/acme/guard/left", 10),
+            open_session(0, Some("left")),
+            open_session(1, None),
+            open_session(2, None),
         ]
     }
 
@@ -217,34 +221,34 @@ impl Generator {
             Step::Engage { .. } | Step::Release { .. } => self.halt(rows, step)?,
             Step::ControlSession {
                 session,
-                act,
+                action,
                 request,
             } => Command::Session(ControlSession {
                 by: root(),
                 session: self.session_at(*session)?.0.clone(),
-                action: *act,
-                justification: "so".into(),
-                request: admin_request(*request, &format!("{act:?} {session}")),
+                action: *action,
+                justification: "test".into(),
+                request: admin_request(*request, &format!("{action:?} {session}")),
             }),
             Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
                 by: root(),
                 session: self.session_at(*session)?.0.clone(),
                 labels: Default::default(),
-                justification: "so".into(),
+                justification: "test".into(),
                 request: admin_request(*request, &format!("clear {session}")),
             }),
             Step::Decide { .. } => decide_approval(rows, step)?,
             Step::Redeem {
                 session,
                 call,
-                wrong,
+                invalid,
                 request,
-            } => Command::Redeem(self.redeem(rows, *session, *call, *wrong, *request)?),
+            } => Command::Redeem(self.redeem(rows, *session, *call, *invalid, *request)?),
             Step::Key(seed) => Command::RegisterKey(RegisterKey {
                 node: format!("node-{seed}"),
                 public: Signer::from_seed(&[*seed; 32]).public(),
             }),
-            Step::Seal { entries, wrong } => Command::Seal(seal(rows, chain, *entries, *wrong)?),
+            Step::Seal { entries, invalid } => Command::Seal(seal(rows, chain, *entries, *invalid)?),
             Step::RecordMembership => Command::RecordMembership(RecordMembership {
                 by: root(),
                 change: "add-learner 5".into(),
@@ -252,7 +256,7 @@ impl Generator {
             Step::RecordAuthFailure => Command::RecordAuthFailure(RecordAuthFailure {
                 by: agent_principal(0),
                 rpc: "Engage".into(),
-                reason: "an agent engages nothing".into(),
+                reason: "agents cannot engage the kill switch".into(),
             }),
             Step::Init => Self::initial_commands(0).remove(0),
         })
@@ -313,13 +317,13 @@ impl Generator {
             (0, 0) => (highest + 1, 101 + highest),
             (0, nonce) => (highest + 1, nonce),
             (number, 0) => (number, 100 + number),
-            both => both,
+            (number, nonce) => (number, nonce),
         };
         let params = match call.params {
             0 => Params::Malformed,
             1 => Params::Opaque,
             2 | 3 => Params::HashOnly,
-            _ => Params::Clear,
+            _ => Params::Inspectable,
         };
         let mut pre_exec = PreExec {
             by: agent_principal(agent),
@@ -342,14 +346,14 @@ impl Generator {
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
         };
-        pre_exec.rules = facts(rows, &pre_exec, call.digest, call.stale);
+        pre_exec.rules = rule_results(rows, &pre_exec, call.digest, call.stale);
         pre_exec.request = call.request.map(|id| call_request(&pre_exec, id));
         Some(pre_exec)
     }
 
-    /// Returns the call that an approval request is for. If `successor` is set, returns the
-    /// replacement call
-    /// that the approver created instead. If `changed` is set, the call has different arguments.
+    /// Returns the call for which an approval was requested. If `successor` is set, returns the
+    /// replacement call that the approver created instead. If `changed` is set, the call has
+    /// different arguments.
     fn approval_follow_up(
         &self,
         rows: &Rows,
@@ -367,7 +371,7 @@ impl Generator {
             call_number: approval.call_number,
             tool: approval.tool.clone(),
             digest: approval.digest,
-            params: Params::Clear,
+            params: Params::Inspectable,
             estimate: Some(approval.estimate),
             nonce: approval.nonce,
             request: None,
@@ -388,7 +392,7 @@ impl Generator {
             call.digest = Some(digest(7));
         }
         let arguments = (0..3).find(|number| call.digest == Some(digest(*number)));
-        call.rules = facts(rows, &call, arguments.unwrap_or(7), false);
+        call.rules = rule_results(rows, &call, arguments.unwrap_or(7), false);
         call.request = request.map(|id| call_request(&call, id));
         Some(call)
     }
@@ -440,7 +444,7 @@ impl Generator {
                 request,
             } => {
                 let account = self.account(*account)?;
-                let used = used(rows, &account);
+                let amount_in_use = amount_in_use(rows, &account);
                 let headroom = i64::from(*limit) * 3;
                 let limit = match (limit, &account) {
                     (0, _) => Limit::Suspended,
@@ -448,9 +452,9 @@ impl Generator {
                     // Set the limit near the amount in use. An organization gets more, so that its
                     // budget lasts through the test.
                     (_, AccountId::Organization(_)) => {
-                        Limit::Amount(used.saturating_add(NanoUsd::new(headroom * 50)))
+                        Limit::Amount(amount_in_use.saturating_add(NanoUsd::new(headroom * 50)))
                     }
-                    _ => Limit::Amount(used.saturating_add(NanoUsd::new(headroom - 6))),
+                    _ => Limit::Amount(amount_in_use.saturating_add(NanoUsd::new(headroom - 6))),
                 };
                 let request = admin_request(*request, &format!("{account} {limit:?}"));
                 Command::SetBudget(SetBudget {
@@ -482,11 +486,11 @@ impl Generator {
                 request,
             } => {
                 let account = self.account(*account)?;
-                let all = rows
+                let total_spent = rows
                     .account(&account)
                     .unwrap()
                     .map_or(NanoUsd::ZERO, |account| account.spent);
-                let amount = amount.map_or(NanoUsd::ZERO.saturating_sub(all), NanoUsd::new);
+                let amount = amount.map_or(NanoUsd::ZERO.saturating_sub(total_spent), NanoUsd::new);
                 let request = admin_request(*request, &format!("adjust {account} {amount}"));
                 Command::AdjustSpend(AdjustSpend {
                     by,
@@ -537,11 +541,11 @@ impl Generator {
         })
     }
 
-    fn redeem(&self, rows: &Rows, session: usize, call: usize, wrong: bool, id: u16) -> Option<Redeem> {
+    fn redeem(&self, rows: &Rows, session: usize, call: usize, invalid: bool, id: u16) -> Option<Redeem> {
         let (session, agent) = self.session_at(session)?.clone();
         let call_number = hold_at(rows, &session, call)?;
         let ticket = rows.call(&session, call_number).unwrap()?.ticket?.id;
-        let ticket = if wrong { "tkt_other".to_owned() } else { ticket };
+        let ticket = if invalid { "tkt_other".to_owned() } else { ticket };
         Some(Redeem {
             by: agent_principal(agent),
             request: admin_request(id, &format!("redeem {session} {call_number} {ticket}")),

@@ -9,11 +9,13 @@ use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, Entries as _, GuardPath, Scope};
 
 use super::generator::Rows;
-use super::names::{admin_request, arguments, digest, user};
+use super::sample_values::{admin_request, arguments, digest, user};
 use super::step::{DecisionKind, Step};
 
-/// Evaluates the policy rules on the session's guard path. Returns `None` if there are no rules.
-pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<RuleFacts> {
+/// Evaluates the policy rules of the guards that apply to the call's session. Returns `None` if
+/// there are no rules. `digest` selects the call's arguments. If `stale` is set, the results claim
+/// to be for outdated guards.
+pub fn rule_results(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<RuleFacts> {
     let session = rows.session(&call.session).unwrap()?;
     let guard_path = GuardPath::for_session(rows, &session).unwrap();
     let text = arguments(digest);
@@ -39,15 +41,16 @@ pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<Rul
 /// Returns the Nth approval. Unfinished approvals come first, from newest to oldest.
 pub fn approval_at(rows: &Rows, index: usize) -> Option<(ApprovalId, Approval)> {
     let range = Key::Approval(ApprovalId::below_all())..Key::Approval(ApprovalId::above_all());
-    let mut all: Vec<_> = rows
+    let mut approvals: Vec<_> = rows
         .range(range)
         .filter_map(|(key, row)| match (key, row) {
             (Key::Approval(id), Row::Approval(approval)) => Some((id.clone(), Approval::clone(approval))),
             _ => None,
         })
         .collect();
-    all.sort_by_key(|(_, approval)| (approval.status.is_final(), std::cmp::Reverse(approval.opened_at)));
-    all.into_iter().nth(index)
+    approvals
+        .sort_by_key(|(_, approval)| (approval.status.is_final(), std::cmp::Reverse(approval.opened_at)));
+    approvals.into_iter().nth(index)
 }
 
 /// Returns the call number of the session's Nth hold, counting from the newest.
@@ -66,11 +69,12 @@ pub fn halted_scope(rows: &Rows, index: usize) -> Option<Scope> {
         (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
         _ => None,
     };
-    let all: Vec<_> = rows.iter().filter_map(engaged).collect();
-    all.get(index.checked_rem(all.len())?).cloned()
+    let scopes: Vec<_> = rows.iter().filter_map(engaged).collect();
+    scopes.get(index.checked_rem(scopes.len())?).cloned()
 }
 
-pub fn used(rows: &Rows, account: &AccountId) -> NanoUsd {
+/// Returns the amount that an account has spent or reserved.
+pub fn amount_in_use(rows: &Rows, account: &AccountId) -> NanoUsd {
     let account = rows.account(account).unwrap();
     account.map_or(NanoUsd::ZERO, |account| {
         account.spent.saturating_add(account.held)
@@ -118,10 +122,11 @@ pub fn decide_approval(rows: &Rows, step: &Step) -> Option<Command> {
     })
 }
 
-/// Seals the next `count` entries. If `wrong` is set, the seal skips the first one and is invalid.
-pub fn seal(rows: &Rows, entries: &[Entry], count: u64, wrong: bool) -> Option<Seal> {
+/// Seals the next `count` audit entries. If `invalid` is set, the seal skips the first entry, so
+/// the state machine must reject it.
+pub fn seal(rows: &Rows, entries: &[Entry], count: u64, invalid: bool) -> Option<Seal> {
     let chain = rows.chain().unwrap()?;
-    let from = chain.sealed_to + if wrong { 2 } else { 1 };
+    let from = chain.sealed_to + if invalid { 2 } else { 1 };
     let to = (chain.sealed_to + count).min(chain.head.sequence);
     let range = entries.entries(from, to).unwrap();
     audit::seal(&Signer::from_seed(&[0; 32]), &range).ok()

@@ -14,7 +14,7 @@ use machine::row::{Account, Approval, Hold, Key, Read as _, Row};
 use machine::{AccountId, Applied, Batch, BudgetScope, Command, GuardPath};
 
 use super::generator::Rows;
-use super::world::session;
+use super::harness::session;
 
 pub type Checked = Result<(), String>;
 
@@ -109,7 +109,7 @@ impl Oracle {
                     let strongest = self.halts.entry(scope).or_insert(mode);
                     *strongest = mode.max(*strongest);
                 }
-                Detail::Lifted { scope, .. } => drop(self.halts.remove(&scope)),
+                Detail::HaltLifted { scope, .. } => drop(self.halts.remove(&scope)),
                 other => return Err(format!("{other:?}")),
             },
             Kind::Settlement | Kind::HoldExpired => match detail {
@@ -128,9 +128,9 @@ impl Oracle {
                 let is_paused = self.active_halt(scopes, HaltMode::Pause).is_some();
                 self.cancel(&entry.session_id, is_paused);
             }
-            // The call waited for approval only because of a pause, and no decision was made. Such
-            // a call is
-            // evaluated again after the approval request expires, so it may still be allowed.
+            // If a call needed approval only because of a pause and no approver decided, the call
+            // is evaluated again after the approval request expires. It may therefore still be
+            // allowed.
             Kind::ApprovalExpired
                 if self.approvals.get(&entry.approval_id).is_some_and(|model| {
                     model.required_by_pause && model.state == ApprovalState::Undecided
@@ -221,11 +221,11 @@ impl Oracle {
             entry.tool_name == model.tool && entry.session_id == model.session,
             || "the approval was for another tool or session".into(),
         )?;
-        let same = entry.nonce == Some(model.nonce) && entry.tool_params_hash == model.arguments;
+        let is_same_call = entry.nonce == Some(model.nonce) && entry.tool_params_hash == model.arguments;
         match (model.state, &approval.successor) {
-            (ApprovalState::Approve, None) => {
-                ensure(same, || "the allowed call differs from the approved call".into())?
-            }
+            (ApprovalState::Approve, None) => ensure(is_same_call, || {
+                "the allowed call differs from the approved call".into()
+            })?,
             (ApprovalState::Modify, Some(next)) => {
                 ensure(entry.nonce != Some(model.nonce), || {
                     "the original call was allowed after it had been modified".into()
@@ -265,9 +265,8 @@ impl Oracle {
         }
     }
 
-    /// Cancels a session's open approval requests. Undecided requests that were caused by a pause
-    /// are
-    /// skipped if the pause has ended, because ending the pause already withdrew them.
+    /// Cancels a session's open approval requests. If a pause caused an undecided request and that
+    /// pause has ended, the request is skipped, because it was already withdrawn.
     fn cancel(&mut self, session: &str, is_paused: bool) {
         let withdrawn = |model: &ApprovalModel| {
             model.required_by_pause && model.state == ApprovalState::Undecided && !is_paused
@@ -287,8 +286,7 @@ impl Oracle {
     }
 
     /// Returns the mode of a halt in `scopes` that is at least as strong as `min_mode`. If
-    /// `min_mode` is
-    /// `Drain`, only a drain matches.
+    /// `min_mode` is `Drain`, only a drain matches.
     fn active_halt(&self, scopes: &[String], min_mode: HaltMode) -> Option<HaltMode> {
         let mut modes = scopes.iter().filter_map(|scope| self.halts.get(scope));
         if min_mode == HaltMode::Drain {
@@ -329,7 +327,7 @@ impl Oracle {
             let lifts = applied.entries.iter().filter(lifted);
             let mut lifted = lifts.map(|entry| Detail::from_entry(entry).unwrap());
             was_engaged
-                && !lifted.any(|detail| matches!(detail, Detail::Lifted { scope: lifted_scope, .. } if lifted_scope == *scope))
+                && !lifted.any(|detail| matches!(detail, Detail::HaltLifted { scope: lifted_scope, .. } if lifted_scope == *scope))
         };
         let scope = scopes(before, &entry, guards_unchanged)
             .into_iter()
@@ -379,17 +377,17 @@ impl Oracle {
         let mut spent = BTreeMap::<&AccountId, i128>::new();
         for (call, charged) in &self.charged {
             // If a call was allowed and settled in one batch, the oracle never saw its hold.
-            let Some(path) = self.holds.get(call) else {
+            let Some(hold) = self.holds.get(call) else {
                 return Ok(());
             };
-            for account in &path.accounts {
-                // The model does not track what a guard's account spent before it became an
-                // allocation.
-                let as_allocation = path.allocations.iter().flatten().any(|(id, _)| id == account);
+            for account in &hold.accounts {
+                // Skip the check in this case, because the model does not track what a guard's
+                // account spent before it became an allocation.
+                let as_allocation = hold.allocations.iter().flatten().any(|(id, _)| id == account);
                 let source = rows
                     .account(account)
                     .unwrap()
-                    .and_then(|row| path.returned_to(account, &row));
+                    .and_then(|row| hold.returned_to(account, &row));
                 if self.allocated.contains(account) && !as_allocation
                     || source.is_some_and(|source| self.allocated.contains(source))
                 {
@@ -419,8 +417,7 @@ impl Oracle {
     /// Checks that every account and meter had enough left to cover the hold of an allowed call.
     ///
     /// Two kinds of account may be overdrawn: the session's own account if a user approved the
-    /// call, and
-    /// accounts whose guard is in observe mode.
+    /// call, and accounts whose guard is in observe mode.
     pub fn check_hold_covered(
         &self,
         before: &Rows,
@@ -439,16 +436,16 @@ impl Oracle {
             session(before, &call.session).ok_or("the allowed call has no session")?,
         )
         .unwrap();
-        let own = budget_account(&guard_path, before, &call.session);
+        let budget_account_id = budget_account(&guard_path, before, &call.session);
         let approved = matches!(verdict.reason, Reason::Approved | Reason::ModifiedSuccessor);
         let observed = guard_path.enforced().is_some();
         for id in &hold.accounts {
             let Some(Row::Account(account)) = before.get(&Key::Account(id.clone())) else {
                 return Err(format!("the hold refers to account {id}, which does not exist"));
             };
-            let is_own = Some(id) == own.as_ref();
+            let is_budget_account = Some(id) == budget_account_id.as_ref();
             let is_exempt_account =
-                is_own && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
+                is_budget_account && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
             let covered =
                 Account::available(account).is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
             ensure(covered || is_exempt_account, || {
@@ -507,7 +504,8 @@ fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
     scopes
 }
 
-/// Checks invariant I13: a session never loses a label, except through a `labels_cleared` entry.
+/// Checks that a session never loses a label, except through a `labels_cleared` audit entry
+/// (invariant I13 in docs/internals/specification.md).
 fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
     for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all()))
     {
@@ -521,7 +519,7 @@ fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
         let labels_kept = old_session
             .labels
             .iter()
-            .flat_map(|old_session| &old_session.0)
+            .flat_map(|labels| &labels.0)
             .all(|(label, count)| new_labels.count(label) >= *count);
         ensure(labels_kept || applied.entries.iter().any(clears), || {
             format!("{id} lost labels")

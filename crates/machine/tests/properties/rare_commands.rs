@@ -8,20 +8,20 @@ use machine::command::{
     RevokeCredential, SetRevocation, TouchConsoleSession,
 };
 
-use super::names::{GUARDS, guards, request, root, user};
+use super::sample_values::{GUARDS, guards, request, root, user};
 
 /// Derives a command from `number`. The commands share a few IDs so that they interact.
 pub fn rare_command(number: u32) -> Command {
     let hash = Digest::sha256(&number.to_be_bytes());
     let random = |byte: usize, bound: usize| usize::from(hash.as_bytes()[byte]) % bound;
     let credential_id = |byte| CredentialId::parse(&random(byte, 3).to_string().repeat(32)).unwrap();
-    let (id, other, secret, text) = (
+    let (id, other_id, secret, text) = (
         credential_id(0),
         credential_id(1),
         Digest::sha256(&[]),
-        "so".to_owned(),
+        "test".to_owned(),
     );
-    let (by, request) = (root(), request(&format!("seldom-{number}"), ""));
+    let (by, request) = (root(), request(&format!("rare-{number}"), ""));
     match random(2, 9) {
         0 => Command::IssueCredential(IssueCredential {
             by,
@@ -52,7 +52,7 @@ pub fn rare_command(number: u32) -> Command {
         }),
         3 => Command::OpenConsole(OpenConsole {
             by: Principal {
-                credential: (random(3, 2) == 0).then_some(other),
+                credential: (random(3, 2) == 0).then_some(other_id),
                 ..user(1)
             },
             id,

@@ -1,14 +1,18 @@
-//! Proptest strategies for random steps. They use few names, small amounts, and boundary values for
-//! times and call numbers.
+//! Defines the steps of the property tests and the proptest strategies that generate them. The
+//! strategies use few names, small amounts, and boundary values for times and call numbers, so that
+//! steps often interact.
 
 use machine::command::SessionAction;
 use machine::row::HaltMode;
 use proptest::prelude::*;
 
-use super::names::{ACCOUNTS, GUARD_SCOPES, GUARDS, SCOPES, USERS};
+use super::sample_values::{ACCOUNTS, GUARD_SCOPES, GUARDS, SCOPES, USERS};
 
 /// An abstract command that refers to sessions, approvals and other objects by index. A step is
 /// skipped if its object does not exist.
+///
+/// A `request` field selects the command's request ID (its idempotency key). A `by` field is the
+/// index of the user who sends the command.
 #[derive(Debug, Clone)]
 pub enum Step {
     /// Advances log time by this many seconds.
@@ -25,10 +29,9 @@ pub enum Step {
         key: Option<u8>,
     },
     Call(Call),
-    /// Follows up on an approval request by resending its original call. If `successor` is set,
-    /// sends
-    /// the replacement call that the approver created instead. If `changed` is set, alters the
-    /// arguments.
+    /// Follows up on an approval request by resending its original call. If `successor` is set, the
+    /// step sends the replacement call that the approver created instead. If `changed` is set, it
+    /// alters the arguments.
     FollowApproval {
         approval: usize,
         successor: bool,
@@ -64,8 +67,7 @@ pub enum Step {
         request: u16,
     },
     /// Allocates budget to the guard `team` or to its child guard `left`. `kind` selects the source
-    /// and
-    /// the recipient. If `amount` is `None`, the allocation is returned to its source.
+    /// and the recipient. If `amount` is `None`, the allocation is returned to its source.
     Allocation {
         kind: usize,
         amount: Option<i64>,
@@ -74,6 +76,7 @@ pub enum Step {
     Guard {
         scope: usize,
         guard: usize,
+        /// Whether the command specifies a guard version, which may be outdated.
         stale: bool,
         request: u16,
     },
@@ -93,7 +96,7 @@ pub enum Step {
     ClearLabels(usize, u16),
     ControlSession {
         session: usize,
-        act: SessionAction,
+        action: SessionAction,
         request: u16,
     },
     Decide {
@@ -107,14 +110,15 @@ pub enum Step {
     Redeem {
         session: usize,
         call: usize,
-        wrong: bool,
+        /// Whether the command presents the wrong ticket.
+        invalid: bool,
         request: u16,
     },
     /// Registers the audit signing key that is derived from this seed.
     Key(u8),
     Seal {
         entries: u64,
-        wrong: bool,
+        invalid: bool,
     },
     /// Records a membership change in the audit log.
     RecordMembership,
@@ -153,6 +157,7 @@ pub struct Call {
     pub approval: Option<usize>,
     /// Whether the policy rules were evaluated against outdated guards.
     pub stale: bool,
+    /// Whether the call claims to run under the parent guard `left`.
     pub parent: bool,
 }
 
@@ -186,11 +191,11 @@ pub fn step() -> impl Strategy<Value = Step> {
         2 => engage_steps(),
         6 => (0..USERS, 0..SCOPES.len() + SESSIONS, request())
             .prop_map(|(by, scope, request)| Step::Release { by, scope, request }),
-        5 => (session(), act(), request()).prop_map(|(session, act, request)| Step::ControlSession { session, act, request }),
+        5 => (session(), action(), request()).prop_map(|(session, action, request)| Step::ControlSession { session, action, request }),
         1 => (session(), request()).prop_map(|(session, request)| Step::ClearLabels(session, request)),
         6 => decide_steps(),
         5 => (session(), 0..4_usize, flag(0.1), request())
-            .prop_map(|(session, call, wrong, request)| Step::Redeem { session, call, wrong, request }),
+            .prop_map(|(session, call, invalid, request)| Step::Redeem { session, call, invalid, request }),
         2 => rare_steps(),
     ]
 }
@@ -237,7 +242,7 @@ fn register_steps() -> impl Strategy<Value = Step> {
     })
 }
 
-fn act() -> impl Strategy<Value = SessionAction> {
+fn action() -> impl Strategy<Value = SessionAction> {
     prop_oneof![
         6 => Just(SessionAction::ResetCircuit),
         1 => Just(SessionAction::Pause),
@@ -334,7 +339,7 @@ fn follow_steps() -> impl Strategy<Value = Step> {
 fn rare_steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         1 => (0..3_u8).prop_map(Step::Key),
-        4 => (1..40_u64, flag(0.2)).prop_map(|(entries, wrong)| Step::Seal { entries, wrong }),
+        4 => (1..40_u64, flag(0.2)).prop_map(|(entries, invalid)| Step::Seal { entries, invalid }),
         1 => Just(Step::RecordMembership),
         1 => Just(Step::RecordAuthFailure),
         1 => Just(Step::Init),

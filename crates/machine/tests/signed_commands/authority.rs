@@ -12,7 +12,7 @@ pub struct Authority {
     pub certificate: Vec<u8>,
 }
 
-pub struct Person {
+pub struct User {
     key: KeyPair,
     pub certificate: Vec<u8>,
 }
@@ -27,12 +27,12 @@ impl Authority {
     }
 
     /// Issues a certificate that is valid for the year 1970, when log time starts in these tests.
-    pub fn issue(&self, name: &str) -> Person {
+    pub fn issue(&self, name: &str) -> User {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(1971, 1, 1));
         params.subject_alt_names = vec![SanType::URI(format!("spiffe://test/{name}").try_into().unwrap())];
         let certificate = params.signed_by(&key, &self.issuer).unwrap().der().to_vec();
-        Person { key, certificate }
+        User { key, certificate }
     }
 
     /// Returns a trust store that contains only this CA and requires signatures.
@@ -46,6 +46,7 @@ impl Authority {
     }
 }
 
+/// Returns the statement that a user signs to authorize `command` on `cluster` at the time `at`.
 pub fn statement(command: &Command, cluster: &str, at: u64) -> Statement {
     Statement {
         cluster: cluster.into(),
@@ -55,7 +56,7 @@ pub fn statement(command: &Command, cluster: &str, at: u64) -> Statement {
     }
 }
 
-impl Person {
+impl User {
     /// Signs the command with this user's key, regardless of the principal that the command names.
     pub fn sign(&self, mut command: Command, cluster: &str, at: u64) -> Command {
         let statement = statement(&command, cluster, at);

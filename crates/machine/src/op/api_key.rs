@@ -1,0 +1,97 @@
+//! Issues and revokes API keys, which authenticate callers that have no client certificate.
+
+use audit::{Entry, Kind};
+use decision::{CredentialId, OrganizationId};
+
+use crate::command::{IssueCredential, Principal, RevokeCredential};
+use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
+use crate::row::reply::{Issued, Reply};
+use crate::row::{
+    API_KEY_TTL_MAX, API_KEY_TTL_MIN, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
+};
+use crate::step::credential;
+
+/// Issues an API key.
+pub(crate) fn issue(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> ApplyResult {
+    let holder = &command.holder;
+    ctx.check_access(&command.by, holder.organization.as_ref(), || {
+        AccessError::ApiKeys(holder.name.clone())
+    })?;
+    // The user signs only the holder's name, so the organization under which the key is listed and
+    // revoked must match that name.
+    let matches_name = |id: &OrganizationId| holder.name.starts_with(&format!("org/{id}/"));
+    let organization = holder.organization.clone().filter(matches_name);
+    let Some(organization) = organization.filter(|_| !holder.agents.is_empty()) else {
+        return Err(InvalidError::ApiKeyHolder.into());
+    };
+    if !(API_KEY_TTL_MIN..=API_KEY_TTL_MAX).contains(&command.valid_for) {
+        return Err(InvalidError::ApiKeyTtl.into());
+    }
+    ctx.idempotent(Requester::identity(&command.by), &command.request, |ctx| {
+        create(ctx, command, organization)
+    })
+}
+
+fn create(
+    ctx: &mut ApplyContext<'_>,
+    command: &IssueCredential,
+    organization: OrganizationId,
+) -> ApplyResult {
+    let all = [CredentialId::below_all(), CredentialId::above_all()];
+    let [first, last] = all.map(|id| Key::CredentialIndex(organization.clone(), id));
+    if ctx.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
+        return Err(PreconditionError::TooManyApiKeys(organization, CREDENTIALS_MAX).into());
+    }
+    if ctx.find::<Credential>(&command.id)?.is_some() {
+        return Err(ConflictError::ApiKeyExists(command.id.clone()).into());
+    }
+    let expires_at = ctx.now().plus(command.valid_for);
+    let credential = Credential {
+        holder: Principal {
+            signature: None,
+            ..command.holder.clone()
+        },
+        secret: command.secret,
+        issued_by: command.by.name.clone(),
+        issued_at: ctx.now(),
+        expires_at,
+        console: None,
+    };
+    ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
+    ctx.put_key(Key::CredentialIndex(organization.clone(), command.id.clone()));
+    ctx.save(Record::new(command.id.clone(), credential));
+    let sequence = ctx.record(Entry {
+        organization_id: organization.as_str().to_owned(),
+        detail: format!("{} for {} until {expires_at}", command.id, command.holder.name),
+        ..ctx.admin_entry(Kind::CredentialIssued, &command.by, &command.request, "")
+    });
+    Ok(Reply::Issued(Issued {
+        id: command.id.clone(),
+        expires_at,
+        position: ctx.position(sequence),
+    }))
+}
+
+/// Revokes an API key.
+pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> ApplyResult {
+    let (by, request) = (&command.by, &command.request);
+    ctx.idempotent(Requester::identity(by), request, |ctx| {
+        let not_found = || Refusal::from(NotFoundError::ApiKey(command.id.clone()));
+        let key = ctx.find::<Credential>(&command.id)?;
+        let key = key.filter(|key| key.console.is_none()).ok_or_else(not_found)?;
+        let organization = key.holder.organization.clone().ok_or_else(not_found)?;
+        if !by.may_access(&organization) {
+            let error = AccessError::ApiKey(command.id.clone());
+            return Err(ctx.deny_as_not_found(by, &organization, error, not_found()));
+        }
+        let detail = format!("{} for {}", command.id, key.holder.name);
+        credential::remove(ctx, key);
+        let sequence = ctx.record(Entry {
+            organization_id: organization.as_str().to_owned(),
+            detail,
+            ..ctx.admin_entry(Kind::CredentialRevoked, by, request, &command.reason)
+        });
+        Ok(Reply::Done(ctx.position(sequence)))
+    })
+}

@@ -1,0 +1,93 @@
+//! The commands that maintain the audit log: its signing keys and seals, the authorization failures
+//! that nodes report, and the positions up to which notification channels have read it.
+
+use audit::{Entry, KeyChange, KeyRing, Kind, Seal};
+
+use crate::command::{AdvanceChannelCursor, RecordAuthFailure, RegisterKey, RetireKey};
+use crate::context::{ApplyContext, ApplyResult};
+use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
+use crate::row::reply::Reply;
+use crate::row::{ChannelCursor, Read as _, Record, Requester};
+
+/// Registers a node's public key for signing the audit log.
+pub(crate) fn register_key(ctx: &mut ApplyContext<'_>, key: &RegisterKey) -> ApplyResult {
+    let mut keys: KeyRing = ctx.rows.keys()?.unwrap_or_default();
+    if keys.iter().any(|known| known.public == key.public) {
+        return Ok(Reply::Done(ctx.position(0)));
+    }
+    let change = KeyChange::register(key.public, key.node.as_str());
+    keys.change(&change, &ctx.cluster.chain_id, ctx.next_sequence())
+        .map_err(|error| InvalidError::SigningKey(error.to_string()))?;
+    let sequence = ctx.record(Entry {
+        operator_id: format!("node/{}", key.node),
+        detail: change.to_string(),
+        ..ctx.entry(Kind::KeyRegistered)
+    });
+    ctx.save(Record::new((), keys));
+    Ok(Reply::Done(ctx.position(sequence)))
+}
+
+/// Retires an audit signing key, for example because it was lost. The key stays listed so that old
+/// seals can be verified, but it cannot sign later entries.
+pub(crate) fn retire_key(ctx: &mut ApplyContext<'_>, retire: &RetireKey) -> ApplyResult {
+    let (by, request) = (&retire.by, &retire.request);
+    ctx.check_access(by, None, || AccessError::SigningKey(retire.key_id.clone()))?;
+    ctx.idempotent(Requester::identity(by), request, |ctx| {
+        let mut keys = ctx.rows.keys()?.unwrap_or_default();
+        // The key remains valid for audit entries up to the one that records its retirement.
+        keys.retire(&retire.key_id, ctx.next_sequence())
+            .map_err(|error| PreconditionError::RetireKey(error.to_string()))?;
+        let sequence = ctx.record(Entry {
+            detail: retire.key_id.clone(),
+            ..ctx.admin_entry(Kind::KeyRetired, by, request, &retire.justification)
+        });
+        ctx.save(Record::new((), keys));
+        Ok(Reply::Done(ctx.position(sequence)))
+    })
+}
+
+/// Stores a seal, which is a set of signatures over the next unsigned range of the audit log. The
+/// signatures are verified against this replica's own entries, so a seal over any other entries is
+/// refused.
+pub(crate) fn seal(ctx: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
+    let (sealed_to, head) = (ctx.chain.sealed_to, ctx.chain.head.sequence);
+    if seal.from != sealed_to.saturating_add(1) || seal.to > head {
+        let (from, to) = (seal.from, seal.to);
+        return Err(ConflictError::SealRange {
+            from,
+            to,
+            sealed_to,
+            head,
+        }
+        .into());
+    }
+    let keys = ctx.rows.keys()?.unwrap_or_default();
+    let invalid = |error: audit::Error| InvalidError::Seal(error.to_string());
+    seal.check_shape().map_err(invalid)?;
+    let key = keys.signing(&seal.key_id, seal.to).map_err(invalid)?;
+    // Storing an invalid seal would make every future audit verification fail.
+    let entries = ctx.entries(seal.from, seal.to)?;
+    seal.verify(key, &entries).map_err(invalid)?;
+    ctx.chain.sealed_to = seal.to;
+    ctx.save(Record::new(seal.to, seal.clone()));
+    Ok(Reply::Done(ctx.position(0)))
+}
+
+/// Records an authorization failure of the API layer in the audit log.
+pub(crate) fn record_auth_failure(ctx: &mut ApplyContext<'_>, failure: &RecordAuthFailure) -> ApplyResult {
+    let (rpc, reason) = (failure.rpc.clone(), failure.reason.clone());
+    Err(ctx.permission_denied(&failure.by, AccessError::Rpc { rpc, reason }))
+}
+
+/// Records the delivery progress of a notification channel, so that the next leader continues from
+/// there.
+pub(crate) fn advance_cursor(ctx: &mut ApplyContext<'_>, advance: &AdvanceChannelCursor) -> ApplyResult {
+    let cursor = ctx.find::<ChannelCursor>(&advance.channel)?;
+    let delivered_to = advance.to;
+    // A command from a former leader may arrive late, and must not move the cursor back.
+    if cursor.is_none_or(|cursor| cursor.delivered_to < delivered_to) {
+        let cursor = ChannelCursor { delivered_to };
+        ctx.save(Record::new(advance.channel.clone(), cursor));
+    }
+    Ok(Reply::Done(ctx.position(0)))
+}

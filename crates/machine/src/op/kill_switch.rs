@@ -1,0 +1,186 @@
+//! Engages and releases the kill switch (section 13 of the specification). An engaged kill switch
+//! is called a halt.
+
+use audit::{Detail, Entry, Kind};
+use decision::HaltMode;
+
+use crate::command::{Engage, Principal, Release};
+use crate::context::{ApplyContext, ApplyResult};
+use crate::event::Event;
+use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
+use crate::row::reply::{HaltReply, Reply};
+use crate::row::{Halt, PendingRelease, Read as _, Record, Requester, Timer};
+use crate::scope::{GuardScope, Scope};
+use crate::step::halts;
+
+/// Engages the kill switch at a scope.
+pub(crate) fn engage(ctx: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult {
+    let organization = check_access(ctx, &engage.by, &engage.scope)?;
+    let reply = ctx.idempotent(Requester::identity(&engage.by), &engage.request, |ctx| {
+        engage_once(ctx, engage, organization)
+    })?;
+    let Reply::Halt(reply) = reply else {
+        return Ok(reply);
+    };
+    // A retry must not report success if the halt has been released in the meantime.
+    match ctx.rows.halt(&engage.scope)?.filter(|halt| halt.engaged) {
+        Some(halt) => Ok(Reply::Halt(HaltReply {
+            halt: Some(Box::new(halt)),
+            ..reply
+        })),
+        None => Err(PreconditionError::HaltAlreadyReleased(engage.scope.clone()).into()),
+    }
+}
+
+fn engage_once(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String) -> ApplyResult {
+    if engage.ttl.is_some() && engage.mode != HaltMode::Drain {
+        return Err(InvalidError::TtlWithoutDrain.into());
+    }
+    let mut halt = match ctx.find::<Halt>(&engage.scope)? {
+        Some(halt) if halt.engaged => merge_into(ctx, engage, halt),
+        released => new_halt(ctx, engage, released),
+    };
+    halt.drains |= engage.mode == HaltMode::Drain;
+    if engage.by.organization.is_none() {
+        halt.cluster_operator
+            .get_or_insert_with(|| engage.by.name.clone());
+    }
+    // Engaging the halt again cancels a pending two-person release.
+    halt.release_requested = None;
+    if let Some(until) = halt.until {
+        ctx.schedule(until, Timer::DrainEnd(engage.scope.clone()));
+    }
+    halts::record_change(
+        ctx,
+        &mut halt,
+        &engage.by.name,
+        &engage.reason,
+        &engage.incident_id,
+    );
+    let sequence = ctx.record(Entry {
+        organization_id: organization,
+        detail: Detail::Engaged {
+            scope: engage.scope.to_string(),
+            mode: engage.mode,
+            stricter_mode: Some(halt.mode).filter(|mode| *mode != engage.mode),
+            epoch: halt.epoch,
+            incident_id: engage.incident_id.clone(),
+        }
+        .to_string(),
+        ..ctx.admin_entry(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
+    });
+    ctx.emit(Event::Engaged {
+        scope: engage.scope.clone(),
+        mode: halt.mode,
+        epoch: halt.epoch,
+    });
+    Ok(save_and_reply(ctx, halt, sequence))
+}
+
+/// Creates the halt for a scope that is not currently halted. The history of the scope's earlier
+/// halts is carried over.
+fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
+    let earlier = released.map(|halt| halt.row);
+    let halt = Halt {
+        engaged: true,
+        reason: engage.reason.clone(),
+        incident_id: engage.incident_id.clone(),
+        by: engage.by.name.clone(),
+        at: ctx.now(),
+        epoch: ctx.cluster.halt_epoch,
+        drains: earlier.as_ref().is_some_and(|halt| halt.drains),
+        history: earlier.map(|halt| halt.history).unwrap_or_default(),
+        mode: engage.mode,
+        until: engage.ttl.map(|ttl| ctx.now().plus(ttl)),
+        two_person: engage.two_person,
+        release_requested: None,
+        cluster_operator: None,
+    };
+    Record::new(engage.scope.clone(), halt)
+}
+
+/// Updates a halt that is engaged a second time. The stricter mode and the later expiry win.
+fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
+    halts::cancel_timer(ctx, &halt);
+    let is_drain = halt.mode == HaltMode::Drain && engage.mode == HaltMode::Drain;
+    halt.mode = halt.mode.max(engage.mode);
+    halt.until = match (halt.until, engage.ttl) {
+        (Some(until), Some(ttl)) if is_drain => Some(until.max(ctx.now().plus(ttl))),
+        _ => None,
+    };
+    halt.two_person |= engage.two_person;
+    halt
+}
+
+/// Releases a halt. Under the two-person rule, the first user's command only records a release
+/// request.
+pub(crate) fn release(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
+    let organization = check_access(ctx, &release.by, &release.scope)?;
+    let halt = ctx.find::<Halt>(&release.scope)?;
+    let cluster_operator = halt.and_then(|halt| halt.row.cluster_operator);
+    if cluster_operator.is_some() && release.by.organization.is_some() {
+        let error = AccessError::HaltedByClusterOperator(release.scope.clone());
+        return Err(ctx.permission_denied(&release.by, error));
+    }
+    ctx.idempotent(Requester::identity(&release.by), &release.request, |ctx| {
+        release_once(ctx, release, organization)
+    })
+}
+
+fn release_once(ctx: &mut ApplyContext<'_>, release: &Release, organization: String) -> ApplyResult {
+    let halt = ctx.find::<Halt>(&release.scope)?.filter(|halt| halt.engaged);
+    let mut halt = halt.ok_or_else(|| NotFoundError::Halt(release.scope.clone()))?;
+    let (user, now) = (&release.by.name, ctx.now());
+    let first_request = halt.release_requested.as_ref();
+    let is_confirmed = first_request.is_some_and(|request| request.is_confirmed_by(user, now));
+    let (scope, incident_id) = (release.scope.to_string(), release.incident_id.clone());
+    let (kind, detail) = if halt.two_person && !is_confirmed {
+        halt.release_requested = Some(PendingRelease {
+            by: user.clone(),
+            at: now,
+        });
+        let detail = Detail::ReleaseRequested { scope, incident_id };
+        (Kind::ReleaseRequested, detail)
+    } else {
+        halts::disengage(ctx, &mut halt, user, &release.justification, &incident_id);
+        let detail = Detail::HaltLifted {
+            scope,
+            epoch: halt.epoch,
+            incident_id,
+        };
+        (Kind::HaltReleased, detail)
+    };
+    let sequence = ctx.record(Entry {
+        organization_id: organization,
+        detail: detail.to_string(),
+        ..ctx.admin_entry(kind, &release.by, &release.request, &release.justification)
+    });
+    Ok(save_and_reply(ctx, halt, sequence))
+}
+
+/// Checks that the caller may change the halt of a scope, and returns the ID of the scope's
+/// organization for the audit entry.
+fn check_access(ctx: &mut ApplyContext<'_>, by: &Principal, scope: &Scope) -> ApplyResult<String> {
+    // Check access first, so that a caller cannot learn which guards another organization has.
+    let organization_id = ctx.check_scope_access(by, scope)?;
+    if let Scope::Guard(organization, guard) = scope {
+        let guard_scope = GuardScope::Named(organization.clone(), guard.clone());
+        if ctx.rows.guard(&guard_scope)?.is_none() {
+            return Err(NotFoundError::Guard(guard_scope).into());
+        }
+    }
+    Ok(organization_id)
+}
+
+fn save_and_reply(ctx: &mut ApplyContext<'_>, halt: Record<Halt>, sequence: u64) -> Reply {
+    let reply = HaltReply {
+        reason: halt.reason.clone(),
+        engaged: halt.engaged,
+        position: ctx.position(sequence),
+        mode: halt.mode,
+        needs_second_approver: halt.release_requested.is_some(),
+        halt: None,
+    };
+    ctx.save(halt);
+    Reply::Halt(reply)
+}

@@ -1,0 +1,53 @@
+//! Redeems a ticket, which is a single-use authorization to run an allowed call (section 21 of the
+//! specification). Redemption goes through the Raft log, so at most one attempt succeeds in the
+//! whole cluster.
+
+use audit::{Entry, Kind};
+
+use crate::command::Redeem;
+use crate::context::{ApplyContext, ApplyResult};
+use crate::row::reply::{Redeemed, Reply};
+use crate::row::{Call, Record, Requester, Session};
+use crate::ticket_check::rejection_reason;
+
+pub(crate) fn apply(ctx: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult {
+    let caller_organization = redeem.by.organization.as_ref();
+    let session = ctx.session_where(&redeem.by, &redeem.session, |session| {
+        caller_organization == Some(&session.organization)
+    })?;
+    ctx.idempotent(Requester::identity(&redeem.by), &redeem.request, |ctx| {
+        redeem_ticket(ctx, redeem, &session)
+    })
+}
+
+fn redeem_ticket(ctx: &mut ApplyContext<'_>, redeem: &Redeem, session: &Record<Session>) -> ApplyResult {
+    let call = ctx.find::<Call>(&(session.id.clone(), redeem.call_number))?;
+    let call_row = call.as_ref().map(|call| &call.row);
+    let refused = rejection_reason(
+        &*ctx.rows,
+        ctx.now(),
+        &session.id,
+        session,
+        call_row,
+        &redeem.ticket,
+    )?;
+    let code = refused.as_ref().map(|reason| reason.code().into_owned());
+    let sequence = ctx.record(Entry {
+        operator_id: redeem.by.name.clone(),
+        call_number: redeem.call_number,
+        tool_name: call_row.map_or(String::new(), |call| call.tool.as_str().to_owned()),
+        request_id: redeem.request.id.as_str().to_owned(),
+        reason: code.unwrap_or_else(|| "redeemed".to_owned()),
+        ..ctx.session_entry(Kind::TicketRedeemed, session)
+    });
+    if refused.is_none()
+        && let Some(mut call) = call
+    {
+        if let Some(ticket) = call.ticket.as_mut() {
+            ticket.redeemed_by = Some(redeem.by.name.clone());
+        }
+        ctx.save(call);
+    }
+    let position = ctx.position(sequence);
+    Ok(Reply::Redeemed(Redeemed { refused, position }))
+}

@@ -1,0 +1,152 @@
+//! Runs the loop detectors on 300 short call sequences, and checks which detectors match at each
+//! step and when the circuit breaker trips. The `notes` in `loop_detection.json` describe the
+//! format of the cases.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a panic fails the test and reports its location"
+)]
+
+use decision::params::json::Value;
+use decision::{Breakers, Digest, Loops, Reason, ToolName, ToolPattern};
+use machine::{BreakerSimulator, Guard};
+
+#[test]
+fn loop_detectors_match_the_table() {
+    let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loop_detection.json")).unwrap();
+    let table = Value::parse(&text, 16).unwrap();
+    let cases = table.field("cases").and_then(Value::as_array).unwrap();
+    let mut failures = Vec::new();
+    for case in cases {
+        let text = |name: &str| case.field(name).and_then(Value::as_str).unwrap();
+        let guard = guard(text("from"), case.field("set").unwrap());
+        let actual = run(&guard, text("steps"));
+        if actual != text("expect") {
+            failures.push(format!(
+                "{}:\n  expected {}\n  actual   {actual}",
+                text("name"),
+                text("expect")
+            ));
+        }
+    }
+    assert!(cases.len() >= 300);
+    assert!(
+        failures.is_empty(),
+        "{} cases failed:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
+}
+
+#[test]
+fn default_guard_matches_the_table_settings() {
+    let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loop_detection.json")).unwrap();
+    let table = Value::parse(&text, 16).unwrap();
+    let from_table = guard("off", table.field("default").unwrap());
+    let default_guard = Guard::default();
+    assert_eq!(from_table.breakers, default_guard.breakers);
+    assert_eq!(from_table.max_repeat_calls, default_guard.max_repeat_calls);
+    assert_eq!(from_table.error_amplification, default_guard.error_amplification);
+}
+
+/// Builds a case's guard by applying `overrides` to the settings that `base` names.
+fn guard(base: &str, overrides: &Value<'_>) -> Guard {
+    let mut guard = match base {
+        "default" => Guard::default(),
+        "off" => Guard {
+            max_repeat_calls: None,
+            error_amplification: false,
+            breakers: Breakers {
+                result_aware: true,
+                ..Breakers::off()
+            },
+            ..Guard::default()
+        },
+        other => panic!("unknown base settings: {other}"),
+    };
+    let Value::Object(fields) = overrides else {
+        panic!("{overrides:?}")
+    };
+    let mut loops = guard.breakers.loops.unwrap_or_default();
+    for (name, value) in fields {
+        let number = || match value {
+            Value::Number(text) => text.parse::<u32>().unwrap(),
+            other => panic!("{name}: {other:?}"),
+        };
+        let limit = || Some(number()).filter(|limit| *limit > 0);
+        let flag = || matches!(value, Value::Bool(true));
+        match &**name {
+            "max_repeat_calls" => guard.max_repeat_calls = limit(),
+            "error_amplification" => guard.error_amplification = flag(),
+            "ignore_results" => guard.breakers.result_aware = !flag(),
+            "polling_tools" => {
+                let tools = value.as_array().unwrap().iter();
+                guard.breakers.polling_tools = tools
+                    .map(|tool| ToolPattern::parse(tool.as_str().unwrap()).unwrap())
+                    .collect();
+            }
+            "warnings_before_trip" => loops.warnings_before_trip = number(),
+            "loop_repeats" => loops.repeats = limit(),
+            "max_repeats_same_result" => loops.max_repeats_same_result = limit(),
+            "max_repeats_any_result" => loops.max_repeats_any_result = limit(),
+            "max_polling_repeats" => loops.max_polling_repeats = limit(),
+            "unreported_streak_threshold" => loops.unreported_streak_threshold = limit(),
+            "failure_excess_threshold" => loops.failure_excess_threshold = limit(),
+            other => panic!("unknown setting: {other}"),
+        }
+    }
+    guard.breakers.loops = Some(loops).filter(|loops| *loops != Loops::default());
+    guard
+}
+
+/// Runs a case's steps and returns the result of each step, in the format of its `expect` field.
+fn run(guard: &Guard, steps: &str) -> String {
+    let mut session = BreakerSimulator::new(guard).unwrap();
+    let mut actual: Vec<String> = Vec::new();
+    for (number, step) in (1_u64..).zip(steps.split(' ').filter(|step| !step.is_empty())) {
+        let end = step.find(['+', '~', '?']).unwrap_or(step.len());
+        let (head, outcome) = step.split_at(end);
+        let failed = match outcome.chars().next() {
+            Some('+') => Some(false),
+            Some('~') => Some(true),
+            _ => None,
+        };
+        let result = outcome.get(1..).filter(|result| !result.is_empty());
+        let result = result.map(|result| Digest::sha256(result.as_bytes()));
+        if let Some(earlier) = head.strip_prefix('@') {
+            let earlier: usize = earlier.parse().unwrap();
+            if let (Some(failed), true) = (failed, actual[earlier - 1].is_empty()) {
+                session.report(u64::try_from(earlier).unwrap(), failed, result);
+            }
+            actual.push(String::new());
+            continue;
+        }
+        let (tool, arguments) = head.split_once('/').unwrap();
+        let was_tripped = session.tripped;
+        let reasons = session.evaluate(
+            number,
+            ToolName::parse(tool).unwrap(),
+            Digest::sha256(arguments.as_bytes()),
+        );
+        if let (Some(failed), true) = (failed, reasons.is_empty()) {
+            session.report(number, failed, result);
+        }
+        let names: Vec<&str> = reasons.iter().map(short_name).collect();
+        let trips = if session.tripped && !was_tripped { "!" } else { "" };
+        actual.push(names.join(" ") + trips);
+    }
+    actual.join(",")
+}
+
+fn short_name(reason: &Reason) -> &'static str {
+    match reason {
+        Reason::MaxRepeatExceeded => "repeat",
+        Reason::NameRepeatExceeded => "name",
+        Reason::RetryStorm => "storm",
+        Reason::LoopDetected => "loop",
+        Reason::CircuitOpen => "open",
+        other => panic!("{other}"),
+    }
+}
