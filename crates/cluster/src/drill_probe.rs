@@ -7,7 +7,6 @@
 //! The result includes the node's halt epoch, which is a counter of kill switch changes. It shows
 //! whether that node has applied the drill's halt.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use decision::OrganizationId;
@@ -21,7 +20,6 @@ use crate::error::Unavailable;
 use crate::proposal::batcher::Priority;
 use crate::proposal::forward_queue::millis;
 use crate::proposal::submit::Submitter;
-use crate::replica::Replica;
 use crate::transport::connection::TrafficClass;
 use crate::transport::peers::Peers;
 
@@ -61,74 +59,41 @@ pub enum ProbeError {
 /// The outcome of a probe and the halt epoch of the probed node.
 type ProbeResult = (Result<Reply, ProbeError>, u64);
 
-/// Submits probes locally or through another node.
-pub(crate) struct Prober {
-    replica: Arc<Replica>,
-    peers: Peers,
-    submitter: Arc<Submitter>,
+/// Submits the call from this node. The halt epoch is read after the reply has arrived.
+pub(crate) async fn probe_local(submitter: &Submitter, call: Command, timeout: Duration) -> ProbeResult {
+    let reply = submitter.propose(call, Priority::Urgent, timeout).await;
+    let halt_epoch = submitter.replica.progress().halt_epoch;
+    (reply.map_err(ProbeError::from), halt_epoch)
 }
 
-impl Prober {
-    pub fn new(replica: &Arc<Replica>, peers: &Peers, submitter: &Arc<Submitter>) -> Arc<Self> {
-        Arc::new(Self {
-            replica: replica.clone(),
-            peers: peers.clone(),
-            submitter: submitter.clone(),
-        })
-    }
-
-    /// Implements [`Node::probe`](crate::Node::probe).
-    pub async fn probe(&self, raft_id: u64, member: Member, call: &Command, timeout: Duration) -> NodeProbe {
-        let (outcome, halt_epoch) = if raft_id == self.replica.raft_id() {
-            self.probe_local(call.clone(), timeout).await
-        } else {
-            self.probe_remote(raft_id, &member, call, timeout).await
-        };
-        NodeProbe {
-            raft_id,
-            member,
-            outcome,
-            halt_epoch,
+/// Asks another node to submit the call.
+pub(crate) async fn probe_remote(
+    peers: &Peers,
+    raft_id: u64,
+    member: &Member,
+    call: &Command,
+    timeout: Duration,
+) -> ProbeResult {
+    let request = peer::ProbeRequest {
+        sender: peers.sender(raft_id),
+        command: machine::row::bytes(call).into(),
+        deadline_ms: millis(timeout),
+    };
+    let mut client = peers.client(member, TrafficClass::Urgent);
+    let response = match tokio::time::timeout(timeout, client.probe(request)).await {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) => return (Err(ProbeError::Remote(status.message().to_owned())), 0),
+        Err(_elapsed) => {
+            peers.pool.drop_if_unresponsive(member, TrafficClass::Urgent);
+            return (Err(ProbeError::Timeout), 0);
         }
-    }
-
-    /// Submits the call from this node. The halt epoch is read after the reply has arrived.
-    pub async fn probe_local(&self, call: Command, timeout: Duration) -> ProbeResult {
-        let reply = self.submitter.propose(call, Priority::Urgent, timeout).await;
-        (
-            reply.map_err(ProbeError::from),
-            self.replica.progress().halt_epoch,
-        )
-    }
-
-    async fn probe_remote(
-        &self,
-        raft_id: u64,
-        member: &Member,
-        call: &Command,
-        timeout: Duration,
-    ) -> ProbeResult {
-        let request = peer::ProbeRequest {
-            sender: self.peers.sender(raft_id),
-            command: machine::row::bytes(call).into(),
-            deadline_ms: millis(timeout),
-        };
-        let mut client = self.peers.client(member, TrafficClass::Urgent);
-        let response = match tokio::time::timeout(timeout, client.probe(request)).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return (Err(ProbeError::Remote(status.message().to_owned())), 0),
-            Err(_elapsed) => {
-                self.peers.pool.drop_if_unresponsive(member, TrafficClass::Urgent);
-                return (Err(ProbeError::Timeout), 0);
-            }
-        };
-        let outcome = match response.outcome {
-            Some(Outcome::Reply(reply)) => minicbor::decode(&reply).map_err(ProbeError::from),
-            Some(Outcome::Error(message)) => Err(ProbeError::Remote(message)),
-            None => Err(ProbeError::EmptyResponse),
-        };
-        (outcome, response.halt_epoch)
-    }
+    };
+    let outcome = match response.outcome {
+        Some(Outcome::Reply(reply)) => minicbor::decode(&reply).map_err(ProbeError::from),
+        Some(Outcome::Error(message)) => Err(ProbeError::Remote(message)),
+        None => Err(ProbeError::EmptyResponse),
+    };
+    (outcome, response.halt_epoch)
 }
 
 /// Returns whether a command is a call from the drill organization. The `Probe` RPC accepts no

@@ -13,12 +13,15 @@ use wire::proto::haltgate::peer::v1 as peer;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// This node is not the leader and cannot reach one.
+    ///
+    /// INVARIANT: An attempt to propose a command returns this error only if the command had no
+    /// effect, so the command can be sent again even if it is not idempotent.
     #[error("no leader is known: the cluster has no quorum or is holding an election")]
     NoLeader,
     /// The leader is isolated from a majority of the voters.
     #[error("the leader cannot reach a quorum; check that a majority of the voters is running and connected")]
     NoQuorum,
-    /// The leader cannot determine log time yet.
+    /// The leader cannot determine log time (the cluster's clock) yet.
     #[error("the leader has not yet received clock readings from a majority of the voters; retry shortly")]
     NoClock,
     /// The proposal queue, or the caller's share of it, is full. The command was not proposed.
@@ -61,7 +64,7 @@ impl Unavailable {
             Self::Overloaded => "overloaded",
             Self::TooLarge { .. } => "too_large",
             Self::Deadline => "deadline",
-            Self::LeaderChanged => "lost",
+            Self::LeaderChanged => "leader_changed",
             Self::Storage(_) => "storage",
             Self::OutOfService(reason) => reason.as_str(),
             Self::Stopped(_) => "stopped",
@@ -74,6 +77,36 @@ impl Unavailable {
 
     pub(crate) fn raft_stopped(fatal: Fatal<store::Raft>) -> Self {
         Self::Stopped(fatal.to_string())
+    }
+
+    /// Converts the error to its code in the peer protocol.
+    pub(crate) fn to_wire(&self) -> peer::Unavailable {
+        match self {
+            Self::NoLeader => peer::Unavailable::NotLeader,
+            Self::NoQuorum => peer::Unavailable::NoQuorum,
+            Self::NoClock => peer::Unavailable::NoClock,
+            Self::Overloaded => peer::Unavailable::Overloaded,
+            Self::TooLarge { .. } => peer::Unavailable::TooLarge,
+            Self::Deadline => peer::Unavailable::Deadline,
+            Self::LeaderChanged => peer::Unavailable::Moved,
+            Self::Storage(_) => peer::Unavailable::Storage,
+            Self::OutOfService(_) | Self::Stopped(_) => peer::Unavailable::Stopped,
+        }
+    }
+
+    /// Converts a code from another node. An unknown code is treated as "may have been applied".
+    pub(crate) fn from_wire(code: i32) -> Self {
+        match peer::Unavailable::try_from(code) {
+            Ok(peer::Unavailable::NotLeader) => Self::NoLeader,
+            Ok(peer::Unavailable::NoQuorum) => Self::NoQuorum,
+            Ok(peer::Unavailable::NoClock) => Self::NoClock,
+            Ok(peer::Unavailable::Overloaded) => Self::Overloaded,
+            Ok(peer::Unavailable::TooLarge) => Self::TooLarge { bytes: 0, max: 0 },
+            Ok(peer::Unavailable::Deadline) => Self::Deadline,
+            Ok(peer::Unavailable::Storage) => Self::storage("the leader cannot write to its disk"),
+            Ok(peer::Unavailable::Moved | peer::Unavailable::Stopped | peer::Unavailable::Unspecified)
+            | Err(_) => Self::LeaderChanged,
+        }
     }
 }
 
@@ -127,59 +160,6 @@ impl OutOfService {
     }
 }
 
-/// The reason why one attempt to propose a command returned no reply.
-#[derive(Debug)]
-pub(crate) enum ProposeError {
-    /// The node is not the leader. The command was not applied and can always be sent again.
-    NotLeader,
-    /// The node lost leadership after it accepted the command, which may have been applied.
-    LeaderChanged,
-    Unavailable(Unavailable),
-}
-
-impl From<Unavailable> for ProposeError {
-    fn from(reason: Unavailable) -> Self {
-        Self::Unavailable(reason)
-    }
-}
-
-impl ProposeError {
-    /// Converts the error to its code in the peer protocol.
-    pub fn to_wire(&self) -> peer::Unavailable {
-        match self {
-            Self::NotLeader => peer::Unavailable::NotLeader,
-            Self::LeaderChanged => peer::Unavailable::Moved,
-            Self::Unavailable(reason) => match reason {
-                Unavailable::NoLeader => peer::Unavailable::NotLeader,
-                Unavailable::NoQuorum => peer::Unavailable::NoQuorum,
-                Unavailable::NoClock => peer::Unavailable::NoClock,
-                Unavailable::Overloaded => peer::Unavailable::Overloaded,
-                Unavailable::TooLarge { .. } => peer::Unavailable::TooLarge,
-                Unavailable::Deadline => peer::Unavailable::Deadline,
-                Unavailable::LeaderChanged => peer::Unavailable::Moved,
-                Unavailable::Storage(_) => peer::Unavailable::Storage,
-                Unavailable::OutOfService(_) | Unavailable::Stopped(_) => peer::Unavailable::Stopped,
-            },
-        }
-    }
-
-    /// Converts a code from another node. An unknown code is treated as "may have been applied".
-    pub fn from_wire(code: i32) -> Self {
-        let unavailable = match peer::Unavailable::try_from(code) {
-            Ok(peer::Unavailable::NotLeader) => return Self::NotLeader,
-            Ok(peer::Unavailable::NoQuorum) => Unavailable::NoQuorum,
-            Ok(peer::Unavailable::NoClock) => Unavailable::NoClock,
-            Ok(peer::Unavailable::Overloaded) => Unavailable::Overloaded,
-            Ok(peer::Unavailable::TooLarge) => Unavailable::TooLarge { bytes: 0, max: 0 },
-            Ok(peer::Unavailable::Deadline) => Unavailable::Deadline,
-            Ok(peer::Unavailable::Storage) => Unavailable::storage("the leader cannot write to its disk"),
-            Ok(peer::Unavailable::Moved | peer::Unavailable::Stopped | peer::Unavailable::Unspecified)
-            | Err(_) => return Self::LeaderChanged,
-        };
-        Self::Unavailable(unavailable)
-    }
-}
-
 /// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -221,7 +201,8 @@ pub enum MemberError {
         /// The transport error, or a description of the information that is missing.
         reason: String,
     },
-    /// No member has the given name or Raft ID.
+    /// The requested node is not a member. The value describes it, as in "node a" or "the node with
+    /// Raft ID 7".
     #[error("{0} is not a member of this cluster")]
     Unknown(String),
     /// A precondition of the change is not met.
@@ -317,13 +298,14 @@ pub enum Rejection {
 
 #[cfg(test)]
 mod tests {
-    use super::{OutOfService, ProposeError, Unavailable};
+    use super::{OutOfService, Unavailable};
 
     /// A command that may have been applied must never be reported as not applied.
     #[test]
     fn wire_round_trip_preserves_uncertain_outcomes() {
-        let round_trip = |error: ProposeError| ProposeError::from_wire(error.to_wire().into());
+        let round_trip = |error: Unavailable| Unavailable::from_wire(error.to_wire().into());
         let rows = [
+            (Unavailable::NoLeader, "no_leader"),
             (Unavailable::NoQuorum, "no_quorum"),
             (Unavailable::NoClock, "no_clock"),
             (Unavailable::Overloaded, "overloaded"),
@@ -332,25 +314,19 @@ mod tests {
             (Unavailable::Storage("full".to_owned()), "storage"),
         ];
         for (unavailable, label) in rows {
-            match round_trip(unavailable.into()) {
-                ProposeError::Unavailable(decoded) => assert_eq!(decoded.as_str(), label),
-                other => panic!("{label} was decoded as {other:?}"),
-            }
-        }
-        for error in [ProposeError::NotLeader, Unavailable::NoLeader.into()] {
-            assert!(matches!(round_trip(error), ProposeError::NotLeader));
+            assert_eq!(round_trip(unavailable).as_str(), label);
         }
         let uncertain = [
-            ProposeError::LeaderChanged,
-            Unavailable::LeaderChanged.into(),
-            Unavailable::Stopped(String::new()).into(),
-            Unavailable::OutOfService(OutOfService::Removed).into(),
+            Unavailable::LeaderChanged,
+            Unavailable::Stopped(String::new()),
+            Unavailable::OutOfService(OutOfService::Removed),
         ];
         for error in uncertain {
-            assert!(matches!(round_trip(error), ProposeError::LeaderChanged));
+            assert_eq!(round_trip(error), Unavailable::LeaderChanged);
         }
-        assert!(
-            matches!(ProposeError::from_wire(99), ProposeError::LeaderChanged),
+        assert_eq!(
+            Unavailable::from_wire(99),
+            Unavailable::LeaderChanged,
             "an unknown code means that the command may have been applied"
         );
     }

@@ -9,4 +9,3 @@ pub(crate) mod disk_space;
 pub(crate) mod fast_failover;
 pub(crate) mod leader_transfer;
 pub(crate) mod monitor;
-pub(crate) mod state;

@@ -19,15 +19,16 @@
 //! | `status`, `error`, `quota` | Plain value types, errors and fair sharing of resources |
 //! | `supervisor` | Runs background tasks and stops the node if one panics |
 //! | `transport` | Connections and outgoing requests to other nodes |
-//! | `raft`, `replica` | The Raft instance, its status and the current leader |
+//! | `raft_config`, `replica` | The Raft instance, its status, its health and the current leader |
 //! | `time` | Clocks and log time |
 //! | `health` | Divergence, disk space, leadership transfer and fast failover |
 //! | `proposal`, `read` | The write path and the read path |
 //! | `signing` | The key that signs the audit log |
 //! | `membership` | Bootstrap, rejoin and membership changes |
 //! | `tasks`, `pending_params`, `drill_probe` | Background work and data that bypasses the log |
-//! | `peer_service` | The gRPC service that other nodes call |
+//! | `peer_auth` | Authorizes requests from other nodes |
 //! | `node`, `start` | The facade and its construction |
+//! | `peer_service` | The gRPC service that other nodes call |
 //!
 //! The clock, the random number generator and the network are injected through [`Setup`], so a test
 //! can run a cluster deterministically on one thread. The openraft types are confined to this crate
@@ -40,11 +41,12 @@ mod error;
 mod health;
 mod membership;
 mod node;
+mod peer_auth;
 mod peer_service;
 mod pending_params;
 mod proposal;
 mod quota;
-mod raft;
+mod raft_config;
 mod read;
 mod replica;
 mod signing;
@@ -58,16 +60,16 @@ mod transport;
 pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION, ProbeError};
 pub use error::{MemberError, OutOfService, Rejection, StartError, Unavailable};
 pub use health::disk_space::DiskSpaceError;
-pub use health::state::NodeHealth;
 pub use membership::bootstrap::{BootstrapConfig, RejoinOutcome};
 pub use membership::change::{Force, Membership};
 pub use node::Node;
+pub use peer_auth::PeerIdentity;
 pub use peer_service::PeerService;
-pub use peer_service::auth::PeerIdentity;
 pub use pending_params::ParamsReplicator;
 pub use proposal::batcher::Priority;
 pub use quota::{Permit, QuotaKey, QuotaPool};
-pub use raft::Options;
+pub use raft_config::Options;
+pub use replica::health::NodeHealth;
 pub use signing::SigningKey;
 pub use start::Setup;
 pub use status::{MemberReport, MemberStatus, Role, Status};

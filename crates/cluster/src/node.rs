@@ -6,31 +6,29 @@ use std::time::Duration;
 
 use decision::{DurationNs, SessionId};
 use machine::{Command, Reply};
-use store::{DiskSpace, Member, Progress, StateReader, StateView};
+use store::{Archive, DiskSpace, Member, Progress, StateReader, StateView};
 use tokio::sync::watch;
-use wire::proto::haltgate::peer::v1::peer_server::PeerServer;
 
-use crate::drill_probe::{NodeProbe, Prober};
+use crate::drill_probe::{NodeProbe, probe_local, probe_remote};
 use crate::error::{MemberError, OutOfService, Unavailable};
 use crate::health::disk_space::{DiskAdmission, DiskSpaceError, WriteClass};
+use crate::health::fast_failover::FastFailover;
 use crate::health::leader_transfer::LeaderTransfer;
-use crate::health::state::NodeHealth;
 use crate::membership::bootstrap::{BootstrapConfig, Bootstrapper, RejoinOutcome};
 use crate::membership::change::Membership;
-use crate::peer_service::PeerService;
+use crate::peer_auth::PeerAuthorizer;
 use crate::pending_params::ParamsReplicator;
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
 use crate::read::LinearizableReader;
 use crate::replica::Replica;
+use crate::replica::health::NodeHealth;
 use crate::signing::SigningKey;
 use crate::status::Status;
 use crate::supervisor::Supervisor;
-use crate::tasks::audit_archiver::AuditArchiver;
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::tasks::snapshot_scheduler::SnapshotScheduler;
 use crate::time::cluster_clock::ClusterClock;
-use crate::transport::connection::PEER_MESSAGE_MAX;
 
 /// A handle to a running node. Clones refer to the same node.
 #[derive(Clone)]
@@ -41,20 +39,19 @@ pub(crate) struct Components {
     pub supervisor: Supervisor,
     pub replica: Arc<Replica>,
     pub clock: Arc<ClusterClock>,
-    pub health: Arc<NodeHealth>,
+    pub failover: Arc<FastFailover>,
     pub disk: Arc<DiskAdmission>,
     pub transfer: Arc<LeaderTransfer>,
     pub submitter: Arc<Submitter>,
-    pub reads: Arc<LinearizableReader>,
+    pub reads: LinearizableReader,
     pub key: Arc<SigningKey>,
     pub membership: Arc<Membership>,
     pub bootstrapper: Bootstrapper,
     pub heartbeats: Arc<HeartbeatBuffer>,
     pub snapshots: Arc<SnapshotScheduler>,
-    pub archiver: Arc<AuditArchiver>,
+    pub archive: Archive,
     pub params: Arc<ParamsReplicator>,
-    pub prober: Arc<Prober>,
-    pub peer_service: PeerService,
+    pub auth: PeerAuthorizer,
 }
 
 impl Node {
@@ -75,11 +72,7 @@ impl Node {
     }
 
     /// Performs a linearizable read. The view reflects every reply that was returned before this
-    /// call, and its time is the leader's current log time.
-    ///
-    /// # Errors
-    /// Fails if no leader confirms its leadership, or if this node does not catch up, within
-    /// `timeout`.
+    /// call. Its time is the leader's current log time, which is the cluster's clock.
     pub fn read<T>(
         &self,
         timeout: Duration,
@@ -125,7 +118,7 @@ impl Node {
 
     /// Returns the results of this node's health checks.
     pub fn health(&self) -> &NodeHealth {
-        &self.0.health
+        &self.0.replica.health
     }
 
     /// Checks that this node may serve requests.
@@ -133,12 +126,12 @@ impl Node {
     /// # Errors
     /// Fails if this node's data does not match its cluster's.
     pub fn check_in_service(&self) -> Result<(), OutOfService> {
-        self.0.health.check_in_service()
+        self.health().check_in_service()
     }
 
     /// Returns the latest measurement of this node's disk.
     pub fn disk_space(&self) -> DiskSpace {
-        self.0.disk.space()
+        self.0.disk.local.space()
     }
 
     /// Checks that there is enough disk space to accept agent calls.
@@ -163,7 +156,7 @@ impl Node {
 
     /// Returns the number of archived audit entries that this node has yet to fetch from its peers.
     pub fn missing_entries(&self) -> u64 {
-        self.0.archiver.missing_entries()
+        self.0.archive.missing_count()
     }
 
     /// Records that a session's agent is alive. Heartbeats are committed in batches, several
@@ -220,17 +213,20 @@ impl Node {
         self.0.transfer.transfer(to, timeout).await
     }
 
-    /// Submits a drill's call through the given member, which may be this node.
+    /// Submits the test call of a drill (a self-test of the kill switch) through the given member,
+    /// which may be this node.
     pub async fn probe(&self, raft_id: u64, member: Member, call: &Command, timeout: Duration) -> NodeProbe {
-        self.0.prober.probe(raft_id, member, call, timeout).await
-    }
-
-    /// Returns the gRPC service for the peer port. The TLS layer must add a
-    /// [`PeerIdentity`](crate::PeerIdentity) to the extensions of every request.
-    pub fn peer_service(&self) -> PeerServer<PeerService> {
-        PeerServer::new(self.0.peer_service.clone())
-            .max_decoding_message_size(PEER_MESSAGE_MAX)
-            .max_encoding_message_size(PEER_MESSAGE_MAX)
+        let (outcome, halt_epoch) = if raft_id == self.raft_id() {
+            probe_local(&self.0.submitter, call.clone(), timeout).await
+        } else {
+            probe_remote(&self.0.replica.peers, raft_id, &member, call, timeout).await
+        };
+        NodeProbe {
+            raft_id,
+            member,
+            outcome,
+            halt_epoch,
+        }
     }
 
     /// Wraps an essential task so that the node stops if the task panics. The task may return
@@ -256,7 +252,8 @@ impl Node {
     /// Stops Raft and then the background tasks. Queued commands fail with
     /// [`Unavailable::Stopped`].
     pub async fn shutdown(&self) {
-        self.0.disk.close();
+        // Writes that are waiting for free disk space would otherwise block the shutdown.
+        self.0.disk.local.close();
         if let Err(error) = self.0.replica.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }

@@ -1,9 +1,7 @@
 //! The gRPC service on the peer port.
 //!
-//! Each handler authorizes the sender (see `auth`), decodes the request and delegates to the
-//! responsible component.
-
-pub(crate) mod auth;
+//! Each handler authorizes the sender (see `peer_auth`), decodes the request and delegates to
+//! the responsible component.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,27 +14,22 @@ use machine::Command;
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use prost::Message as _;
 use prost::bytes::Bytes;
-use store::{Chunk, Gap, Member, ParamsKind, Raft, Snapshot, SnapshotInfo};
+use store::{Chunk, Gap, ParamsKind, Raft, SnapshotInfo};
 use tonic::{Request, Response, Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
-use wire::proto::haltgate::peer::v1::peer_server::Peer;
+use wire::proto::haltgate::peer::v1::peer_server::{Peer, PeerServer};
 
-use crate::drill_probe::{Prober, is_probe};
-use crate::error::ProposeError;
-use crate::health::disk_space::{self, DiskAdmission};
-use crate::health::fast_failover::{FastFailover, WATCH_DURATION};
-use crate::health::state::NodeHealth;
-use crate::membership::change::Membership;
-use crate::peer_service::auth::{PeerAuthorizer, PeerIdentity};
-use crate::pending_params::ParamsReplicator;
+use crate::drill_probe::{is_probe, probe_local};
+use crate::health::disk_space;
+use crate::health::fast_failover::WATCH_DURATION;
+use crate::node::{Components, Node};
+use crate::peer_auth::{self, PeerIdentity};
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
 use crate::proposal::trace;
-use crate::read::LinearizableReader;
-use crate::replica::Replica;
-use crate::tasks::audit_archiver::AuditArchiver;
-use crate::tasks::snapshot_scheduler::{SnapshotScheduler, SnapshotState};
-use crate::time::cluster_clock::ClusterClock;
+use crate::tasks::audit_archiver;
+use crate::tasks::snapshot_scheduler::SnapshotState;
+use crate::transport::connection::PEER_MESSAGE_MAX;
 use crate::transport::raft_client::{CHUNK_TIMEOUT, SnapshotHeader, decode, encode};
 
 /// A batch of responses to forwarded calls is full once it has this many bytes. It can exceed this
@@ -46,48 +39,40 @@ const RESPONSE_BATCH_BYTES: usize = 1 << 20;
 type RpcResult<T> = Result<Response<T>, Status>;
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// The implementation of the `Peer` gRPC service. See
-/// [`Node::peer_service`](crate::Node::peer_service).
+/// The implementation of the `Peer` gRPC service. See [`Node::peer_service`].
 #[derive(Clone)]
-#[expect(
-    missing_debug_implementations,
-    reason = "holds the Raft instance and connections"
-)]
-pub struct PeerService {
-    pub(crate) auth: Arc<PeerAuthorizer>,
-    pub(crate) replica: Arc<Replica>,
-    pub(crate) health: Arc<NodeHealth>,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) disk: Arc<DiskAdmission>,
-    pub(crate) failover: Arc<FastFailover>,
-    pub(crate) submitter: Arc<Submitter>,
-    pub(crate) reads: Arc<LinearizableReader>,
-    pub(crate) membership: Arc<Membership>,
-    pub(crate) snapshots: Arc<SnapshotScheduler>,
-    pub(crate) archiver: Arc<AuditArchiver>,
-    pub(crate) params: Arc<ParamsReplicator>,
-    pub(crate) prober: Arc<Prober>,
+#[expect(missing_debug_implementations, reason = "holds the Raft instance")]
+pub struct PeerService(Arc<Components>);
+
+impl Node {
+    /// Returns the gRPC service for the peer port. The TLS layer must add a [`PeerIdentity`] to the
+    /// extensions of every request.
+    pub fn peer_service(&self) -> PeerServer<PeerService> {
+        PeerServer::new(PeerService(self.0.clone()))
+            .max_decoding_message_size(PEER_MESSAGE_MAX)
+            .max_encoding_message_size(PEER_MESSAGE_MAX)
+    }
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn hello(&self, request: Request<peer::HelloRequest>) -> RpcResult<peer::HelloResponse> {
         let (identity, message) = split(request);
-        let sender = auth::authenticate(identity.as_ref(), message.sender.as_ref())?;
-        let local = &self.replica.identity;
+        let sender = peer_auth::authenticate(&identity, &message.sender)?;
+        let local = &self.0.replica.identity;
         if message.bootstrap && !sender.cluster_id.is_empty() {
             local
                 .set_cluster_id(&sender.cluster_id)
                 .map_err(precondition_failed)?;
         }
-        let status = self.replica.status();
+        let status = self.0.replica.status();
         let knows_sender = status.member(sender.raft_id).is_some();
-        let progress = self.replica.progress();
+        let progress = self.0.replica.progress();
         let digest = |index| {
-            let digest = self.replica.reader.fingerprint_at(index);
+            let digest = self.0.replica.reader.fingerprint_at(index);
             digest.map_or_else(Default::default, |digest| digest.to_vec().into())
         };
-        let uncommitted = self.health.uncommitted_for();
+        let uncommitted = self.0.replica.health.uncommitted_for();
         let (leader_id, leader_node) = status
             .leader
             .map_or((0, String::new()), |(id, leader)| (id, leader.name));
@@ -104,18 +89,18 @@ impl Peer for PeerService {
             halt_epoch: progress.halt_epoch,
             applied_index: progress.applied_index,
             leader_node,
-            clock_ns: self.clock.clocks.local().nanos(),
+            clock_ns: self.0.clock.clocks.local().nanos(),
             knows_sender,
             digest: digest(progress.applied_index),
             sender_applied_index: message.applied_index,
             digest_at_sender_index: digest(message.applied_index),
-            missing_entries: self.archiver.missing_entries(),
+            missing_entries: self.0.archive.missing_count(),
             uncommitted_ms: u64::try_from(uncommitted.as_millis()).unwrap_or(u64::MAX),
-            wants_snapshot: self.snapshots.state() != SnapshotState::Idle,
-            machine_version: self.replica.options.machine_version,
-            builds_snapshot: self.snapshots.state() == SnapshotState::Building,
-            disk_pressure: disk_space::to_wire(self.disk.pressure()).into(),
-            leader_ended_in_term: self.failover.exited_term(),
+            wants_snapshot: self.0.snapshots.state() != SnapshotState::Idle,
+            machine_version: self.0.replica.options.machine_version,
+            builds_snapshot: self.0.snapshots.state() == SnapshotState::Building,
+            disk_pressure: disk_space::to_wire(self.0.disk.pressure()).into(),
+            leader_ended_in_term: self.0.failover.exited_term(),
         }))
     }
 
@@ -124,9 +109,7 @@ impl Peer for PeerService {
         request: Request<peer::AppendEntriesRequest>,
     ) -> RpcResult<peer::AppendEntriesResponse> {
         let (identity, message) = split(request);
-        let payload = self
-            .append(identity.as_ref(), message.sender.as_ref(), &message.payload)
-            .await?;
+        let payload = self.append(&identity, &message.sender, &message.payload).await?;
         Ok(Response::new(peer::AppendEntriesResponse { payload }))
     }
 
@@ -142,26 +125,21 @@ impl Peer for PeerService {
             let Some(message) = messages.message().await? else {
                 return Ok(None);
             };
-            let payload = service
-                .append(identity.as_ref(), message.sender.as_ref(), &message.payload)
-                .await?;
-            Ok(Some((
-                peer::ReplicateResponse { payload },
-                (service, identity, messages),
-            )))
+            let appending = service.append(&identity, &message.sender, &message.payload);
+            let payload = appending.await?;
+            let response = peer::ReplicateResponse { payload };
+            Ok(Some((response, (service, identity, messages))))
         });
         Ok(Response::new(Box::pin(responses)))
     }
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> RpcResult<peer::VoteResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_raft_peer(identity.as_ref(), message.sender.as_ref())
-            .await?;
+        self.0.auth.check_raft_peer(&identity, &message.sender).await?;
         let rpc = decode(&message.payload).map_err(malformed)?;
         let response: VoteResponse<Raft> = match message.pre_vote {
-            true => self.replica.raft.pre_vote(rpc).await.map_err(raft_stopped)?,
-            false => self.replica.raft.vote(rpc).await.map_err(raft_stopped)?,
+            true => self.0.replica.raft.pre_vote(rpc).await.map_err(raft_stopped)?,
+            false => self.0.replica.raft.vote(rpc).await.map_err(raft_stopped)?,
         };
         let payload = encode(&response).map_err(malformed)?;
         Ok(Response::new(peer::VoteResponse { payload }))
@@ -172,11 +150,9 @@ impl Peer for PeerService {
         request: Request<peer::TransferLeaderRequest>,
     ) -> RpcResult<peer::TransferLeaderResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_raft_peer(identity.as_ref(), message.sender.as_ref())
-            .await?;
+        self.0.auth.check_raft_peer(&identity, &message.sender).await?;
         let rpc = decode(&message.payload).map_err(malformed)?;
-        let response = self.replica.raft.handle_transfer_leader(rpc).await;
+        let response = self.0.replica.raft.handle_transfer_leader(rpc).await;
         let payload = encode(&response.map_err(raft_stopped)?).map_err(malformed)?;
         Ok(Response::new(peer::TransferLeaderResponse { payload }))
     }
@@ -188,8 +164,7 @@ impl Peer for PeerService {
         request: Request<peer::WatchLeaderRequest>,
     ) -> RpcResult<Self::WatchLeaderStream> {
         let (identity, message) = split(request);
-        self.auth
-            .check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.0.auth.check_member(&identity, &message.sender)?;
         let expiry = stream::once(tokio::time::sleep(WATCH_DURATION));
         Ok(Response::new(Box::pin(expiry.filter_map(|()| async { None }))))
     }
@@ -200,20 +175,15 @@ impl Peer for PeerService {
     ) -> RpcResult<peer::InstallSnapshotResponse> {
         use peer::install_snapshot_request::Part;
         let (identity, mut parts) = split(request);
-        let first = parts
-            .next()
-            .await
-            .ok_or_else(|| malformed("the snapshot stream is empty"))??;
-        self.auth
-            .check_raft_peer(identity.as_ref(), first.sender.as_ref())
-            .await?;
+        let first = parts.next().await;
+        let first = first.ok_or_else(|| malformed("the snapshot stream is empty"))??;
+        self.0.auth.check_raft_peer(&identity, &first.sender).await?;
         let Some(Part::Header(header)) = first.part else {
             return Err(malformed("the snapshot stream must begin with a header"));
         };
         let header: SnapshotHeader = decode(&header).map_err(malformed)?;
         let info = SnapshotInfo::decode(&header.info).map_err(malformed)?;
-        let meta = info.meta();
-        let mut receiving = self.snapshots.store.receive(info).map_err(storage_failed)?;
+        let mut receiving = self.0.snapshots.store.receive(info).map_err(storage_failed)?;
         let timed_out = |_elapsed| Status::deadline_exceeded("timed out waiting for a snapshot chunk");
         // If this loop is interrupted for any reason, the next transfer resumes after the last
         // chunk.
@@ -232,19 +202,10 @@ impl Peer for PeerService {
             receiving.chunk(chunk).map_err(storage_failed)?;
         }
         // The sender may have been revoked during the transfer.
-        self.auth
-            .check_raft_peer(identity.as_ref(), first.sender.as_ref())
-            .await?;
-        let snapshot = Snapshot {
-            meta,
-            snapshot: receiving.finish().await.map_err(storage_failed)?,
-        };
-        let response = self
-            .replica
-            .raft
-            .install_full_snapshot(header.vote, snapshot)
-            .await;
-        let payload = encode(&response.map_err(raft_stopped)?).map_err(malformed)?;
+        self.0.auth.check_raft_peer(&identity, &first.sender).await?;
+        let snapshot = receiving.finish().await.map_err(storage_failed)?.into_snapshot();
+        let installing = self.0.replica.raft.install_full_snapshot(header.vote, snapshot);
+        let payload = encode(&installing.await.map_err(raft_stopped)?).map_err(malformed)?;
         Ok(Response::new(peer::InstallSnapshotResponse { payload }))
     }
 
@@ -253,26 +214,22 @@ impl Peer for PeerService {
         request: Request<peer::SnapshotProgressRequest>,
     ) -> RpcResult<peer::SnapshotProgressResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_raft_peer(identity.as_ref(), message.sender.as_ref())
-            .await?;
+        self.0.auth.check_raft_peer(&identity, &message.sender).await?;
         let info = SnapshotInfo::decode(&message.info).map_err(malformed)?;
-        let next_chunk = self.snapshots.store.received(&info);
+        let next_chunk = self.0.snapshots.store.received(&info);
         Ok(Response::new(peer::SnapshotProgressResponse { next_chunk }))
     }
 
     async fn forward(&self, request: Request<peer::ForwardRequest>) -> RpcResult<peer::ForwardResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.0.auth.check_member(&identity, &message.sender)?;
         let node = identity.map_or_else(String::new, |identity| identity.name);
         let priority = match message.urgent {
             true => Priority::Urgent,
             false => Priority::Call,
         };
-        let proposal =
-            self.submitter
-                .propose_forwarded(node, &message.command, priority, message.deadline_ms);
+        let submitter = &self.0.submitter;
+        let proposal = submitter.propose_forwarded(node, &message.command, priority, message.deadline_ms);
         let response = trace::in_remote_span(message.traceparent, "propose", proposal);
         Ok(Response::new(response.await.map_err(malformed)?))
     }
@@ -284,16 +241,14 @@ impl Peer for PeerService {
         request: Request<Streaming<peer::ForwardCallsRequest>>,
     ) -> RpcResult<Self::ForwardCallsStream> {
         let (identity, messages) = split(request);
-        let identity = identity.ok_or_else(auth::missing_certificate)?;
-        Ok(Response::new(Box::pin(
-            self.clone().serve_calls(identity, messages),
-        )))
+        let identity = identity.ok_or_else(peer_auth::missing_certificate)?;
+        let responses = self.clone().serve_calls(identity, messages);
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn probe(&self, request: Request<peer::ProbeRequest>) -> RpcResult<peer::ProbeResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.0.auth.check_member(&identity, &message.sender)?;
         let command: Command = minicbor::decode(&message.command).map_err(malformed)?;
         if !is_probe(&command) {
             return Err(Status::permission_denied(
@@ -301,7 +256,7 @@ impl Peer for PeerService {
             ));
         }
         let timeout = Duration::from_millis(u64::from(message.deadline_ms));
-        let (outcome, halt_epoch) = self.prober.probe_local(command, timeout).await;
+        let (outcome, halt_epoch) = probe_local(&self.0.submitter, command, timeout).await;
         let outcome = Some(match outcome {
             Ok(reply) => peer::probe_response::Outcome::Reply(machine::row::bytes(&reply).into()),
             Err(error) => peer::probe_response::Outcome::Error(error.to_string()),
@@ -314,16 +269,15 @@ impl Peer for PeerService {
         request: Request<peer::ReadIndexRequest>,
     ) -> RpcResult<peer::ReadIndexResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_member(identity.as_ref(), message.sender.as_ref())?;
-        Ok(Response::new(match self.reads.local_read_index().await {
+        self.0.auth.check_member(&identity, &message.sender)?;
+        Ok(Response::new(match self.0.reads.local_read_index().await {
             Ok(point) => peer::ReadIndexResponse {
                 index: point.index,
                 now_ns: point.now.nanos(),
                 unavailable: 0,
             },
             Err(unavailable) => peer::ReadIndexResponse {
-                unavailable: ProposeError::from(unavailable).to_wire().into(),
+                unavailable: unavailable.to_wire().into(),
                 ..peer::ReadIndexResponse::default()
             },
         }))
@@ -334,8 +288,7 @@ impl Peer for PeerService {
         request: Request<peer::PutPendingParamsRequest>,
     ) -> RpcResult<peer::PutPendingParamsResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.0.auth.check_member(&identity, &message.sender)?;
         let organization = OrganizationId::parse(&message.organization_id).map_err(malformed)?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
         let kind = match message.successor {
@@ -343,12 +296,10 @@ impl Peer for PeerService {
                 .ok_or_else(|| malformed("cannot compute the digest of the parameters"))?,
             false => ParamsKind::Call,
         };
-        let stored = self
-            .params
-            .put_local(&organization, &approval, kind, &message.params);
-        Ok(Response::new(peer::PutPendingParamsResponse {
-            held: stored.is_ok(),
-        }))
+        let params = &self.0.params;
+        let stored = params.put_local(&organization, &approval, kind, &message.params);
+        let held = stored.is_ok();
+        Ok(Response::new(peer::PutPendingParamsResponse { held }))
     }
 
     async fn get_pending_params(
@@ -356,10 +307,9 @@ impl Peer for PeerService {
         request: Request<peer::GetPendingParamsRequest>,
     ) -> RpcResult<peer::GetPendingParamsResponse> {
         let (identity, message) = split(request);
-        self.auth
-            .check_member(identity.as_ref(), message.sender.as_ref())?;
+        self.0.auth.check_member(&identity, &message.sender)?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
-        let params = self.params.get_local(&approval, &message);
+        let params = self.0.params.get_local(&approval, &message);
         Ok(Response::new(peer::GetPendingParamsResponse {
             held: params.is_some(),
             params: params.unwrap_or_default().into(),
@@ -373,39 +323,21 @@ impl Peer for PeerService {
         request: Request<peer::ReadArchiveRequest>,
     ) -> RpcResult<Self::ReadArchiveStream> {
         let (identity, peer::ReadArchiveRequest { sender, from, to }) = split(request);
-        self.auth.check_member(identity.as_ref(), sender.as_ref())?;
-        let revalidate = move || {
-            identity
-                .as_ref()
-                .map_or(Ok(()), |identity| (identity.revalidate)())
-        };
-        Ok(Response::new(Box::pin(
-            self.archiver.serve(Gap { from, to }, revalidate),
-        )))
+        self.0.auth.check_member(&identity, &sender)?;
+        let identity = identity.ok_or_else(peer_auth::missing_certificate)?;
+        let responses = audit_archiver::serve(self.0.archive.clone(), Gap { from, to }, identity);
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn join(&self, request: Request<peer::JoinRequest>) -> RpcResult<peer::JoinResponse> {
         let (identity, message) = split(request);
-        let sender = auth::authenticate(identity.as_ref(), message.sender.as_ref())?;
-        let cluster_id = self.replica.identity.cluster_id();
+        let sender = peer_auth::authenticate(&identity, &message.sender)?;
+        let cluster_id = self.0.replica.identity.cluster_id();
         if !sender.cluster_id.is_empty() && sender.cluster_id != cluster_id {
-            return Err(auth::wrong_cluster(sender, &cluster_id));
+            return Err(peer_auth::wrong_cluster(sender, &cluster_id));
         }
-        let member = Member {
-            name: sender.node.clone(),
-            peer: message.peer_addr,
-            client: message.grpc_addr,
-            http: message.http_addr,
-        };
-        self.membership
-            .handle_join(
-                sender.raft_id,
-                member,
-                message.last_log_index,
-                message.machine_version,
-            )
-            .map(Response::new)
-            .map_err(precondition_failed)
+        let response = self.0.membership.handle_join(sender, &message);
+        response.map(Response::new).map_err(precondition_failed)
     }
 }
 
@@ -413,22 +345,18 @@ impl PeerService {
     /// Handles one Raft append message, which carries log entries or only the commit index.
     async fn append(
         &self,
-        identity: Option<&PeerIdentity>,
-        sender: Option<&peer::Sender>,
+        identity: &Option<PeerIdentity>,
+        sender: &Option<peer::Sender>,
         payload: &[u8],
     ) -> Result<Bytes, Status> {
-        self.auth.check_raft_peer(identity, sender).await?;
+        self.0.auth.check_raft_peer(identity, sender).await?;
         let rpc: AppendEntriesRequest<Raft> = decode(payload).map_err(malformed)?;
-        if !rpc.entries.is_empty() && self.disk.should_reject_entries() {
+        if !rpc.entries.is_empty() && self.0.disk.should_reject_entries() {
             return Err(Status::resource_exhausted("this node's disk is full"));
         }
-        let response = self
-            .replica
-            .raft
-            .append_entries(rpc)
-            .await
-            .map_err(raft_stopped)?;
-        self.replica.leadership.record_contact();
+        let response = self.0.replica.raft.append_entries(rpc).await;
+        let response = response.map_err(raft_stopped)?;
+        self.0.replica.leadership.record_contact();
         encode(&response).map_err(malformed)
     }
 
@@ -446,8 +374,8 @@ impl PeerService {
                 tokio::select! {
                     message = messages.next() => {
                         let Some(message) = message.transpose()? else { return Ok(None) };
-                        service.auth.check_member(Some(identity), message.sender.as_ref())?;
-                        let propose = |call| propose_call(service.submitter.clone(), identity.name.clone(), call);
+                        service.0.auth.check_member(&Some(identity.clone()), &message.sender)?;
+                        let propose = |call| propose_call(service.0.submitter.clone(), identity.name.clone(), call);
                         in_flight.extend(message.calls.into_iter().map(propose));
                     }
                     Some(first) = in_flight.next(), if !in_flight.is_empty() => {
@@ -472,11 +400,10 @@ type PendingCall = BoxFuture<'static, peer::ForwardedAnswer>;
 fn propose_call(submitter: Arc<Submitter>, node: String, call: peer::ForwardedCall) -> PendingCall {
     Box::pin(async move {
         let proposal = submitter.propose_forwarded(node, &call.command, Priority::Call, call.deadline_ms);
+        let response = trace::in_remote_span(call.traceparent, "propose", proposal).await;
         peer::ForwardedAnswer {
             number: call.number,
-            response: trace::in_remote_span(call.traceparent, "propose", proposal)
-                .await
-                .ok(),
+            response: response.ok(),
         }
     })
 }

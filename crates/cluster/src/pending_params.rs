@@ -24,7 +24,6 @@ use wire::proto::haltgate::peer::v1 as peer;
 use crate::replica::Replica;
 use crate::status::MemberStatus;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::Peers;
 
 /// How long the response to a call that needs approval is delayed so that one other node can store
 /// the parameters.
@@ -39,15 +38,13 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 #[expect(missing_debug_implementations, reason = "holds confidential call parameters")]
 pub struct ParamsReplicator {
     replica: Arc<Replica>,
-    peers: Peers,
     store: PendingParams,
 }
 
 impl ParamsReplicator {
-    pub(crate) fn new(replica: &Arc<Replica>, peers: &Peers, store: PendingParams) -> Arc<Self> {
+    pub(crate) fn new(replica: &Arc<Replica>, store: PendingParams) -> Arc<Self> {
         Arc::new(Self {
             replica: replica.clone(),
-            peers: peers.clone(),
             store,
         })
     }
@@ -79,7 +76,7 @@ impl ParamsReplicator {
             successor: kind != ParamsKind::Call,
             params: params.into(),
         };
-        let send = |other| tokio::spawn(put_remote(self.peers.clone(), other, request.clone()));
+        let send = |other| tokio::spawn(put_remote(self.replica.clone(), other, request.clone()));
         let mut requests: FuturesUnordered<_> = self.replica.other_members().into_iter().map(send).collect();
         let first_copy = async {
             while let Some(confirmed) = requests.next().await {
@@ -127,7 +124,7 @@ impl ParamsReplicator {
         kind: ParamsKind,
     ) -> Option<Vec<u8>> {
         let request = peer::GetPendingParamsRequest {
-            sender: self.peers.sender(other.raft_id),
+            sender: self.replica.peers.sender(other.raft_id),
             approval_id: approval.as_str().to_owned(),
             successor: kind != ParamsKind::Call,
             digest: match kind {
@@ -136,7 +133,7 @@ impl ParamsReplicator {
             }
             .into(),
         };
-        let mut client = self.peers.client(&other.member, TrafficClass::Calls);
+        let mut client = self.replica.peers.client(&other.member, TrafficClass::Calls);
         let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_pending_params(request)).await;
         let response = response.ok()?.ok()?.into_inner();
         // An approval can have several proposed successors, so check that this is the requested
@@ -238,9 +235,13 @@ impl ParamsReplicator {
 }
 
 /// Sends parameters to a peer and returns whether the peer has stored them.
-async fn put_remote(peers: Peers, other: MemberStatus, mut request: peer::PutPendingParamsRequest) -> bool {
-    request.sender = peers.sender(other.raft_id);
-    let mut client = peers.client(&other.member, TrafficClass::Calls);
+async fn put_remote(
+    replica: Arc<Replica>,
+    other: MemberStatus,
+    mut request: peer::PutPendingParamsRequest,
+) -> bool {
+    request.sender = replica.peers.sender(other.raft_id);
+    let mut client = replica.peers.client(&other.member, TrafficClass::Calls);
     let response = tokio::time::timeout(REQUEST_TIMEOUT, client.put_pending_params(request)).await;
     matches!(response, Ok(Ok(response)) if response.get_ref().held)
 }

@@ -14,13 +14,11 @@ use store::{Member, StateView, injected_bug};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::error::{ProposeError, Unavailable};
-use crate::health::state::NodeHealth;
+use crate::error::Unavailable;
 use crate::replica::Replica;
 use crate::replica::leadership::Leader;
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::Peers;
 
 /// The timeout of one read index request. The connection to the leader may be dead, or the leader
 /// may have lost its quorum.
@@ -41,8 +39,6 @@ pub(crate) struct ReadIndex {
 /// Performs linearizable reads.
 pub(crate) struct LinearizableReader {
     replica: Arc<Replica>,
-    peers: Peers,
-    health: Arc<NodeHealth>,
     clock: Arc<ClusterClock>,
     /// The number of read index requests that have been started.
     requests: AtomicU64,
@@ -52,20 +48,13 @@ pub(crate) struct LinearizableReader {
 }
 
 impl LinearizableReader {
-    pub fn new(
-        replica: &Arc<Replica>,
-        peers: &Peers,
-        health: &Arc<NodeHealth>,
-        clock: &Arc<ClusterClock>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
+    pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>) -> Self {
+        Self {
             replica: replica.clone(),
-            peers: peers.clone(),
-            health: health.clone(),
             clock: clock.clone(),
             requests: AtomicU64::default(),
             latest: tokio::sync::Mutex::default(),
-        })
+        }
     }
 
     /// Implements [`Node::read`](crate::Node::read).
@@ -74,7 +63,7 @@ impl LinearizableReader {
         timeout: Duration,
         read: impl FnOnce(&StateView<'_>) -> T,
     ) -> Result<T, Unavailable> {
-        self.health.check_in_service()?;
+        self.replica.health.check_in_service()?;
         let deadline = Instant::now() + timeout;
         let reading = async {
             let point = loop {
@@ -94,10 +83,8 @@ impl LinearizableReader {
                 true => self.replica.progress().log_time,
                 false => point.now,
             };
-            self.replica
-                .reader
-                .at_time(now, read)
-                .map_err(Unavailable::storage)
+            let result = self.replica.reader.at_time(now, read);
+            result.map_err(Unavailable::storage)
         };
         tokio::time::timeout_at(deadline, reading)
             .await
@@ -136,7 +123,7 @@ impl LinearizableReader {
 
     /// Confirms with a quorum that this node is the leader, and returns its read index.
     pub async fn local_read_index(&self) -> Result<ReadIndex, Unavailable> {
-        self.health.check_in_service()?;
+        self.replica.health.check_in_service()?;
         match self.replica.leadership.leader() {
             Leader::Local => {}
             Leader::Isolated => return Err(Unavailable::NoQuorum),
@@ -152,32 +139,32 @@ impl LinearizableReader {
 
     /// Requests the read index from a remote leader.
     async fn remote_read_index(&self, raft_id: u64, leader: &Member) -> Result<ReadIndex, Unavailable> {
-        let sender = self.peers.sender(raft_id);
-        let mut client = self.peers.client(leader, TrafficClass::Calls);
+        let peers = &self.replica.peers;
+        let sender = peers.sender(raft_id);
+        let mut client = peers.client(leader, TrafficClass::Calls);
         let request = client.read_index(peer::ReadIndexRequest { sender });
-        match tokio::time::timeout(READ_INDEX_TIMEOUT, request).await {
-            Ok(Ok(response)) => {
-                self.replica.leadership.mark_reachable();
-                let response = response.into_inner();
-                if response.unavailable != 0 {
-                    return Err(match ProposeError::from_wire(response.unavailable) {
-                        ProposeError::NotLeader | ProposeError::LeaderChanged => Unavailable::NoLeader,
-                        ProposeError::Unavailable(unavailable) => unavailable,
-                    });
-                }
-                Ok(ReadIndex {
-                    index: response.index,
-                    now: Timestamp::from_nanos(response.now_ns),
-                })
-            }
+        let response = match tokio::time::timeout(READ_INDEX_TIMEOUT, request).await {
+            Ok(Ok(response)) => response.into_inner(),
             Ok(Err(_status)) => {
                 self.replica.leadership.mark_unreachable();
-                Err(Unavailable::NoLeader)
+                return Err(Unavailable::NoLeader);
             }
             Err(_elapsed) => {
-                self.peers.pool.drop_if_unresponsive(leader, TrafficClass::Calls);
-                Err(Unavailable::Deadline)
+                peers.pool.drop_if_unresponsive(leader, TrafficClass::Calls);
+                return Err(Unavailable::Deadline);
             }
+        };
+        self.replica.leadership.mark_reachable();
+        if response.unavailable != 0 {
+            return Err(match Unavailable::from_wire(response.unavailable) {
+                // A read has no effect, so it cannot "have been applied".
+                Unavailable::LeaderChanged => Unavailable::NoLeader,
+                unavailable => unavailable,
+            });
         }
+        Ok(ReadIndex {
+            index: response.index,
+            now: Timestamp::from_nanos(response.now_ns),
+        })
     }
 }

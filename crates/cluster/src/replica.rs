@@ -3,20 +3,24 @@
 //! The replica holds the openraft instance and the applied state. It converts openraft's metrics
 //! into a [`Status`] of plain values, so that most code does not depend on openraft's types.
 
+pub(crate) mod health;
 pub(crate) mod leadership;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use store::{Member, Progress, StateReader};
 use tokio::sync::watch;
 
-use crate::raft::{Metrics, Options, RaftNode};
+use crate::raft_config::{Metrics, Options, RaftNode};
+use crate::replica::health::NodeHealth;
 use crate::replica::leadership::{Leader, Leadership};
 use crate::status::{MemberStatus, Role, Status};
 use crate::supervisor::Supervisor;
 use crate::transport::local_identity::LocalIdentity;
+use crate::transport::peers::Peers;
 
 /// This node's Raft instance, applied state and view of the cluster.
 pub(crate) struct Replica {
@@ -25,6 +29,11 @@ pub(crate) struct Replica {
     pub options: Options,
     pub reader: StateReader,
     pub leadership: Leadership,
+    pub health: NodeHealth,
+    /// The connections to the other replicas.
+    pub peers: Peers,
+    /// The state machine version that this node proposes until the cluster has been initialized.
+    pub initial_version: AtomicU32,
     status: watch::Receiver<Status>,
     /// The fatal error that the supervisor has reported, if any.
     failure: watch::Receiver<Option<String>>,
@@ -34,19 +43,22 @@ impl Replica {
     /// Creates the replica and spawns the task that keeps its status current.
     pub fn start(
         raft: RaftNode,
-        identity: LocalIdentity,
+        peers: Peers,
         options: Options,
         reader: StateReader,
         supervisor: &Supervisor,
     ) -> Arc<Self> {
         let (publisher, status) = watch::channel(Status {
-            raft_id: identity.raft_id,
+            raft_id: peers.identity.raft_id,
             ..Status::default()
         });
         let replica = Arc::new(Self {
             leadership: Leadership::new(raft.clone(), options.election_max),
             raft,
-            identity,
+            identity: peers.identity.clone(),
+            peers,
+            health: NodeHealth::default(),
+            initial_version: AtomicU32::new(machine::VERSION),
             options,
             reader,
             status,

@@ -1,6 +1,5 @@
 //! Constructs a node's components and starts its background tasks.
 
-use std::fmt;
 use std::sync::Arc;
 
 use audit::Signer;
@@ -8,38 +7,35 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
 use store::{Member, StateReader, Store};
 
-use crate::drill_probe::Prober;
 use crate::error::StartError;
 use crate::health::disk_space::DiskAdmission;
 use crate::health::fast_failover::FastFailover;
 use crate::health::leader_transfer::LeaderTransfer;
 use crate::health::monitor::Monitor;
-use crate::health::state::NodeHealth;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::membership::change::Membership;
 use crate::node::{Components, Node};
-use crate::peer_service::PeerService;
-use crate::peer_service::auth::PeerAuthorizer;
+use crate::peer_auth::PeerAuthorizer;
 use crate::pending_params::ParamsReplicator;
 use crate::proposal::batcher::Batcher;
 use crate::proposal::forward_stream;
 use crate::proposal::submit::Submitter;
-use crate::raft::Options;
+use crate::raft_config::Options;
 use crate::read::LinearizableReader;
 use crate::replica::Replica;
 use crate::signing::SigningKey;
 use crate::supervisor::Supervisor;
-use crate::tasks::audit_archiver::AuditArchiver;
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
-use crate::tasks::maintenance;
 use crate::tasks::snapshot_scheduler::SnapshotScheduler;
+use crate::tasks::{audit_archiver, maintenance};
 use crate::time::cluster_clock::ClusterClock;
 use crate::time::source::{Clock, Entropy};
-use crate::transport::connection::Connector;
+use crate::transport::connection::{ConnectionPool, Connector};
 use crate::transport::local_identity::LocalIdentity;
 use crate::transport::peers::Peers;
 
 /// The configuration and dependencies of a node.
+#[expect(missing_debug_implementations, reason = "holds a private key")]
 pub struct Setup {
     /// This node's name and addresses.
     pub member: Member,
@@ -60,15 +56,6 @@ pub struct Setup {
     pub signer: Signer,
 }
 
-impl fmt::Debug for Setup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Setup")
-            .field("member", &self.member)
-            .field("options", &self.options)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Node {
     /// Starts Raft and the background tasks. Other nodes can reach this node once the caller serves
     /// [`Node::peer_service`].
@@ -80,87 +67,70 @@ impl Node {
         let (store, entropy, configured) = (setup.store, setup.entropy, setup.configured_members);
         let identity = LocalIdentity::new(store.identity, setup.member);
         check_data_dir_owner(&store.reader, &identity)?;
-        let peers = Peers::new(identity.clone(), setup.connector, store.reader.progress());
+        let raft_id = identity.raft_id;
+        let peers = Peers {
+            identity,
+            pool: ConnectionPool::new(setup.connector),
+            progress: store.reader.progress(),
+        };
         let config = Arc::new(setup.options.raft_config()?);
         // Election timeouts are seeded from the injected source so that simulations are repeatable.
-        let starting = openraft::Raft::new(identity.raft_id, config, peers.clone(), store.log, store.state);
+        let starting = openraft::Raft::new(raft_id, config, peers.clone(), store.log, store.state);
         let raft = DeterministicRng::<TokioRuntime>::scope(entropy.number(), starting)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
 
         let tasks = Supervisor::default();
-        let replica = Replica::start(raft, identity, setup.options, store.reader, &tasks);
-        let health = Arc::new(NodeHealth::default());
+        let replica = Replica::start(raft, peers, setup.options, store.reader, &tasks);
         let clock = ClusterClock::new(&replica, setup.clock);
         let disk = DiskAdmission::new(&replica, store.disk_monitor);
-        let transfer = LeaderTransfer::new(&replica, &clock, &disk);
-        let failover = FastFailover::new(&replica, &peers, &health, &clock, &disk);
+        let transfer = Arc::new(LeaderTransfer {
+            replica: replica.clone(),
+            clock: clock.clone(),
+            disk: disk.clone(),
+        });
+        let failover = FastFailover::new(&replica, &clock, &disk);
         let (queues, batcher) = Batcher::new(&replica, &clock, &entropy);
-        let submitter = Submitter::new(&replica, &peers, &health, &disk, queues);
-        let reads = LinearizableReader::new(&replica, &peers, &health, &clock);
+        let submitter = Submitter::new(&replica, &disk, queues);
         let key = SigningKey::new(&replica, setup.signer);
-        let membership = Membership::new(&replica, &peers, &submitter, &store.archive);
+        let membership = Membership::new(&replica, &submitter, &store.archive);
         let heartbeats = Arc::new(HeartbeatBuffer::default());
-        let snapshots = SnapshotScheduler::new(&replica, &peers, store.snapshots);
-        let archiver = AuditArchiver::new(&replica, &peers, store.archive);
-        let params = ParamsReplicator::new(&replica, &peers, store.pending_params);
-        let prober = Prober::new(&replica, &peers, &submitter);
-        let auth = PeerAuthorizer::new(&replica, &peers, &configured);
+        let snapshots = SnapshotScheduler::new(&replica, store.snapshots);
+        let params = ParamsReplicator::new(&replica, store.pending_params);
+        let auth = PeerAuthorizer::new(&replica, &configured);
         let monitor = Arc::new(Monitor {
             replica: replica.clone(),
-            peers: peers.clone(),
-            health: health.clone(),
             clock: clock.clone(),
             disk: disk.clone(),
             transfer: transfer.clone(),
             configured,
         });
-        let forwarding = forward_stream::run(replica.clone(), peers.clone(), submitter.clone());
-        let timers = maintenance::run_timer_loop(replica.clone(), clock.clone(), submitter.clone());
-        let sealing =
-            maintenance::run_seal_loop(replica.clone(), key.clone(), submitter.clone(), transfer.clone());
-        let registration = maintenance::run_key_loop(replica.clone(), key.clone(), submitter.clone());
-        let flushing = heartbeats
-            .clone()
-            .run(replica.clone(), disk.clone(), submitter.clone());
+        let timers = maintenance::run_timer_loop(submitter.clone(), clock.clone());
+        let sealing = maintenance::run_seal_loop(submitter.clone(), key.clone(), transfer.clone());
+        let registration = maintenance::run_key_loop(submitter.clone(), key.clone());
+        let flushing = heartbeats.clone().run(submitter.clone());
+        let archiving = audit_archiver::run(replica.clone(), store.archive.clone());
+        let recovery = membership.clone().run_recovery_loop();
 
         tasks.spawn("the batcher", batcher.run());
         tasks.spawn("the leadership monitor", monitor.clone().run_leadership_loop());
         tasks.spawn("the peer monitor", monitor.run_peer_loop());
         tasks.spawn("the fast failover task", failover.clone().run());
-        tasks.spawn("the forwarding task", forwarding);
+        tasks.spawn("the forwarding task", forward_stream::run(submitter.clone()));
         tasks.spawn("the disk monitor", disk.clone().run());
         tasks.spawn("the timer task", timers);
         tasks.spawn("the sealing task", sealing);
         tasks.spawn("the key registration task", registration);
         tasks.spawn("the session heartbeat task", flushing);
         tasks.spawn("the snapshot scheduler", snapshots.clone().run());
-        tasks.spawn("the audit archiver", archiver.clone().run());
+        tasks.spawn("the audit archiver", archiving);
         tasks.spawn("the parameter cleanup task", params.clone().run_cleanup_loop());
-        tasks.spawn(
-            "the membership recovery task",
-            membership.clone().run_recovery_loop(),
-        );
+        tasks.spawn("the membership recovery task", recovery);
 
         Ok(Self(Arc::new(Components {
-            peer_service: PeerService {
-                auth,
-                replica: replica.clone(),
-                health: health.clone(),
-                clock: clock.clone(),
-                disk: disk.clone(),
-                failover,
-                submitter: submitter.clone(),
-                reads: reads.clone(),
-                membership: membership.clone(),
-                snapshots: snapshots.clone(),
-                archiver: archiver.clone(),
-                params: params.clone(),
-                prober: prober.clone(),
-            },
+            reads: LinearizableReader::new(&replica, &clock),
             bootstrapper: Bootstrapper {
                 replica: replica.clone(),
-                peers,
                 submitter: submitter.clone(),
                 key: key.clone(),
                 entropy,
@@ -168,32 +138,27 @@ impl Node {
             supervisor: tasks,
             replica,
             clock,
-            health,
+            failover,
             disk,
             transfer,
             submitter,
-            reads,
             key,
             membership,
             heartbeats,
             snapshots,
-            archiver,
+            archive: store.archive,
             params,
-            prober,
+            auth,
         })))
     }
 }
 
 /// Rejects a data directory whose Raft ID belongs to a member with a different name.
 fn check_data_dir_owner(reader: &StateReader, identity: &LocalIdentity) -> Result<(), StartError> {
-    match reader.at(|view| {
-        view.membership()
-            .membership()
-            .get_node(&identity.raft_id)
-            .cloned()
-    })? {
+    let membership = reader.at(|view| view.membership().membership().clone())?;
+    match membership.get_node(&identity.raft_id) {
         Some(stored) if stored.name != identity.member.name => Err(StartError::WrongNode {
-            stored: stored.name,
+            stored: stored.name.clone(),
             configured: identity.member.name.clone(),
         }),
         Some(_) | None => Ok(()),

@@ -84,7 +84,8 @@ pub struct MemberReport {
     pub raft_id: u64,
     /// The member's name and addresses.
     pub member: Member,
-    /// The halt epoch that the member has applied, or `None` if it did not respond in time.
+    /// The halt epoch (the number of kill switch changes) that the member has applied, or `None` if
+    /// it did not respond in time.
     pub halt_epoch: Option<u64>,
     /// The number of archived audit entries that the member has yet to fetch from its peers.
     pub missing_entries: u64,
@@ -103,10 +104,8 @@ impl Status {
 
     /// Returns the member with the given Raft ID.
     pub fn member(&self, raft_id: u64) -> Option<&Member> {
-        self.members
-            .iter()
-            .find(|member| member.raft_id == raft_id)
-            .map(|found| &found.member)
+        let known = self.members.iter().find(|known| known.raft_id == raft_id)?;
+        Some(&known.member)
     }
 
     pub(crate) fn voters(&self) -> impl Iterator<Item = &MemberStatus> {

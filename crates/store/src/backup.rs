@@ -13,7 +13,6 @@ use decision::{Digest, Timestamp};
 use machine::restore::Restore;
 use machine::row::Row;
 use machine::{Overlay, Position};
-use openraft::impls::leader_id_adv::LeaderId;
 use sha2::{Digest as _, Sha256};
 
 use crate::data_dir::{DataDir as _, FsDataDir};
@@ -21,7 +20,7 @@ use crate::error::{BackupError, SnapshotError, StoreError};
 use crate::keys;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
-use crate::raft::type_config::{LogId, Member, Membership, StoredMembership, Vote};
+use crate::raft::type_config::{Member, Membership, StoredMembership, Vote};
 use crate::snapshot::{self, MAGIC, SnapshotData};
 use crate::state::current::{CurrentState, Progress};
 use crate::state::row_cache::StateDb;
@@ -51,23 +50,23 @@ impl Backup {
     /// # Errors
     /// Fails if the file is unreadable, truncated or corrupt, or if it needs a newer binary.
     pub fn open(file: &Path) -> Result<Self, StoreError> {
-        let refused = |reason| StoreError::Backup {
+        let reject = |reason| StoreError::Backup {
             file: file.to_owned(),
             reason,
         };
         let data = match SnapshotData::open(file) {
-            Err(StoreError::Corrupt(_)) => return Err(refused(diagnose_footer(file))),
+            Err(StoreError::Corrupt(_)) => return Err(reject(diagnose_footer(file))),
             opened => opened?,
         };
         let mut hasher = Sha256::new();
         for number in 0..data.info().chunks {
             hasher.update(match data.chunk(number) {
-                Err(StoreError::Snapshot(error)) => return Err(refused(BackupError::Contents(error))),
+                Err(StoreError::Snapshot(error)) => return Err(reject(BackupError::Contents(error))),
                 chunk => chunk?.sha256,
             });
         }
         if <[u8; 32]>::from(hasher.finalize()) != data.info().sha256 {
-            return Err(refused(BackupError::Contents(SnapshotError::Checksum)));
+            return Err(reject(BackupError::Contents(SnapshotError::Checksum)));
         }
         // The cluster row and the chain row have the lowest keys, so they are the first two
         // records.
@@ -80,9 +79,9 @@ impl Backup {
         let (Some(Row::Cluster(cluster)), Some(Row::Chain(chain))) =
             (rows.next().flatten(), rows.next().flatten())
         else {
-            return Err(refused(BackupError::UnreadableState));
+            return Err(reject(BackupError::UnreadableState));
         };
-        machine::version::check(cluster.version).map_err(|fault| refused(BackupError::Version(fault)))?;
+        machine::version::check(cluster.version).map_err(|fault| reject(BackupError::Version(fault)))?;
         Ok(Self {
             data,
             head: chain.head,
@@ -104,10 +103,10 @@ fn diagnose_footer(file: &Path) -> BackupError {
         file.seek(SeekFrom::End(-8))?;
         file.read_exact(&mut end)
     });
-    let ([name @ .., format, b'\n'], [own_name @ .., own_format, _]) = (&end, MAGIC) else {
+    let ([name @ .., format, b'\n'], [expected_name @ .., supported_format, _]) = (&end, MAGIC) else {
         return BackupError::Truncated;
     };
-    match read.is_ok() && name == own_name && format > own_format {
+    match read.is_ok() && name == expected_name && format > supported_format {
         true => BackupError::NewerFormat,
         false => BackupError::Footer,
     }
@@ -135,9 +134,8 @@ impl RestoreTarget {
     pub fn finish(self, backup: &Backup, restore: &Restore, member: Member) -> Result<(), StoreError> {
         let Self(data_dir) = self;
         // Space is needed for both the state and a snapshot of it.
-        let fits = data_dir
-            .disk_monitor()
-            .fits(backup.data.info().bytes.saturating_mul(2));
+        let needed = backup.data.info().bytes.saturating_mul(2);
+        let fits = data_dir.disk_monitor().fits(needed);
         fits.map_err(StoreError::io("restoring a backup"))?;
         let state = data_dir.open_state()?;
         snapshot::load(state.as_ref(), &backup.data, || Ok(()))?;
@@ -145,31 +143,17 @@ impl RestoreTarget {
         convert_rows(state.as_ref(), restore)?;
 
         let raft_id = data_dir.identity().raft_id;
-        let leader_id = LeaderId {
-            term: RESTORE_POSITION.term,
-            node_id: raft_id,
-        };
-        let log_id = LogId {
-            leader_id,
-            index: RESTORE_POSITION.index,
-        };
+        let log_id = codec::log_id(RESTORE_POSITION.term, raft_id, RESTORE_POSITION.index);
         let membership = Membership::new(
             vec![BTreeSet::from([raft_id])],
             BTreeMap::from([(raft_id, member)]),
         );
         let membership = membership.map_err(|error| StoreError::Restore(error.to_string()))?;
-        let membership = codec::encode_membership(&StoredMembership::new(Some(log_id), membership));
-        let put = |keyspace, key: &[u8], value| Op::Put(keyspace, key.to_vec(), value);
-        let meta = [
-            put(Keyspace::StateMeta, keys::APPLIED, codec::encode_log_id(&log_id)),
-            put(Keyspace::StateMeta, keys::MEMBERSHIP, membership),
-        ];
+        let membership = StoredMembership::new(Some(log_id), membership);
+        let meta = [codec::put_applied(&log_id), codec::put_membership(&membership)];
         state.write(&meta, Durability::Synced)?;
         let vote = Vote::new(RESTORE_POSITION.term, raft_id);
-        let log = [
-            put(Keyspace::LogMeta, keys::VOTE, codec::encode_vote(&vote)),
-            put(Keyspace::LogMeta, keys::PURGED, codec::encode_log_id(&log_id)),
-        ];
+        let log = [codec::put_vote(&vote), codec::put_purged(&log_id)];
         data_dir.open_log()?.write(&log, Durability::Synced)?;
         data_dir.set_cluster_id(&restore.chain_id)?;
         // The log cannot reproduce this state, so joining nodes need a snapshot.
@@ -193,10 +177,7 @@ fn convert_rows(state: &dyn KvStore, restore: &Restore) -> Result<(), StoreError
         let step = step.map_err(|fault| StoreError::Restore(fault.to_string()))?;
         let step = step.map_err(|refusal| StoreError::Restore(refusal.to_string()))?;
         let mut ops = StateDb::ops(&mut overlay.into_changes());
-        ops.extend(step.entries.iter().map(|entry| {
-            let key = keys::number(entry.sequence).to_vec();
-            Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
-        }));
+        ops.extend(step.entries.iter().map(codec::put_audit_entry));
         state.write(&ops, Durability::Unsynced)?;
         fail_point!(RestoreHalfDone);
         next = step.next;

@@ -53,7 +53,7 @@ pub(crate) trait DataDir: fmt::Debug + Send + Sync {
 }
 
 /// A snapshot file that is being written.
-pub(crate) trait SnapshotWriter: Send {
+pub(crate) trait SnapshotWriter: fmt::Debug + Send {
     /// Appends the next chunk. Every chunk except the last must be full.
     fn append(&mut self, chunk: Chunk) -> io::Result<()>;
     /// Writes the footer and syncs the file.

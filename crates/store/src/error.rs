@@ -57,7 +57,8 @@ pub enum StoreError {
          `haltgate restore` (see docs/runbooks/node-down.md)"
     )]
     Corrupt(String),
-    /// The named operation is already running. The caller can retry when it has finished.
+    /// An operation of the same kind is running, and the caller can retry when it has finished. The
+    /// value is the subject of the message, such as "another snapshot build".
     #[error("{0} is already in progress; try again later")]
     Busy(&'static str),
     /// Storing the parameters of a pending call would exceed a size limit.

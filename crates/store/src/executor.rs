@@ -7,6 +7,8 @@ use rustix::process::{getpriority_process, setpriority_process};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{block_in_place, spawn_blocking};
 
+use crate::error::StoreError;
+
 /// Determines where blocking work runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Executor {
@@ -21,10 +23,16 @@ pub(crate) enum Executor {
 const BACKGROUND_NICE: i32 = 10;
 
 impl Executor {
-    /// Runs `job` on Tokio's blocking thread pool.
-    pub async fn run<T: Send + 'static>(self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    /// Runs `job` on Tokio's blocking thread pool. If the job panics, the error names `operation`,
+    /// such as "reading the state".
+    pub async fn run<T: Send + 'static>(
+        self,
+        operation: &'static str,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let failed = |error| StoreError::io(operation)(io::Error::other(error));
         match self {
-            Self::Threads => spawn_blocking(job).await.map_err(io::Error::other),
+            Self::Threads => spawn_blocking(job).await.map_err(failed),
             #[cfg(feature = "testing")]
             Self::Inline => Ok(job()),
         }
@@ -48,7 +56,7 @@ impl Executor {
                     .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
                 job()
             })?;
-        let joined = self.run(|| thread.join()).await?;
+        let joined = spawn_blocking(|| thread.join()).await.map_err(io::Error::other)?;
         joined.map_err(|_panic| io::Error::other("the background thread panicked"))
     }
 

@@ -36,7 +36,7 @@ pub(crate) mod table {
     pub const APPROVAL_INDEX: u8 = 16;
     pub const SCOPE_STATE: u8 = 17;
     pub const REVOKED: u8 = 18;
-    pub const RUN: u8 = 19;
+    pub const SESSION_KEY_INDEX: u8 = 19;
     pub const CREDENTIAL: u8 = 20;
     pub const CREDENTIAL_INDEX: u8 = 21;
     pub const CONSOLE_INDEX: u8 = 22;
@@ -81,10 +81,8 @@ pub(crate) fn number(number: u64) -> [u8; 8] {
 
 /// Decodes the output of [`number`].
 pub(crate) fn read_number(bytes: &[u8]) -> Result<u64, KeyError> {
-    bytes
-        .try_into()
-        .map(u64::from_be_bytes)
-        .map_err(|_| KeyError::Malformed)
+    let bytes = bytes.try_into().map_err(|_| KeyError::Malformed)?;
+    Ok(u64::from_be_bytes(bytes))
 }
 
 /// The reason why a key cannot be decoded.
@@ -126,7 +124,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::ScopeState(account) => writer.byte(table::SCOPE_STATE).account(account),
         Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
         Key::SessionKeyIndex(organization, agent, name) => writer
-            .byte(table::RUN)
+            .byte(table::SESSION_KEY_INDEX)
             .text(organization.as_str())
             .text(agent.as_str())
             .text(name.as_str()),
@@ -164,7 +162,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::APPROVAL_INDEX => Key::ApprovalIndex(reader.organization()?, reader.approval()?),
         table::SCOPE_STATE => Key::ScopeState(reader.account()?),
         table::REVOKED => Key::Revoked(reader.text()?),
-        table::RUN => Key::SessionKeyIndex(
+        table::SESSION_KEY_INDEX => Key::SessionKeyIndex(
             reader.organization()?,
             reader.agent()?,
             SessionKey::parse(&reader.text()?)?,
@@ -186,6 +184,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
 /// The initial capacity of a key buffer, which fits a table prefix, a session ID and a number.
 const KEY_BYTES_TYPICAL: usize = 64;
 
+/// Appends the parts of a key to a buffer.
 struct Writer(Vec<u8>);
 
 impl Writer {
@@ -268,6 +267,7 @@ impl Writer {
     }
 }
 
+/// Consumes the parts of an encoded key from front to back.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {

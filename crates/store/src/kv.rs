@@ -10,6 +10,8 @@ pub(crate) mod rocks;
 use std::fmt;
 use std::io;
 
+use machine::row::Fault;
+
 /// A separate namespace for keys. In RocksDB, each keyspace is a column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Keyspace {
@@ -39,6 +41,13 @@ pub enum Op {
     Delete(Keyspace, Vec<u8>),
     /// Deletes the keys from the first bound (inclusive) to the second bound (exclusive).
     DeleteRange(Keyspace, Vec<u8>, Vec<u8>),
+}
+
+impl Op {
+    /// Returns an operation that stores `value` under a copy of `key`.
+    pub(crate) fn put(keyspace: Keyspace, key: &[u8], value: Vec<u8>) -> Self {
+        Self::Put(keyspace, key.to_vec(), value)
+    }
 }
 
 /// Returns the total size of the operations' keys and values, in bytes.
@@ -92,6 +101,28 @@ pub trait Read {
     fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError>;
 }
 
+/// Decodes up to `limit` records whose keys are in `from..until`, and stops at the first error.
+pub(crate) fn read_range<T, E: From<DiskError>>(
+    db: &dyn Read,
+    keyspace: Keyspace,
+    from: &[u8],
+    until: Option<&[u8]>,
+    limit: usize,
+    decode: impl Fn(&[u8], &[u8]) -> Result<T, E>,
+) -> Result<Vec<T>, E> {
+    let (mut records, mut failure) = (Vec::new(), None);
+    if limit > 0 {
+        db.visit(keyspace, from, until, &mut |key, value| {
+            match decode(key, value) {
+                Ok(record) => records.push(record),
+                Err(error) => failure = Some(error),
+            }
+            failure.is_none() && records.len() < limit
+        })?;
+    }
+    failure.map_or(Ok(records), Err)
+}
+
 /// An ordered key-value database. Batches are atomic, and a crash preserves a prefix of them.
 pub trait KvStore: Read + fmt::Debug + Send + Sync {
     /// Writes a batch atomically.
@@ -124,5 +155,11 @@ pub struct DiskError(pub String);
 impl From<DiskError> for io::Error {
     fn from(error: DiskError) -> Self {
         io::Error::other(error)
+    }
+}
+
+impl From<DiskError> for Fault {
+    fn from(error: DiskError) -> Self {
+        Self::Storage(error.to_string())
     }
 }

@@ -31,6 +31,7 @@
 
 mod audit;
 mod backup;
+mod context;
 mod data_dir;
 mod error;
 mod executor;

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::error::StoreError;
 
-/// The maximum size of the parameters of one call or successor, in bytes.
+/// The maximum size of the parameters of one call, in bytes.
 pub const PENDING_PARAMS_BYTES_MAX: usize = 64 << 10;
 /// The limit for one organization on one node. One organization's parameters never evict another's.
 const ORGANIZATION_BYTES_MAX: usize = 32 << 20;
@@ -158,12 +158,8 @@ impl PendingParams {
     /// Deletes all parameters for which `keep` returns `false`.
     pub fn retain(&self, mut keep: impl FnMut(&ApprovalId, ParamsKind) -> bool) {
         let mut inner = self.0.lock();
-        let obsolete: Vec<_> = inner
-            .index
-            .keys()
-            .filter(|(approval, kind)| !keep(approval, *kind))
-            .cloned()
-            .collect();
+        let mut obsolete: Vec<_> = inner.index.keys().cloned().collect();
+        obsolete.retain(|(approval, kind)| !keep(approval, *kind));
         obsolete.iter().for_each(|key| inner.remove(key));
     }
 }

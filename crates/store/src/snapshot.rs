@@ -12,7 +12,7 @@
 
 mod build;
 mod install;
-mod receive;
+mod manager;
 
 use std::fs::File;
 use std::io;
@@ -36,7 +36,7 @@ pub(crate) use build::build;
 #[cfg(feature = "testing")]
 pub use install::InstallStage;
 pub(crate) use install::{install, load, records};
-pub use receive::{SnapshotReceiver, Snapshots};
+pub use manager::{SnapshotReceiver, Snapshots};
 
 /// A snapshot and its Raft metadata, as openraft handles them.
 pub type Snapshot = openraft::alias::SnapshotOf<Raft, SnapshotData>;
@@ -111,6 +111,18 @@ struct InfoRecord {
 }
 
 impl SnapshotInfo {
+    /// Returns the metadata of a snapshot that has no chunks yet.
+    pub(crate) fn empty(cluster_id: String, applied: Option<LogId>, membership: StoredMembership) -> Self {
+        Self {
+            cluster_id,
+            applied,
+            membership,
+            chunks: 0,
+            bytes: 0,
+            sha256: [0; 32],
+        }
+    }
+
     /// Encodes the metadata as CBOR.
     pub fn encode(&self) -> Vec<u8> {
         machine::row::bytes(&InfoRecord {
@@ -180,11 +192,9 @@ impl SnapshotInfo {
     /// Returns the expected size of a chunk, or `None` if there is no such chunk.
     pub(crate) fn chunk_size(&self, number: u64) -> Option<usize> {
         let offset = number.checked_mul(chunk_bytes())?;
-        let remaining = self
-            .bytes
-            .checked_sub(offset)
-            .filter(|remaining| *remaining > 0)?;
-        usize::try_from(remaining.min(chunk_bytes())).ok()
+        let remaining = self.bytes.checked_sub(offset)?;
+        let size = usize::try_from(remaining.min(chunk_bytes())).ok()?;
+        (size > 0).then_some(size)
     }
 }
 
@@ -218,6 +228,14 @@ impl SnapshotData {
     /// Returns the snapshot's metadata.
     pub fn info(&self) -> &SnapshotInfo {
         &self.info
+    }
+
+    /// Combines the snapshot with the part of its metadata that openraft uses.
+    pub fn into_snapshot(self) -> Snapshot {
+        Snapshot {
+            meta: self.info.meta(),
+            snapshot: self,
+        }
     }
 
     /// Returns whether the snapshot is known to be unreadable, in which case a new one must be
@@ -267,7 +285,7 @@ impl SnapshotData {
                 let size = self.info.chunk_size(number).ok_or_else(no_such_chunk)?;
                 let mut sha256 = [0; 32];
                 let mut bytes = vec![0; size];
-                let offset = number.saturating_mul(frame_bytes());
+                let offset = number.saturating_mul(chunk_bytes().saturating_add(HASH_BYTES));
                 file.read_exact_at(&mut sha256, offset)
                     .and_then(|()| file.read_exact_at(&mut bytes, offset.saturating_add(HASH_BYTES)))
                     .map_err(StoreError::io("reading a snapshot"))?;
@@ -322,19 +340,7 @@ impl SnapshotData {
 
     /// Returns a placeholder for a snapshot that has not been built yet. It is marked as corrupt,
     /// and a peer would reject it because its hash is invalid.
-    pub(crate) fn placeholder(
-        cluster_id: String,
-        applied: Option<LogId>,
-        membership: StoredMembership,
-    ) -> Self {
-        let info = SnapshotInfo {
-            cluster_id,
-            applied,
-            membership,
-            chunks: 0,
-            bytes: 0,
-            sha256: [0; 32],
-        };
+    pub(crate) fn placeholder(info: SnapshotInfo) -> Self {
         Self {
             corrupt: Arc::new(AtomicBool::new(true)),
             ..Self::new(info, Content::Placeholder)
@@ -379,10 +385,6 @@ fn chunk_bytes() -> u64 {
     u64::try_from(CHUNK_BYTES).unwrap_or(u64::MAX)
 }
 
-fn frame_bytes() -> u64 {
-    chunk_bytes().saturating_add(HASH_BYTES)
-}
-
 /// Reads the metadata from the end of a file. Returns `None` if the file is not a complete
 /// snapshot.
 fn read_footer(file: &File) -> io::Result<Option<SnapshotInfo>> {
@@ -392,17 +394,10 @@ fn read_footer(file: &File) -> io::Result<Option<SnapshotInfo>> {
         return Ok(None);
     };
     file.read_exact_at(&mut trailer, offset)?;
-    let Some((length, rest)) = trailer.split_first_chunk::<4>() else {
+    let Some((length, hash)) = parse_trailer(&trailer) else {
         return Ok(None);
     };
-    let Some((hash, magic)) = rest.split_first_chunk::<32>() else {
-        return Ok(None);
-    };
-    let length = u64::from(u32::from_be_bytes(*length));
-    let Some(info_offset) = offset
-        .checked_sub(length)
-        .filter(|_| magic == MAGIC && length <= INFO_BYTES_MAX)
-    else {
+    let Some(info_offset) = offset.checked_sub(length) else {
         return Ok(None);
     };
     let mut info = vec![0; usize::try_from(length).unwrap_or(0)];
@@ -413,6 +408,14 @@ fn read_footer(file: &File) -> io::Result<Option<SnapshotInfo>> {
     let Ok(info) = SnapshotInfo::decode(&info) else {
         return Ok(None);
     };
-    let chunks = info.chunks.saturating_mul(HASH_BYTES).saturating_add(info.bytes);
-    Ok((chunks == info_offset).then_some(info))
+    let chunks_end = info.chunks.saturating_mul(HASH_BYTES).saturating_add(info.bytes);
+    Ok((chunks_end == info_offset).then_some(info))
+}
+
+/// Returns the length and the hash of the metadata, or `None` if the trailer is invalid.
+fn parse_trailer(trailer: &[u8]) -> Option<(u64, &[u8; 32])> {
+    let (length, rest) = trailer.split_first_chunk::<4>()?;
+    let (hash, magic) = rest.split_first_chunk::<32>()?;
+    let length = u64::from(u32::from_be_bytes(*length));
+    (magic == MAGIC && length <= INFO_BYTES_MAX).then_some((length, hash))
 }

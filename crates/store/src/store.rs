@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::audit::archive::{Archive, RECENT_ENTRIES};
+use crate::context::StoreContext;
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::data_dir::{DataDir, FsDataDir};
@@ -131,7 +132,7 @@ impl Store {
         options: Options,
     ) -> Result<Self, StoreError> {
         let log = node.log().attach();
-        let writer = Writer::inline(log.clone());
+        let writer = Writer::Inline(log.clone());
         let disks: [Arc<dyn KvStore>; 2] = [Arc::new(log), Arc::new(node.state().attach())];
         Self::assemble(Arc::new(node.clone()), disks, writer, Executor::Inline, options)
     }
@@ -146,47 +147,27 @@ impl Store {
         let (applied, _) = read_meta(state.view().as_ref())?;
         let progress =
             Progress::load(&DbRows(state.view().as_ref()), applied).map_err(StoreError::corrupt)?;
-        let current = Arc::new(CurrentState::new(
-            StateDb::new(state, options.rows_max),
-            applied,
-            progress,
-        ));
-        let archived = data_dir.archive()?;
-        let archive = Archive::open(
-            Arc::clone(&current),
-            Arc::clone(&archived),
-            Arc::clone(&data_dir),
+        let state = StateDb::new(state, options.rows_max);
+        let ctx = StoreContext {
+            current: Arc::new(CurrentState::new(state, applied, progress)),
+            data_dir: Arc::clone(&data_dir),
             executor,
-            options.recent_entries,
-        )?;
-        let reader = StateReader::new(
-            Arc::clone(&current),
-            Arc::clone(&archived),
-            Arc::clone(&log),
-            Arc::clone(&data_dir),
-            executor,
-        );
-        let log = LogStore::open(
-            log,
-            writer,
-            Arc::clone(&current),
-            Arc::clone(&data_dir),
-            executor,
-            options.log_memory_bytes,
-        )?;
-        let state = StateMachine::open(
-            Arc::clone(&current),
-            Arc::clone(&data_dir),
-            executor,
-            archive.clone(),
-            log.purged_after_startup(applied),
-            options.rows_max,
-        )?;
+        };
+        let archive_db = data_dir.archive()?;
+        let archive = Archive::open(ctx.clone(), Arc::clone(&archive_db), options.recent_entries)?;
+        let reader = StateReader {
+            archive: archive_db,
+            log: Arc::clone(&log),
+            ctx: ctx.clone(),
+        };
+        let log = LogStore::open(ctx.clone(), log, writer, options.log_memory_bytes)?;
+        let last_purged = log.purged_after_startup(applied);
+        let state = StateMachine::open(ctx.clone(), archive.clone(), last_purged, options.rows_max)?;
         #[cfg(feature = "testing")]
         let state = state.with_install_stop(options.stop_install_at);
         Ok(Self {
             state,
-            snapshots: Snapshots::new(Arc::clone(&data_dir), current, log.growth(), executor),
+            snapshots: Snapshots::new(ctx, log.growth()),
             log,
             archive,
             reader,

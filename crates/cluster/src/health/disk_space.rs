@@ -2,7 +2,8 @@
 //!
 //! Each node measures its own disk and derives a pressure level from the free space. The level
 //! determines which writes the node accepts: all writes (`Normal`), all except agent calls
-//! (`NoCalls`), or only admin commands (`AdminOnly`). Nodes report their levels to each other in
+//! (`RefuseCalls`), or only admin commands (`AdminOnly`). Nodes report their levels to each other
+//! in
 //! the `Hello` status RPC.
 //!
 //! A write is admitted if both this node and a majority of the voters have space for it. One full
@@ -63,7 +64,7 @@ pub enum DiskSpaceError {
 /// Admits or rejects writes according to the free disk space on this node and its peers.
 pub(crate) struct DiskAdmission {
     replica: Arc<Replica>,
-    local: DiskMonitor,
+    pub local: DiskMonitor,
     /// The latest pressure level of each peer, by Raft ID, and when it was reported.
     reports: Mutex<BTreeMap<u64, (DiskPressure, Instant)>>,
     /// The latest result of [`quorum_pressure`].
@@ -102,7 +103,7 @@ impl DiskAdmission {
 
     /// Rejects a write if this node or the quorum has too little space for it.
     pub fn check(&self, class: WriteClass) -> Result<(), DiskSpaceError> {
-        let space = self.space();
+        let space = self.local.space();
         if !class.is_allowed_at(space.disk_pressure) {
             return Err(DiskSpaceError::Local(space));
         }
@@ -112,14 +113,9 @@ impl DiskAdmission {
         }
     }
 
-    /// Returns the latest measurement of the local disk.
-    pub fn space(&self) -> DiskSpace {
-        self.local.space()
-    }
-
     /// Returns the local disk's pressure level.
     pub fn pressure(&self) -> DiskPressure {
-        self.space().disk_pressure
+        self.local.space().disk_pressure
     }
 
     /// Returns a node's pressure level, or `None` if its last report has expired.
@@ -149,11 +145,6 @@ impl DiskAdmission {
     /// and a quorum can commit without it.
     pub fn should_reject_entries(&self) -> bool {
         self.pressure() == DiskPressure::AdminOnly && *self.quorum.lock() == Some(DiskPressure::Normal)
-    }
-
-    /// Makes writes that are waiting for disk space give up, so that the node can shut down.
-    pub fn close(&self) {
-        self.local.close();
     }
 }
 

@@ -17,12 +17,10 @@ use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::health::disk_space::DiskAdmission;
-use crate::health::state::NodeHealth;
 use crate::replica::Replica;
 use crate::status::Status;
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::Peers;
 
 /// The leader closes each stream after this time, so that it does not keep an obsolete connection
 /// open.
@@ -44,8 +42,6 @@ const OBSERVATION_TTL: Duration = Duration::from_secs(1);
 /// Watches the leader's process and takes over when it exits.
 pub(crate) struct FastFailover {
     replica: Arc<Replica>,
-    peers: Peers,
-    health: Arc<NodeHealth>,
     clock: Arc<ClusterClock>,
     disk: Arc<DiskAdmission>,
     /// The latest term whose leader this node saw exit, and the time of the observation.
@@ -53,17 +49,9 @@ pub(crate) struct FastFailover {
 }
 
 impl FastFailover {
-    pub fn new(
-        replica: &Arc<Replica>,
-        peers: &Peers,
-        health: &Arc<NodeHealth>,
-        clock: &Arc<ClusterClock>,
-        disk: &Arc<DiskAdmission>,
-    ) -> Arc<Self> {
+    pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>, disk: &Arc<DiskAdmission>) -> Arc<Self> {
         Arc::new(Self {
             replica: replica.clone(),
-            peers: peers.clone(),
-            health: health.clone(),
             clock: clock.clone(),
             disk: disk.clone(),
             observed_exit: Mutex::default(),
@@ -92,11 +80,11 @@ impl FastFailover {
             };
             let vote = self.current_vote();
             let is_replaced = |now: &Status| now.leader != status.leader || now.term != status.term;
-            let broke = tokio::select! {
-                broke = self.watch_leader(*raft_id, leader) => broke,
+            let stream_broke = tokio::select! {
+                stream_broke = self.watch_leader(*raft_id, leader) => stream_broke,
                 _ = updates.wait_for(is_replaced) => false,
             };
-            if broke && self.has_exited(leader).await {
+            if stream_broke && self.has_exited(leader).await {
                 self.take_over(&status, *raft_id, vote).await;
             }
             let replaced = updates.wait_for(is_replaced);
@@ -108,8 +96,8 @@ impl FastFailover {
     /// cannot be opened.
     async fn watch_leader(&self, raft_id: u64, leader: &Member) -> bool {
         loop {
-            let mut client = self.peers.client(leader, TrafficClass::Urgent);
-            let sender = self.peers.sender(raft_id);
+            let mut client = self.replica.peers.client(leader, TrafficClass::Urgent);
+            let sender = self.replica.peers.sender(raft_id);
             let Ok(stream) = client.watch_leader(peer::WatchLeaderRequest { sender }).await else {
                 return false;
             };
@@ -125,7 +113,7 @@ impl FastFailover {
     async fn has_exited(&self, leader: &Member) -> bool {
         // The first attempt may still use the broken connection.
         for _ in 0..2 {
-            match self.peers.hello(leader, POLL_TIMEOUT).await {
+            match self.replica.peers.hello(leader, POLL_TIMEOUT).await {
                 Ok(hello) => return hello.leader_id != hello.raft_id,
                 Err(_) => tokio::time::sleep(POLL_RETRY_INTERVAL).await,
             }
@@ -144,21 +132,15 @@ impl FastFailover {
         // A changed vote means that an election is already in progress.
         let is_obsolete = || vote.leader_id().term != status.term || self.current_vote() != vote;
         *self.observed_exit.lock() = Some((status.term, Instant::now()));
-        let others = || {
-            status
-                .voters()
-                .filter(|voter| ![old_leader, local_id].contains(&voter.raft_id))
-        };
+        let mut others: Vec<_> = status.voters().collect();
+        others.retain(|voter| ![old_leader, local_id].contains(&voter.raft_id));
         while !is_obsolete() && started.elapsed() < AGREEMENT_TIMEOUT {
-            let requests = others()
-                .map(async |voter| (voter.raft_id, self.peers.hello(&voter.member, POLL_TIMEOUT).await));
+            let requests = others.iter().map(async |voter| {
+                let hello = self.replica.peers.hello(&voter.member, POLL_TIMEOUT).await.ok()?;
+                (hello.leader_ended_in_term == status.term).then_some(voter.raft_id)
+            });
             let responses = futures::future::join_all(requests).await;
-            let agrees = |hello: &peer::HelloResponse| hello.leader_ended_in_term == status.term;
-            let agreeing: Vec<u64> = responses
-                .iter()
-                .filter(|(_, hello)| hello.as_ref().is_ok_and(agrees))
-                .map(|(raft_id, _)| *raft_id)
-                .collect();
+            let agreeing: Vec<u64> = responses.into_iter().flatten().collect();
             if agreeing.len().saturating_add(1) <= status.voters().count() / 2 {
                 tokio::time::sleep(POLL_RETRY_INTERVAL).await;
                 continue;
@@ -182,7 +164,7 @@ impl FastFailover {
     }
 
     fn is_fit_to_lead(&self) -> bool {
-        self.health.check_in_service().is_ok()
+        self.replica.health.check_in_service().is_ok()
             && !self.disk.has_less_space_than_quorum()
             && !self.clock.is_skewed()
     }

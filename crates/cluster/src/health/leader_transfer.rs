@@ -23,20 +23,12 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Transfers leadership away from this node.
 pub(crate) struct LeaderTransfer {
-    replica: Arc<Replica>,
-    clock: Arc<ClusterClock>,
-    disk: Arc<DiskAdmission>,
+    pub replica: Arc<Replica>,
+    pub clock: Arc<ClusterClock>,
+    pub disk: Arc<DiskAdmission>,
 }
 
 impl LeaderTransfer {
-    pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>, disk: &Arc<DiskAdmission>) -> Arc<Self> {
-        Arc::new(Self {
-            replica: replica.clone(),
-            clock: clock.clone(),
-            disk: disk.clone(),
-        })
-    }
-
     /// Implements [`Node::transfer_leader`](crate::Node::transfer_leader).
     pub async fn transfer(&self, to: Option<u64>, timeout: Duration) -> Result<u64, MemberError> {
         let status = self.replica.status();
@@ -50,7 +42,7 @@ impl LeaderTransfer {
             None => self.wait_for_successor().await?,
         };
         match status.members.iter().find(|member| member.raft_id == to) {
-            None => return Err(MemberError::Unknown(format!("Raft ID {to}"))),
+            None => return Err(MemberError::Unknown(format!("the node with Raft ID {to}"))),
             // A learner cannot be elected, so it cannot be the target.
             Some(learner) if !learner.voter => {
                 return Err(Rejection::NotVoter(learner.member.name.clone()).into());
@@ -60,13 +52,13 @@ impl LeaderTransfer {
         let triggered = self.replica.raft.trigger().transfer_leader(to).await;
         triggered.map_err(Unavailable::raft_stopped)?;
         let mut updates = self.replica.watch_status();
-        let elected = updates.wait_for(|now| now.term > status.term && now.leader.is_some());
+        let elected = updates.wait_for(|latest| latest.term > status.term && latest.leader.is_some());
         match tokio::time::timeout(timeout, elected).await {
             // This node is the leader again. Either the target lost the election, or it transferred
             // leadership back because its audit signing key is not trusted yet (see
             // `SigningKey::required_endorser`). The caller should retry.
-            Ok(Ok(now)) if now.is_leader() => Err(Unavailable::NoLeader.into()),
-            Ok(Ok(now)) => Ok(now.leader.as_ref().map_or(0, |(leader, _)| *leader)),
+            Ok(Ok(latest)) if latest.is_leader() => Err(Unavailable::NoLeader.into()),
+            Ok(Ok(latest)) => Ok(latest.leader.as_ref().map_or(0, |(leader, _)| *leader)),
             Ok(Err(_closed)) => Err(Unavailable::Stopped("the status watcher exited".to_owned()).into()),
             Err(_elapsed) => Err(Unavailable::Deadline.into()),
         }

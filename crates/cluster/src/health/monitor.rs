@@ -22,12 +22,11 @@ use wire::proto::haltgate::peer::v1 as peer;
 use crate::error::OutOfService;
 use crate::health::disk_space::{self, DiskAdmission};
 use crate::health::leader_transfer::LeaderTransfer;
-use crate::health::state::{DigestComparison, NodeHealth};
 use crate::replica::Replica;
-use crate::replica::leadership::{Leader, LeadershipState};
+use crate::replica::health::DigestComparison;
+use crate::replica::leadership::{Leader, LeaderState};
 use crate::status::MemberStatus;
 use crate::time::cluster_clock::ClusterClock;
-use crate::transport::peers::Peers;
 
 /// How often the peers are polled.
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,8 +49,6 @@ const LAST_RESORT_ELECTIONS: u32 = 5;
 /// Runs the health checks and acts on their results.
 pub(crate) struct Monitor {
     pub replica: Arc<Replica>,
-    pub peers: Peers,
-    pub health: Arc<NodeHealth>,
     pub clock: Arc<ClusterClock>,
     pub disk: Arc<DiskAdmission>,
     pub transfer: Arc<LeaderTransfer>,
@@ -85,8 +82,8 @@ impl Monitor {
             if round.has_leader {
                 leader_seen = Instant::now();
             }
-            self.health.set_out_of_service(self.evaluate(round));
-            let out_of_service = self.health.check_in_service().is_err();
+            self.replica.health.set_out_of_service(self.evaluate(round));
+            let out_of_service = self.replica.health.check_in_service().is_err();
             let unfit = self.is_skewed_after_resync() || self.disk.has_less_space_than_quorum();
             let last_resort =
                 leader_seen.elapsed() > self.replica.options.election_max * LAST_RESORT_ELECTIONS;
@@ -99,13 +96,11 @@ impl Monitor {
                 last_transfer = Some(Instant::now());
                 self.step_down().await;
             }
-            let has_median = self.clock.skew().is_some();
-            tokio::time::sleep(if has_median {
-                PEER_POLL_INTERVAL
-            } else {
-                FAST_POLL_INTERVAL
-            })
-            .await;
+            let interval = match self.clock.skew() {
+                Some(_) => PEER_POLL_INTERVAL,
+                None => FAST_POLL_INTERVAL,
+            };
+            tokio::time::sleep(interval).await;
         }
     }
 
@@ -139,7 +134,8 @@ impl Monitor {
         }
         let requests = others.iter().map(async |other| {
             let sent = Instant::now();
-            (other, sent, self.peers.hello(&other.member, POLL_TIMEOUT).await)
+            let response = self.replica.peers.hello(&other.member, POLL_TIMEOUT).await;
+            (other, sent, response)
         });
         let responses = futures::future::join_all(requests).await;
         let mut round = PollResults {
@@ -165,7 +161,7 @@ impl Monitor {
             .voters()
             .all(|voter| voter.raft_id == self.replica.raft_id());
         let had_other_cluster_data = matches!(
-            self.health.out_of_service(),
+            self.replica.health.out_of_service(),
             Some(OutOfService::OtherCluster { .. })
         );
         let is_outnumbered = round.other_cluster > 1 && round.other_cluster > others.len() / 2;
@@ -191,7 +187,7 @@ impl Monitor {
             round.unknown_to_leader = !hello.knows_sender;
             let waited = Duration::from_millis(hello.uncommitted_ms);
             let since = Instant::now().checked_sub(waited).filter(|_| !waited.is_zero());
-            self.health.set_uncommitted_since(since);
+            self.replica.health.set_uncommitted_since(since);
         }
         if other.voter {
             self.compare_digests(&mut round.comparison, hello);
@@ -223,13 +219,12 @@ impl Monitor {
         // `OtherCluster` and `Removed` are cleared only when a leader of this node's cluster lists
         // this node as a member. Otherwise, the state would change depending on which peers
         // happened to respond.
-        let current = self.health.out_of_service();
-        if !round.has_leader
-            && matches!(
-                current,
-                Some(OutOfService::OtherCluster { .. } | OutOfService::Removed)
-            )
-        {
+        let current = self.replica.health.out_of_service();
+        let is_sticky = matches!(
+            current,
+            Some(OutOfService::OtherCluster { .. } | OutOfService::Removed)
+        );
+        if !round.has_leader && is_sticky {
             return current;
         }
         if !round.has_leader && round.same_cluster == 0 && round.other_cluster > 0 {
@@ -287,14 +282,14 @@ impl Monitor {
         while self.replica.is_running() {
             let now = Instant::now();
             let leading = match leadership.leader() {
-                Leader::Local => LeadershipState::Yes,
-                Leader::Isolated => LeadershipState::Isolated,
-                Leader::Remote(..) | Leader::Unknown => LeadershipState::No,
+                Leader::Local => LeaderState::Active,
+                Leader::Isolated => LeaderState::Isolated,
+                Leader::Remote(..) | Leader::Unknown => LeaderState::Inactive,
             };
             leadership.publish(leading);
             isolated_since = match leading {
-                LeadershipState::Isolated => isolated_since.or(Some(now)),
-                LeadershipState::Yes if isolated_since.is_some_and(|since| now - since > MAX_ISOLATION) => {
+                LeaderState::Isolated => isolated_since.or(Some(now)),
+                LeaderState::Active if isolated_since.is_some_and(|since| now - since > MAX_ISOLATION) => {
                     match self.transfer.successor() {
                         Some(to) => {
                             tracing::warn!(
@@ -308,19 +303,19 @@ impl Monitor {
                         None => isolated_since,
                     }
                 }
-                LeadershipState::Yes | LeadershipState::No => None,
+                LeaderState::Active | LeaderState::Inactive => None,
             };
             let status = self.replica.status();
-            if leading == LeadershipState::No {
+            if leading == LeaderState::Inactive {
                 uncommitted_since = None;
             } else {
                 if status.committed != committed || status.last_log <= status.committed {
                     uncommitted_since = (status.last_log > status.committed).then_some(now);
                 }
                 committed = status.committed;
-                self.health.set_uncommitted_since(uncommitted_since);
+                self.replica.health.set_uncommitted_since(uncommitted_since);
             }
-            if leading == LeadershipState::Yes
+            if leading == LeaderState::Active
                 && uncommitted_since.is_some_and(|since| now - since > stall_timeout)
             {
                 tracing::error!(
@@ -332,7 +327,7 @@ impl Monitor {
                 suspended_until = Some(now + stall_timeout);
                 uncommitted_since = None;
             }
-            if suspended_until.is_some_and(|until| now > until || leading == LeadershipState::No) {
+            if suspended_until.is_some_and(|until| now > until || leading == LeaderState::Inactive) {
                 leadership.set_suspended(false);
                 suspended_until = None;
             }

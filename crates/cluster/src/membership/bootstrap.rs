@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use audit::signed_command::TrustStore;
@@ -20,7 +21,7 @@ use crate::signing::SigningKey;
 use crate::status::MemberStatus;
 use crate::time::source::Entropy;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL, Peers};
+use crate::transport::peers::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL};
 
 /// The initial members and settings of a new cluster.
 #[derive(Debug, Clone)]
@@ -49,7 +50,6 @@ pub enum RejoinOutcome {
 /// Creates or rejoins a cluster.
 pub(crate) struct Bootstrapper {
     pub replica: Arc<Replica>,
-    pub peers: Peers,
     pub submitter: Arc<Submitter>,
     pub key: Arc<SigningKey>,
     pub entropy: Arc<dyn Entropy>,
@@ -78,7 +78,7 @@ impl Bootstrapper {
         let mut nodes = BTreeMap::from([(self.replica.raft_id(), local.clone())]);
         let mut version = self.replica.options.machine_version;
         for member in others() {
-            let hello = self.peers.hello_until(member, false, deadline).await?;
+            let hello = self.replica.peers.hello_until(member, false, deadline).await?;
             if !hello.cluster_id.is_empty() && hello.cluster_id != cluster_id {
                 return Err(MemberError::AlreadyInCluster {
                     member: member.clone(),
@@ -89,12 +89,11 @@ impl Bootstrapper {
             nodes.insert(hello.raft_id, member.clone());
         }
         // The cluster starts with the newest state machine version that all members support.
-        self.submitter
-            .queues
-            .set_initial_version(version.max(machine::version::OLDEST));
+        let version = version.max(machine::version::OLDEST);
+        self.replica.initial_version.store(version, Ordering::Relaxed);
         self.replica.identity.set_cluster_id(&cluster_id)?;
         for member in others() {
-            self.peers.hello_until(member, true, deadline).await?;
+            self.replica.peers.hello_until(member, true, deadline).await?;
         }
         if !raft.is_initialized().await.map_err(Unavailable::raft_stopped)? {
             let initialized = raft.initialize(nodes).await;
@@ -131,7 +130,7 @@ impl Bootstrapper {
             }
             let mut found_cluster = false;
             for member in contacts.clone() {
-                let Ok(hello) = self.peers.hello(&member, HELLO_TIMEOUT).await else {
+                let Ok(hello) = self.replica.peers.hello(&member, HELLO_TIMEOUT).await else {
                     continue;
                 };
                 if hello.cluster_id.is_empty() {
@@ -168,7 +167,7 @@ impl Bootstrapper {
     async fn request_join(&self, member: &Member) -> Result<peer::JoinResponse, tonic::Status> {
         let local = self.replica.member();
         let request = peer::JoinRequest {
-            sender: self.peers.sender(0),
+            sender: self.replica.peers.sender(0),
             grpc_addr: local.client.clone(),
             peer_addr: local.peer.clone(),
             http_addr: local.http.clone(),
@@ -176,7 +175,7 @@ impl Bootstrapper {
             last_log_index: self.replica.status().last_log,
             machine_version: self.replica.options.machine_version,
         };
-        let mut client = self.peers.client(member, TrafficClass::Urgent);
+        let mut client = self.replica.peers.client(member, TrafficClass::Urgent);
         match tokio::time::timeout(HELLO_TIMEOUT, client.join(request)).await {
             Ok(response) => response.map(tonic::Response::into_inner),
             Err(_elapsed) => Err(tonic::Status::deadline_exceeded("request timed out")),

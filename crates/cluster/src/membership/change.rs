@@ -28,7 +28,7 @@ use crate::proposal::submit::Submitter;
 use crate::replica::Replica;
 use crate::replica::leadership::Leader;
 use crate::status::{MemberReport, MemberStatus};
-use crate::transport::peers::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL, Peers};
+use crate::transport::peers::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL};
 
 /// The timeout of one step of a change, such as electing a leader, applying an entry or committing
 /// the previous change.
@@ -49,13 +49,9 @@ pub enum Force {
 }
 
 /// Adds, promotes, removes and polls the members of the cluster.
-#[expect(
-    missing_debug_implementations,
-    reason = "holds the Raft instance and connections"
-)]
+#[expect(missing_debug_implementations, reason = "holds the Raft instance")]
 pub struct Membership {
     replica: Arc<Replica>,
-    peers: Peers,
     submitter: Arc<Submitter>,
     archive: Archive,
     /// Held for the duration of a change.
@@ -63,15 +59,9 @@ pub struct Membership {
 }
 
 impl Membership {
-    pub(crate) fn new(
-        replica: &Arc<Replica>,
-        peers: &Peers,
-        submitter: &Arc<Submitter>,
-        archive: &Archive,
-    ) -> Arc<Self> {
+    pub(crate) fn new(replica: &Arc<Replica>, submitter: &Arc<Submitter>, archive: &Archive) -> Arc<Self> {
         Arc::new(Self {
             replica: replica.clone(),
-            peers: peers.clone(),
             submitter: submitter.clone(),
             archive: archive.clone(),
             change_lock: Arc::default(),
@@ -96,18 +86,14 @@ impl Membership {
         member: Member,
     ) -> Result<(), MemberError> {
         // The node must adopt the cluster ID before it accepts log entries.
-        let hello = self
-            .peers
-            .hello_until(&member, true, Instant::now() + STEP_TIMEOUT)
-            .await?;
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let hello = self.replica.peers.hello_until(&member, true, deadline).await?;
         if hello.raft_id != raft_id {
-            let (actual, expected) = (hello.raft_id, raft_id);
-            return Err(Rejection::RaftIdMismatch {
+            return Err(MemberError::Rejected(Rejection::RaftIdMismatch {
                 member,
-                actual,
-                expected,
-            }
-            .into());
+                actual: hello.raft_id,
+                expected: raft_id,
+            }));
         }
         self.check_can_join(raft_id, &member, hello.applied_index, hello.machine_version)?;
         self.record(by, RecordMembership::adding(member.name.clone(), raft_id))
@@ -124,20 +110,12 @@ impl Membership {
         member: &Member,
         last_log_index: u64,
         supported: u32,
-    ) -> Result<(), MemberError> {
-        let (member, required) = (member.clone(), self.replica.progress().version);
-        if supported < required {
-            return Err(Rejection::UnsupportedVersion {
-                member,
-                supported,
-                required,
-            }
-            .into());
-        }
+    ) -> Result<(), Rejection> {
+        check_version(member, supported, self.replica.progress().version)?;
         // A node that has a log but is not a member was removed. Its Raft ID is never reused,
         // because its votes and acknowledgments belong to a membership that no longer includes it.
         if last_log_index > 0 && self.replica.status().member(raft_id).is_none() {
-            return Err(Rejection::RemovedLog(member).into());
+            return Err(Rejection::RemovedLog(member.clone()));
         }
         Ok(())
     }
@@ -178,7 +156,7 @@ impl Membership {
             return Ok(());
         }
         if self.replica.status().member(raft_id).is_none() {
-            return Err(MemberError::Unknown(format!("Raft ID {raft_id}")));
+            return Err(MemberError::Unknown(format!("the node with Raft ID {raft_id}")));
         }
         self.wait_until_caught_up(raft_id).await?;
         let mut voters = self.voter_ids();
@@ -217,58 +195,42 @@ impl Membership {
         } else {
             ChangeMembers::RemoveNodes(removed)
         };
-        self.change(
-            by,
-            change,
-            RecordMembership::removing(raft_id, force == Force::Yes, reason),
-        )
-        .await
+        let description = RecordMembership::removing(raft_id, force == Force::Yes, reason);
+        self.change(by, change, description).await
     }
 
     /// Checks that `voters` could commit the next entry, which requires a majority of them to be
     /// both reachable and caught up.
-    async fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), MemberError> {
+    async fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), Rejection> {
         let status = self.replica.status();
-        let members = status
-            .members
-            .iter()
-            .filter(|member| voters.contains(&member.raft_id));
-        let checks = members.map(async |known| {
+        let is_voter = |member: &&MemberStatus| voters.contains(&member.raft_id);
+        let checks = status.members.iter().filter(is_voter).map(async |known| {
             if known.raft_id == self.replica.raft_id() {
                 return None;
             }
             let is_caught_up = known.matched.saturating_add(MAX_LAG_ENTRIES) >= status.last_log;
-            match self.peers.hello_member(known, HELLO_TIMEOUT).await {
+            match self.replica.peers.hello_member(known, HELLO_TIMEOUT).await {
                 Some(_) if is_caught_up => None,
                 Some(_) => Some(format!("node {} is still catching up", known.member.name)),
                 None => Some(format!("node {} is unreachable", known.member.name)),
             }
         });
-        let problems: Vec<String> = futures::future::join_all(checks)
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
+        let results = futures::future::join_all(checks).await;
+        let problems: Vec<String> = results.into_iter().flatten().collect();
         let (voters, available) = (voters.len(), voters.len().saturating_sub(problems.len()));
         if available > voters / 2 {
             return Ok(());
         }
-        let problems = problems.join(", ");
         Err(Rejection::NoQuorum {
             available,
             voters,
-            problems,
-        }
-        .into())
+            problems: problems.join(", "),
+        })
     }
 
     /// Checks that a majority of `voters` has the complete audit log, if the leaving node has it. A
     /// node that joined recently may still be fetching old entries.
-    async fn check_audit_log_survives(
-        &self,
-        voters: &BTreeSet<u64>,
-        leaving: u64,
-    ) -> Result<(), MemberError> {
+    async fn check_audit_log_survives(&self, voters: &BTreeSet<u64>, leaving: u64) -> Result<(), Rejection> {
         let reports = self.poll(HELLO_TIMEOUT).await;
         let is_complete = |raft_id: &u64| {
             let mut responders = reports.iter().filter(|report| report.halt_epoch.is_some());
@@ -278,7 +240,7 @@ impl Membership {
         if complete > voters / 2 || !is_complete(&leaving) {
             return Ok(());
         }
-        Err(Rejection::IncompleteAuditLog { complete, voters }.into())
+        Err(Rejection::IncompleteAuditLog { complete, voters })
     }
 
     /// Handles the `Join` request of a node whose data directory was wiped. Such a node has the
@@ -288,10 +250,8 @@ impl Membership {
     /// the old Raft ID in a background task.
     pub(crate) fn handle_join(
         self: &Arc<Self>,
-        raft_id: u64,
-        member: Member,
-        last_log_index: u64,
-        machine_version: u32,
+        sender: &peer::Sender,
+        request: &peer::JoinRequest,
     ) -> Result<peer::JoinResponse, MemberError> {
         let status = self.replica.status();
         match self.replica.leadership.leader() {
@@ -305,15 +265,20 @@ impl Membership {
             }
             Leader::Isolated | Leader::Unknown => return Err(Unavailable::NoLeader.into()),
         }
-        let same_name = status
-            .members
-            .iter()
-            .filter(|known| known.member.name == member.name);
-        let mut old_ids: BTreeSet<u64> = same_name.map(|known| known.raft_id).collect();
+        let raft_id = sender.raft_id;
+        let member = Member {
+            name: sender.node.clone(),
+            peer: request.peer_addr.clone(),
+            client: request.grpc_addr.clone(),
+            http: request.http_addr.clone(),
+        };
+        let id_if_same_name =
+            |known: &MemberStatus| (known.member.name == member.name).then_some(known.raft_id);
+        let mut old_ids: BTreeSet<u64> = status.members.iter().filter_map(id_if_same_name).collect();
         if old_ids.is_empty() {
-            return Err(MemberError::Unknown(member.name));
+            return Err(MemberError::Unknown(format!("node {}", member.name)));
         }
-        self.check_can_join(raft_id, &member, last_log_index, machine_version)?;
+        self.check_can_join(raft_id, &member, request.last_log_index, request.machine_version)?;
         old_ids.remove(&raft_id);
         // If there is no old Raft ID, an operator has already added the node as a learner, and
         // there is nothing to replace. If another change holds the lock, do nothing, because the
@@ -353,7 +318,12 @@ impl Membership {
         // If two machines use the same certificate by mistake, the running member stays.
         for known in self.replica.status().members {
             if old_ids.contains(&known.raft_id)
-                && self.peers.hello_member(&known, HELLO_TIMEOUT).await.is_some()
+                && self
+                    .replica
+                    .peers
+                    .hello_member(&known, HELLO_TIMEOUT)
+                    .await
+                    .is_some()
             {
                 return Err(Rejection::DuplicateName(known.member, known.raft_id).into());
             }
@@ -391,24 +361,22 @@ impl Membership {
         let Ok(_lock) = self.change_lock.try_lock() else {
             return Ok(());
         };
-        let voters = {
-            let metrics = self.replica.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            match metrics
-                .membership_config
-                .membership()
-                .get_joint_config()
-                .as_slice()
-            {
-                [_, .., target] => target.clone(),
-                [] | [_] => return Ok(()),
-            }
+        let membership = self
+            .replica
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        // During joint consensus there are several sets of voters, and the last one is the target.
+        let [_, .., voters] = membership.membership().get_joint_config().as_slice() else {
+            return Ok(());
         };
         let by = Principal::cluster_wide(format!("node/{}", self.replica.member().name));
         let description = format!("finish change to {voters:?}");
         tracing::warn!(?voters, "completing an interrupted membership change");
-        self.change(&by, ChangeMembers::ReplaceAllVoters(voters), description)
-            .await
+        let change = ChangeMembers::ReplaceAllVoters(voters.clone());
+        self.change(&by, change, description).await
     }
 
     /// Activates a newer state machine version after checking that every member supports it. The
@@ -430,30 +398,19 @@ impl Membership {
             if known.raft_id == self.replica.raft_id() {
                 return Some(self.replica.options.machine_version);
             }
-            Some(
-                self.peers
-                    .hello_member(known, HELLO_TIMEOUT)
-                    .await?
-                    .machine_version,
-            )
+            let hello = self.replica.peers.hello_member(known, HELLO_TIMEOUT).await?;
+            Some(hello.machine_version)
         });
         let responses = futures::future::join_all(requests).await;
         for (known, supported) in members.iter().zip(responses) {
-            let (member, required) = (known.member.clone(), version);
-            match supported {
-                Some(supported) if supported >= version || injected_bug!(VersionGateOff) => {}
-                Some(supported) => {
-                    return Err(Rejection::UnsupportedVersion {
-                        member,
-                        supported,
-                        required,
-                    }
-                    .into());
-                }
-                None => {
-                    let reason = format!("cannot confirm that it supports state machine version {version}");
-                    return Err(MemberError::Unreachable { member, reason });
-                }
+            let Some(supported) = supported else {
+                return Err(MemberError::Unreachable {
+                    member: known.member.clone(),
+                    reason: format!("cannot confirm that it supports state machine version {version}"),
+                });
+            };
+            if !injected_bug!(VersionGateOff) {
+                check_version(&known.member, supported, version)?;
             }
         }
         let mut members: Vec<u64> = members.iter().map(|known| known.raft_id).collect();
@@ -463,11 +420,8 @@ impl Membership {
             version,
             members,
         });
-        match self
-            .submitter
-            .propose(activate, Priority::Urgent, STEP_TIMEOUT)
-            .await?
-        {
+        let reply = self.submitter.propose(activate, Priority::Urgent, STEP_TIMEOUT);
+        match reply.await? {
             Reply::Done(position) => Ok((version, position.log_index)),
             Reply::Refused(refusal) => Err(Rejection::StateMachine(refusal).into()),
             other => Err(Rejection::UnexpectedReply(Box::new(other)).into()),
@@ -481,7 +435,7 @@ impl Membership {
             let response = if known.raft_id == self.replica.raft_id() {
                 Some((self.replica.progress().halt_epoch, self.archive.missing_count()))
             } else {
-                let hello = self.peers.hello_member(&known, timeout).await;
+                let hello = self.replica.peers.hello_member(&known, timeout).await;
                 hello.map(|hello| (hello.halt_epoch, hello.missing_entries))
             };
             MemberReport {
@@ -495,11 +449,8 @@ impl Membership {
     }
 
     fn voter_ids(&self) -> BTreeSet<u64> {
-        self.replica
-            .status()
-            .voters()
-            .map(|voter| voter.raft_id)
-            .collect()
+        let status = self.replica.status();
+        status.voters().map(|voter| voter.raft_id).collect()
     }
 
     /// Records a change in the audit log and then has Raft perform it.
@@ -529,6 +480,18 @@ impl Membership {
     }
 }
 
+/// Rejects a node whose newest `supported` state machine version is older than `required`.
+fn check_version(member: &Member, supported: u32, required: u32) -> Result<(), Rejection> {
+    if supported >= required {
+        return Ok(());
+    }
+    Err(Rejection::UnsupportedVersion {
+        member: member.clone(),
+        supported,
+        required,
+    })
+}
+
 /// Retries a Raft membership change until the previous one has been committed, because Raft accepts
 /// only one at a time.
 async fn retry_while_in_progress<T, F>(change: impl Fn() -> F) -> Result<(), MemberError>
@@ -555,10 +518,8 @@ pub(crate) async fn propose_with_retry(
 ) -> Result<Reply, Unavailable> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        match submitter
-            .propose(command.clone(), Priority::Urgent, STEP_TIMEOUT)
-            .await
-        {
+        let reply = submitter.propose(command.clone(), Priority::Urgent, STEP_TIMEOUT);
+        match reply.await {
             Ok(reply) => return Ok(reply),
             Err(unavailable) if Instant::now() > deadline => return Err(unavailable),
             Err(_) => tokio::time::sleep(MEMBERSHIP_RETRY_INTERVAL).await,

@@ -8,7 +8,7 @@
 //! is too large for a peer message would stop replication.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -19,8 +19,10 @@ use openraft::errors::{ClientWriteError, RaftError};
 use store::{Payload, injected_bug};
 use tokio::time::{Instant, sleep_until};
 
-use crate::error::{ProposeError, Unavailable};
-use crate::proposal::queue::{BatchBuilder, Queue, QueueReceiver, QueuedCommand, Responder, queue};
+use crate::error::Unavailable;
+use crate::proposal::queue::{
+    BatchBuilder, Queue, QueueReceiver, QueuedCommand, Responder, batcher_exited, queue,
+};
 use crate::proposal::trace::EntrySpans;
 use crate::replica::Replica;
 use crate::time::cluster_clock::ClusterClock;
@@ -77,15 +79,9 @@ pub(crate) struct Queues {
     calls: Queue,
     urgent: Queue,
     max_command_bytes: usize,
-    initial_version: Arc<AtomicU32>,
 }
 
 impl Queues {
-    /// Sets the state machine version of a cluster that this node bootstraps.
-    pub fn set_initial_version(&self, version: u32) {
-        self.initial_version.store(version, Ordering::Relaxed);
-    }
-
     /// Rejects a command that is too large for a log entry.
     pub fn check_size(&self, bytes: usize) -> Result<(), Unavailable> {
         let max = self.max_command_bytes;
@@ -103,18 +99,14 @@ impl Queues {
         command: Command,
         bytes: usize,
         priority: Priority,
-    ) -> Result<impl Future<Output = Result<Reply, ProposeError>>, ProposeError> {
+    ) -> Result<impl Future<Output = Result<Reply, Unavailable>>, Unavailable> {
         self.check_size(bytes)?;
         let queue = match priority {
             Priority::Urgent if bytes <= MAX_URGENT_BYTES => &self.urgent,
             Priority::Urgent | Priority::Call | Priority::RetryIfFull => &self.calls,
         };
         let reply = queue.push(authenticated_by, command, bytes)?;
-        Ok(async move {
-            reply
-                .await
-                .unwrap_or_else(|_closed| Err(stopped("the batcher exited")))
-        })
+        Ok(async move { reply.await.unwrap_or_else(|_closed| Err(batcher_exited())) })
     }
 }
 
@@ -126,8 +118,6 @@ pub(crate) struct Batcher {
     calls: QueueReceiver,
     urgent: QueueReceiver,
     max_entry_bytes: usize,
-    /// The state machine version to use until the cluster has been initialized.
-    initial_version: Arc<AtomicU32>,
 }
 
 impl Batcher {
@@ -154,13 +144,11 @@ impl Batcher {
             calls: call_receiver,
             urgent: urgent_receiver,
             max_entry_bytes,
-            initial_version: Arc::new(AtomicU32::new(machine::VERSION)),
         };
         let queues = Queues {
             calls,
             urgent,
             max_command_bytes: options.command_bytes,
-            initial_version: batcher.initial_version.clone(),
         };
         (queues, batcher)
     }
@@ -214,7 +202,7 @@ impl Batcher {
             return None;
         }
         let Some(batch) = self.build_batch(commands, authenticated_by) else {
-            fail_all(responders, || Unavailable::NoClock.into());
+            fail_all(responders, &Unavailable::NoClock);
             return None;
         };
         let (raft, payload) = (self.replica.raft.clone(), Payload::encode(&batch));
@@ -227,7 +215,7 @@ impl Batcher {
                     delay.map(|delay| Instant::now() + delay)
                 }
                 Err(error) => {
-                    fail_all(responders, || write_error(&error));
+                    fail_all(responders, &write_error(&error));
                     None
                 }
             }
@@ -258,7 +246,7 @@ impl Batcher {
             proposed,
             seed,
             version: match progress.version {
-                0 => self.initial_version.load(Ordering::Relaxed),
+                0 => self.replica.initial_version.load(Ordering::Relaxed),
                 active => active,
             },
             authenticated_by_node: authenticated_by,
@@ -282,33 +270,31 @@ fn respond_all(responders: Vec<Responder>, replies: Vec<Reply>) {
     for responder in responders {
         let result = match replies.next() {
             // A new state machine version was activated while the entry was in flight. The command
-            // had no effect, and `NotLeader` makes the caller propose it again.
-            Some(Reply::OtherVersion(_)) => Err(ProposeError::NotLeader),
+            // had no effect, and `NoLeader` makes the caller propose it again.
+            Some(Reply::OtherVersion(_)) => Err(Unavailable::NoLeader),
             Some(reply) => Ok(reply),
-            None => Err(stopped("the state machine returned fewer replies than commands")),
+            None => Err(Unavailable::Stopped(
+                "the state machine returned fewer replies than commands".to_owned(),
+            )),
         };
         let _caller_gone = responder.send(result);
     }
 }
 
-fn fail_all(responders: Vec<Responder>, error: impl Fn() -> ProposeError) {
+fn fail_all(responders: Vec<Responder>, error: &Unavailable) {
     for responder in responders {
-        let _caller_gone = responder.send(Err(error()));
+        let _caller_gone = responder.send(Err(error.clone()));
     }
 }
 
-fn write_error(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> ProposeError {
+fn write_error(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> Unavailable {
     match error {
         RaftError::APIError(
             ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
-        ) => ProposeError::LeaderChanged,
-        RaftError::APIError(other) => stopped(&other.to_string()),
-        RaftError::Fatal(fatal) => stopped(&fatal.to_string()),
+        ) => Unavailable::LeaderChanged,
+        RaftError::APIError(other) => Unavailable::Stopped(other.to_string()),
+        RaftError::Fatal(fatal) => Unavailable::Stopped(fatal.to_string()),
     }
-}
-
-fn stopped(reason: &str) -> ProposeError {
-    Unavailable::Stopped(reason.to_owned()).into()
 }
 
 #[cfg(test)]

@@ -5,14 +5,13 @@
 
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::error::{ProposeError, Unavailable};
+use crate::error::Unavailable;
 use crate::proposal::trace;
 use crate::transport::connection::PeerConnection;
 
@@ -51,8 +50,8 @@ pub(crate) struct Call {
 }
 
 impl ForwardQueue {
-    /// Queues a command for the stream to `leader` and returns a future for the response. The
-    /// future yields `None` if the stream breaks.
+    /// Queues a command for the stream to `leader` and returns the channel on which the response
+    /// arrives. The channel closes if the stream breaks.
     ///
     /// Returns `None` if the command must be sent in a separate request, and an error if the queue
     /// is full.
@@ -61,12 +60,12 @@ impl ForwardQueue {
         leader: u64,
         command: &Bytes,
         deadline: Instant,
-    ) -> Option<Result<impl Future<Output = Option<peer::ForwardResponse>> + use<>, ProposeError>> {
+    ) -> Result<Option<oneshot::Receiver<peer::ForwardResponse>>, Unavailable> {
         let sender = self.0.lock();
-        let sender = sender.as_ref().filter(|sender| sender.leader == leader)?;
-        if command.len() > MAX_CALL_BYTES {
-            return None;
-        }
+        let sender = match &*sender {
+            Some(sender) if sender.leader == leader && command.len() <= MAX_CALL_BYTES => sender,
+            Some(_) | None => return Ok(None),
+        };
         let (responder, response) = oneshot::channel();
         let call = Call {
             command: command.clone(),
@@ -75,9 +74,9 @@ impl ForwardQueue {
             responder,
         };
         match sender.calls.try_send(call) {
-            Ok(()) => Some(Ok(response.map(Result::ok))),
-            Err(mpsc::error::TrySendError::Full(_)) => Some(Err(Unavailable::Overloaded.into())),
-            Err(mpsc::error::TrySendError::Closed(_)) => None,
+            Ok(()) => Ok(Some(response)),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(Unavailable::Overloaded),
+            Err(mpsc::error::TrySendError::Closed(_)) => Ok(None),
         }
     }
 
@@ -103,10 +102,8 @@ impl ForwardQueue {
     /// Closes the queue if its connection is unresponsive, and returns whether it did. A caller
     /// uses this after its own call received no response.
     pub fn close_if_unresponsive(&self) -> bool {
-        let closed = self
-            .0
-            .lock()
-            .take_if(|sender| sender.connection.is_unresponsive());
+        let is_unresponsive = |sender: &mut ForwardSender| sender.connection.is_unresponsive();
+        let closed = self.0.lock().take_if(is_unresponsive);
         closed.is_some()
     }
 }

@@ -15,10 +15,8 @@ use tonic::{Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::forward_response::Outcome;
 
-use crate::error::ProposeError;
 use crate::proposal::forward_queue::{Call, ForwardQueue, MAX_CALLS_PER_MESSAGE, millis_until};
 use crate::proposal::submit::Submitter;
-use crate::replica::Replica;
 use crate::transport::connection::{PeerConnection, TrafficClass};
 use crate::transport::peers::Peers;
 
@@ -30,17 +28,18 @@ const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const GENERATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps a stream open to each successive remote leader until the node stops.
-pub(crate) async fn run(replica: Arc<Replica>, peers: Peers, submitter: Arc<Submitter>) {
+pub(crate) async fn run(submitter: Arc<Submitter>) {
+    let (replica, peers) = (&submitter.replica, &submitter.replica.peers);
     let mut updates = replica.watch_status();
     while replica.is_running() {
         let leader = updates.borrow_and_update().leader.clone();
         if let Some((raft_id, member)) = leader.as_ref().filter(|(id, _)| *id != replica.raft_id()) {
-            let leader_changed = updates.wait_for(|now| now.leader != leader);
-            let Some(stream) = CallStream::open(&peers, *raft_id, member).await else {
+            let leader_changed = updates.wait_for(|latest| latest.leader != leader);
+            let Some(stream) = CallStream::open(peers, *raft_id, member).await else {
                 let _changed = tokio::time::timeout(OPEN_RETRY_INTERVAL, leader_changed).await;
                 continue;
             };
-            stream.run(&peers, &submitter.forward_queue, leader_changed).await;
+            stream.run(peers, &submitter.forward_queue, leader_changed).await;
         } else if updates.changed().await.is_err() {
             return;
         }
@@ -106,7 +105,7 @@ impl CallStream {
         }
         // These calls never left this node, so they can be retried even if they are not idempotent.
         for call in unsent {
-            let outcome = Some(Outcome::Unavailable(ProposeError::NotLeader.to_wire().into()));
+            let outcome = Some(Outcome::Unavailable(peer::Unavailable::NotLeader.into()));
             let _caller_gone = call.responder.send(peer::ForwardResponse { outcome });
         }
         if let Some(deadline) = self.in_flight.values().map(|call| call.deadline).max() {

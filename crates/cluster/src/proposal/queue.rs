@@ -3,7 +3,6 @@
 //! The capacity is measured in bytes and shared fairly among senders through a [`QuotaPool`].
 //! Commands leave the queue in round-robin order by organization.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use decision::OrganizationId;
@@ -11,13 +10,13 @@ use machine::{Command, Reply};
 use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::error::{ProposeError, Unavailable};
+use crate::error::Unavailable;
 use crate::proposal::round_robin::RoundRobinQueue;
 use crate::proposal::trace;
 use crate::quota::{Permit, QuotaKey, QuotaPool};
 
 /// The channel on which a command's result is returned to its caller.
-pub(crate) type Responder = oneshot::Sender<Result<Reply, ProposeError>>;
+pub(crate) type Responder = oneshot::Sender<Result<Reply, Unavailable>>;
 
 /// A command that is waiting for a log entry.
 pub(crate) struct QueuedCommand {
@@ -64,7 +63,7 @@ impl Queue {
         authenticated_by: String,
         command: Command,
         bytes: usize,
-    ) -> Result<oneshot::Receiver<Result<Reply, ProposeError>>, ProposeError> {
+    ) -> Result<oneshot::Receiver<Result<Reply, Unavailable>>, Unavailable> {
         let key = match command.by() {
             Some(by) => QuotaKey::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
             None => QuotaKey::new(None, &authenticated_by),
@@ -79,7 +78,7 @@ impl Queue {
             bytes,
             _permit: permit.ok_or(Unavailable::Overloaded)?,
         });
-        sent.map_err(|_closed| Unavailable::Stopped("the batcher exited".to_owned()))?;
+        sent.map_err(|_closed| batcher_exited())?;
         Ok(reply)
     }
 }
@@ -161,30 +160,19 @@ impl BatchBuilder {
     }
 }
 
-/// Returns the encoded size of a command without allocating.
-pub(crate) fn encoded_bytes(command: &Command) -> usize {
-    struct Count(usize);
-    impl minicbor::encode::Write for Count {
-        type Error = Infallible;
-        fn write_all(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
-            self.0 = self.0.saturating_add(bytes.len());
-            Ok(())
-        }
-    }
-    let mut count = Count(0);
-    // The writer cannot fail. If encoding does, the command is treated as too large.
-    minicbor::encode(command, &mut count).map_or(usize::MAX, |()| count.0)
+/// Returns the error for a command that cannot be processed because its queue is closed.
+pub(crate) fn batcher_exited() -> Unavailable {
+    Unavailable::Stopped("the batcher exited".to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use decision::{OrganizationId, SessionId};
     use machine::Command;
-    use machine::command::Principal;
-    use machine::command::{EndSession, RecordHeartbeats};
+    use machine::command::{EndSession, Principal};
 
-    use super::{BatchBuilder, Queue, QueueReceiver, encoded_bytes, queue};
-    use crate::error::{ProposeError, Unavailable};
+    use super::{BatchBuilder, Queue, QueueReceiver, queue};
+    use crate::error::Unavailable;
 
     const MIN_CHARGE: usize = 8 << 10;
 
@@ -210,13 +198,14 @@ mod tests {
         let push = || queue.push("node/1".to_owned(), command.clone(), bytes);
         std::iter::from_fn(|| match push() {
             Ok(reply) => Some(reply),
-            Err(ProposeError::Unavailable(Unavailable::Overloaded)) => None,
+            Err(Unavailable::Overloaded) => None,
             Err(other) => panic!("{other:?}"),
         })
         .collect()
     }
 
-    fn organizations(
+    /// Fills `batch` and returns the organization of each command in it.
+    fn fill_batch(
         receiver: &mut QueueReceiver,
         batch: &mut BatchBuilder,
         per_organization: usize,
@@ -228,20 +217,6 @@ mod tests {
             .iter()
             .map(|waiting| organization_of(&waiting.command).to_string())
             .collect()
-    }
-
-    #[test]
-    fn encoded_bytes_matches_actual_encoding() {
-        for sessions in [0, 1, 100, 2_048] {
-            let command = Command::RecordHeartbeats(RecordHeartbeats {
-                sessions: (0..sessions).map(session).collect(),
-            });
-            assert_eq!(
-                encoded_bytes(&command),
-                machine::row::bytes(&command).len(),
-                "{sessions} sessions"
-            );
-        }
     }
 
     #[tokio::test]
@@ -283,10 +258,10 @@ mod tests {
             (0..count).map(push).collect::<Vec<_>>()
         });
         let mut batch = BatchBuilder::new(6, 1_000);
-        let first = organizations(&mut receiver, &mut batch, 2);
+        let first = fill_batch(&mut receiver, &mut batch, 2);
         assert_eq!(first, ["acme", "globex", "initech", "acme", "initech"]);
         let mut batch = BatchBuilder::new(6, 25);
-        let second = organizations(&mut receiver, &mut batch, 9);
+        let second = fill_batch(&mut receiver, &mut batch, 9);
         assert_eq!(
             second,
             ["acme", "initech"],
@@ -295,7 +270,7 @@ mod tests {
         drop(waiting);
         let mut batch = BatchBuilder::new(6, 1_000);
         assert!(
-            organizations(&mut receiver, &mut batch, 9).is_empty(),
+            fill_batch(&mut receiver, &mut batch, 9).is_empty(),
             "abandoned commands are dropped"
         );
         assert!(receiver.is_empty());

@@ -17,46 +17,33 @@ use tonic::Response;
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::forward_response::Outcome;
 
-use crate::error::{ProposeError, Unavailable};
+use crate::error::Unavailable;
 use crate::health::disk_space::{DiskAdmission, WriteClass};
-use crate::health::state::NodeHealth;
 use crate::proposal::batcher::{Priority, Queues};
 use crate::proposal::forward_queue::{ForwardQueue, millis_until};
-use crate::proposal::queue::encoded_bytes;
 use crate::proposal::trace;
 use crate::replica::Replica;
-use crate::replica::leadership::{Leader, LeadershipState};
+use crate::replica::leadership::{Leader, LeaderState};
 use crate::status::Status;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::Peers;
 
 /// The pause before a failed attempt is retried, unless the status changes first.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The entry point of the write path.
 pub(crate) struct Submitter {
-    replica: Arc<Replica>,
-    peers: Peers,
-    health: Arc<NodeHealth>,
+    pub replica: Arc<Replica>,
     disk: Arc<DiskAdmission>,
     /// The commands that are waiting for a log entry while this node is the leader.
-    pub queues: Queues,
+    queues: Queues,
     /// The calls that are waiting to be forwarded while another node is the leader.
     pub forward_queue: ForwardQueue,
 }
 
 impl Submitter {
-    pub fn new(
-        replica: &Arc<Replica>,
-        peers: &Peers,
-        health: &Arc<NodeHealth>,
-        disk: &Arc<DiskAdmission>,
-        queues: Queues,
-    ) -> Arc<Self> {
+    pub fn new(replica: &Arc<Replica>, disk: &Arc<DiskAdmission>, queues: Queues) -> Arc<Self> {
         Arc::new(Self {
             replica: replica.clone(),
-            peers: peers.clone(),
-            health: health.clone(),
             disk: disk.clone(),
             queues,
             forward_queue: ForwardQueue::default(),
@@ -71,7 +58,7 @@ impl Submitter {
         timeout: Duration,
     ) -> Result<Reply, Unavailable> {
         let deadline = Instant::now() + timeout;
-        self.health.check_in_service()?;
+        self.replica.health.check_in_service()?;
         let encoded = Bytes::from(machine::row::bytes(&command));
         self.queues.check_size(encoded.len())?;
         self.check_disk_space(&command, priority)?;
@@ -81,20 +68,17 @@ impl Submitter {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
-            let retryable = match error {
-                ProposeError::NotLeader if self.replica.leadership.is_leaderless() => {
-                    return Err(Unavailable::NoLeader);
-                }
-                ProposeError::NotLeader => Unavailable::NoLeader,
-                ProposeError::LeaderChanged if is_idempotent(&command) => Unavailable::LeaderChanged,
-                ProposeError::LeaderChanged => return Err(Unavailable::LeaderChanged),
-                ProposeError::Unavailable(Unavailable::NoClock) => Unavailable::NoClock,
+            let is_retryable = match error {
+                Unavailable::NoLeader => !self.replica.leadership.is_leaderless(),
+                Unavailable::LeaderChanged => is_idempotent(&command),
+                Unavailable::NoClock => true,
                 // The command was never queued, so a retry is safe.
-                ProposeError::Unavailable(Unavailable::Overloaded) if priority == Priority::RetryIfFull => {
-                    Unavailable::Overloaded
-                }
-                ProposeError::Unavailable(unavailable) => return Err(unavailable),
+                Unavailable::Overloaded => priority == Priority::RetryIfFull,
+                _ => false,
             };
+            if !is_retryable {
+                return Err(error);
+            }
             if let Some(reason) = self.replica.stop_reason() {
                 return Err(Unavailable::Stopped(reason));
             }
@@ -104,7 +88,7 @@ impl Submitter {
                 () = tokio::time::sleep_until(retry_at) => {}
             }
             if Instant::now() >= deadline {
-                return Err(retryable);
+                return Err(error);
             }
         }
     }
@@ -115,28 +99,29 @@ impl Submitter {
         encoded: &Bytes,
         priority: Priority,
         deadline: Instant,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<Reply, Unavailable> {
         match self.replica.leadership.leader() {
             Leader::Local => {
                 let node = self.replica.member().name.clone();
                 let reply = self.enqueue(node, command.clone(), encoded.len(), priority);
                 tokio::time::timeout_at(deadline, trace::in_span("propose", reply))
                     .await
-                    .unwrap_or(Err(Unavailable::Deadline.into()))
+                    .unwrap_or(Err(Unavailable::Deadline))
             }
-            Leader::Isolated => Err(Unavailable::NoQuorum.into()),
+            Leader::Isolated => Err(Unavailable::NoQuorum),
             Leader::Remote(raft_id, member) => {
                 let reply = self.forward(raft_id, &member, encoded, priority, deadline);
                 trace::in_span("forward", reply).await
             }
-            Leader::Unknown => Err(ProposeError::NotLeader),
+            Leader::Unknown => Err(Unavailable::NoLeader),
         }
     }
 
     /// Proposes a command for one of the leader's background tasks. The command is urgent, and it
     /// is neither forwarded nor retried.
-    pub async fn propose_as_leader(&self, command: Command) -> Result<Reply, ProposeError> {
-        let (node, bytes) = (self.replica.member().name.clone(), encoded_bytes(&command));
+    pub async fn propose_as_leader(&self, command: Command) -> Result<Reply, Unavailable> {
+        let node = self.replica.member().name.clone();
+        let bytes = machine::row::bytes(&command).len();
         self.enqueue(node, command, bytes, Priority::Urgent).await
     }
 
@@ -156,7 +141,7 @@ impl Submitter {
                 let timeout = Duration::from_millis(u64::from(deadline_ms));
                 let reply = self.enqueue(node, command, encoded.len(), priority);
                 let result = tokio::time::timeout(timeout, reply).await;
-                result.unwrap_or(Err(Unavailable::Deadline.into()))
+                result.unwrap_or(Err(Unavailable::Deadline))
             }
         };
         let outcome = Some(match result {
@@ -177,25 +162,25 @@ impl Submitter {
         command: Command,
         bytes: usize,
         priority: Priority,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<Reply, Unavailable> {
         // The reply is computed from this node's state, so a node with suspect data must not act as
         // the leader, even for forwarded commands.
-        self.health
-            .check_in_service()
-            .map_err(|_| ProposeError::NotLeader)?;
+        if self.replica.health.check_in_service().is_err() {
+            return Err(Unavailable::NoLeader);
+        }
         let leadership = &self.replica.leadership;
         match leadership.leader() {
-            Leader::Local => leadership.publish(LeadershipState::Yes),
-            Leader::Isolated => return Err(Unavailable::NoQuorum.into()),
-            Leader::Remote(..) | Leader::Unknown => return Err(ProposeError::NotLeader),
+            Leader::Local => leadership.publish(LeaderState::Active),
+            Leader::Isolated => return Err(Unavailable::NoQuorum),
+            Leader::Remote(..) | Leader::Unknown => return Err(Unavailable::NoLeader),
         }
         self.check_disk_space(&command, priority)?;
         let reply = self.queues.push(authenticated_by, command, bytes, priority)?;
         tokio::select! {
             reply = reply => reply,
             leading = leadership.lost() => Err(match leading {
-                LeadershipState::Isolated => Unavailable::NoQuorum.into(),
-                LeadershipState::Yes | LeadershipState::No => ProposeError::LeaderChanged,
+                LeaderState::Isolated => Unavailable::NoQuorum,
+                LeaderState::Active | LeaderState::Inactive => Unavailable::LeaderChanged,
             }),
         }
     }
@@ -218,10 +203,10 @@ impl Submitter {
         command: &Bytes,
         priority: Priority,
         deadline: Instant,
-    ) -> Result<Reply, ProposeError> {
+    ) -> Result<Reply, Unavailable> {
         let (class, streamed) = match priority {
             Priority::Call | Priority::RetryIfFull => {
-                let streamed = self.forward_queue.send(raft_id, command, deadline).transpose()?;
+                let streamed = self.forward_queue.send(raft_id, command, deadline)?;
                 (TrafficClass::Calls, streamed)
             }
             Priority::Urgent => (TrafficClass::Urgent, None),
@@ -229,13 +214,13 @@ impl Submitter {
         let is_streamed = streamed.is_some();
         let response = async {
             match streamed {
-                Some(response) => response.await,
+                Some(response) => response.await.ok(),
                 None => Box::pin(self.forward_unary(raft_id, leader, class, command.clone(), deadline)).await,
             }
         };
         let drop_if_unresponsive = || match is_streamed {
             true => self.forward_queue.close_if_unresponsive(),
-            false => self.peers.pool.drop_if_unresponsive(leader, class),
+            false => self.replica.peers.pool.drop_if_unresponsive(leader, class),
         };
         let mut updates = self.replica.watch_status();
         let is_leader = |status: &Status| status.leader.as_ref().is_some_and(|(id, _)| *id == raft_id);
@@ -257,22 +242,22 @@ impl Submitter {
             // command.
             Ok(None) => {
                 leadership.mark_unreachable();
-                return Err(ProposeError::LeaderChanged);
+                return Err(Unavailable::LeaderChanged);
             }
             Err(_elapsed) => {
                 if drop_if_unresponsive() {
                     leadership.mark_unreachable();
                 }
-                return Err(Unavailable::Deadline.into());
+                return Err(Unavailable::Deadline);
             }
         };
         leadership.mark_reachable();
         match response.outcome {
             Some(Outcome::Reply(reply)) => minicbor::decode(&reply).map_err(|error| {
-                Unavailable::Storage(format!("failed to decode the leader's reply: {error}")).into()
+                Unavailable::Storage(format!("failed to decode the leader's reply: {error}"))
             }),
-            Some(Outcome::Unavailable(code)) => Err(ProposeError::from_wire(code)),
-            Some(Outcome::Error(_)) | None => Err(ProposeError::LeaderChanged),
+            Some(Outcome::Unavailable(code)) => Err(Unavailable::from_wire(code)),
+            Some(Outcome::Error(_)) | None => Err(Unavailable::LeaderChanged),
         }
     }
 
@@ -286,13 +271,13 @@ impl Submitter {
         deadline: Instant,
     ) -> Option<peer::ForwardResponse> {
         let request = peer::ForwardRequest {
-            sender: self.peers.sender(raft_id),
+            sender: self.replica.peers.sender(raft_id),
             command,
             deadline_ms: millis_until(deadline),
             urgent: class == TrafficClass::Urgent,
             traceparent: trace::traceparent(),
         };
-        let response = self.peers.client(leader, class).forward(request).await;
+        let response = self.replica.peers.client(leader, class).forward(request).await;
         response.ok().map(Response::into_inner)
     }
 }

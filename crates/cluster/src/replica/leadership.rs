@@ -14,7 +14,7 @@ use store::Member;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::raft::{Metrics, RaftNode};
+use crate::raft_config::{Metrics, RaftNode};
 
 /// This node's knowledge of the leader.
 pub(crate) struct Leadership {
@@ -29,7 +29,7 @@ pub(crate) struct Leadership {
     /// Whether this leader has stopped sending heartbeats to force an election.
     suspended: AtomicBool,
     /// Wakes the callers that are waiting for a commit when this node stops being the leader.
-    leading: watch::Sender<LeadershipState>,
+    leading: watch::Sender<LeaderState>,
 }
 
 /// The location of the leader, as far as this node knows.
@@ -45,13 +45,15 @@ pub(crate) enum Leader {
     Unknown,
 }
 
-/// Whether this node is the leader.
+/// Whether this node is acting as the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LeadershipState {
-    Yes,
+pub(crate) enum LeaderState {
+    /// This node is the leader and can reach a quorum.
+    Active,
     /// See [`Leader::Isolated`].
     Isolated,
-    No,
+    /// This node is not the leader.
+    Inactive,
 }
 
 impl Leadership {
@@ -63,7 +65,7 @@ impl Leadership {
             elected: Mutex::default(),
             leaderless_since: Mutex::new(Some(Instant::now())),
             suspended: AtomicBool::new(false),
-            leading: watch::Sender::new(LeadershipState::No),
+            leading: watch::Sender::new(LeaderState::Inactive),
         }
     }
 
@@ -89,10 +91,9 @@ impl Leadership {
                 None => self.time_since_election(metrics.current_term),
             };
             let is_isolated = membership.voter_ids().count() > 1 && unconfirmed_for > self.election_max;
-            return if is_isolated {
-                Leader::Isolated
-            } else {
-                Leader::Local
+            return match is_isolated {
+                true => Leader::Isolated,
+                false => Leader::Local,
             };
         }
         let is_recent = |contact: Instant| contact.elapsed() <= self.election_max * 2;
@@ -134,16 +135,16 @@ impl Leadership {
     }
 
     /// Publishes this node's state to the callers of [`Self::lost`].
-    pub fn publish(&self, leading: LeadershipState) {
+    pub fn publish(&self, leading: LeaderState) {
         self.leading
             .send_if_modified(|current| std::mem::replace(current, leading) != leading);
     }
 
     /// Waits until this node is isolated or is no longer the leader.
-    pub async fn lost(&self) -> LeadershipState {
+    pub async fn lost(&self) -> LeaderState {
         let mut leading = self.leading.subscribe();
-        let lost = leading.wait_for(|leading| *leading != LeadershipState::Yes).await;
-        lost.map_or(LeadershipState::No, |leading| *leading)
+        let lost = leading.wait_for(|leading| *leading != LeaderState::Active).await;
+        lost.map_or(LeaderState::Inactive, |leading| *leading)
     }
 
     /// Returns whether no leader has been reachable for two election timeouts. Requests then fail

@@ -17,6 +17,7 @@ use store::{Archive, Gap, StoreError};
 use tonic::{Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 
+use crate::peer_auth::PeerIdentity;
 use crate::replica::Replica;
 use crate::status::MemberStatus;
 use crate::transport::connection::TrafficClass;
@@ -32,114 +33,83 @@ const MESSAGE_BYTES: usize = 512 << 10;
 /// the maximum size.
 const MAX_RANGE_BYTES: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
 
-/// Maintains this node's audit archive and serves it to peers.
-pub(crate) struct AuditArchiver {
-    replica: Arc<Replica>,
-    peers: Peers,
-    archive: Archive,
+/// Archives and backfills entries until the node stops. A repeated error is logged only once.
+pub(crate) async fn run(replica: Arc<Replica>, archive: Archive) {
+    let mut last_error = String::new();
+    while replica.is_running() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // There is no audit log until the cluster has been initialized.
+        if replica.progress().version == 0 {
+            continue;
+        }
+        if let Err(error) = archive_and_backfill(&replica, &archive).await
+            && error.to_string() != last_error
+        {
+            tracing::warn!(%error, "failed to archive audit entries; retrying");
+            last_error = error.to_string();
+        }
+    }
 }
 
-impl AuditArchiver {
-    pub fn new(replica: &Arc<Replica>, peers: &Peers, archive: Archive) -> Arc<Self> {
-        Arc::new(Self {
-            replica: replica.clone(),
-            peers: peers.clone(),
-            archive,
-        })
-    }
-
-    /// Returns the number of entries that this node has yet to fetch.
-    pub fn missing_entries(&self) -> u64 {
-        self.archive.missing_count()
-    }
-
-    /// Archives and backfills entries until the node stops. A repeated error is logged only once.
-    pub async fn run(self: Arc<Self>) {
-        let mut last_error = String::new();
-        while self.replica.is_running() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if self.replica.progress().version == 0 {
-                continue;
-            }
-            if let Err(error) = self.archive_and_backfill().await
-                && error.to_string() != last_error
-            {
-                tracing::warn!(%error, "failed to archive audit entries; retrying");
-                last_error = error.to_string();
-            }
-        }
-    }
-
-    async fn archive_and_backfill(&self) -> Result<(), StoreError> {
-        self.archive.archive_sealed().await?;
-        for other in self.replica.other_members() {
-            let Some(gap) = self.archive.newest_gap()? else {
-                break;
-            };
-            if let Err(error) = self.fetch(&other, gap).await {
-                tracing::debug!(
-                    %error,
-                    node = other.member.name,
-                    "failed to fetch audit entries from a peer"
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Fetches as much of a gap as the peer has.
-    async fn fetch(&self, other: &MemberStatus, gap: Gap) -> Result<(), Status> {
-        let request = peer::ReadArchiveRequest {
-            sender: self.peers.sender(other.raft_id),
-            from: gap.from,
-            to: gap.to,
+async fn archive_and_backfill(replica: &Replica, archive: &Archive) -> Result<(), StoreError> {
+    archive.archive_sealed().await?;
+    for other in replica.other_members() {
+        let Some(gap) = archive.newest_gap()? else {
+            break;
         };
-        let timed_out = |_elapsed| Status::deadline_exceeded("request timed out");
-        let mut client = self.peers.client(&other.member, TrafficClass::Snapshots);
-        let opening = tokio::time::timeout(RANGE_TIMEOUT, client.read_archive(request));
-        let mut messages = opening.await.map_err(timed_out)??.into_inner();
-        while let Some((seal, entries)) = tokio::time::timeout(RANGE_TIMEOUT, receive_range(&mut messages))
-            .await
-            .map_err(timed_out)??
-        {
-            self.archive.backfill(seal, entries).await.map_err(malformed)?;
-            // Keep archiving new entries during a long backfill.
-            self.archive.archive_sealed().await.map_err(malformed)?;
+        if let Err(error) = fetch(&replica.peers, archive, &other, gap).await {
+            tracing::debug!(%error, node = other.member.name, "failed to fetch audit entries from a peer");
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    /// Streams the sealed ranges within a gap to a peer, newest first.
-    ///
-    /// The transfer can take minutes, so `revalidate` is called before each range to check that the
-    /// peer's certificate is still valid.
-    pub fn serve<F>(
-        &self,
-        Gap { from, to }: Gap,
-        revalidate: F,
-    ) -> impl Stream<Item = Result<peer::ReadArchiveResponse, Status>> + Send + use<F>
-    where
-        F: Fn() -> Result<(), Status> + Clone + Send + 'static,
+/// Fetches as much of a gap as the peer has.
+async fn fetch(peers: &Peers, archive: &Archive, other: &MemberStatus, gap: Gap) -> Result<(), Status> {
+    let request = peer::ReadArchiveRequest {
+        sender: peers.sender(other.raft_id),
+        from: gap.from,
+        to: gap.to,
+    };
+    let timed_out = |_elapsed| Status::deadline_exceeded("request timed out");
+    let mut client = peers.client(&other.member, TrafficClass::Snapshots);
+    let opening = tokio::time::timeout(RANGE_TIMEOUT, client.read_archive(request));
+    let mut messages = opening.await.map_err(timed_out)??.into_inner();
+    while let Some((seal, entries)) = tokio::time::timeout(RANGE_TIMEOUT, receive_range(&mut messages))
+        .await
+        .map_err(timed_out)??
     {
-        let archive = self.archive.clone();
-        let ranges = stream::try_unfold(to, move |to| {
-            let (archive, revalidate) = (archive.clone(), revalidate.clone());
-            async move {
-                if to < from {
-                    return Ok::<_, Status>(None);
-                }
-                revalidate()?;
-                let range = archive.sealed(to).await;
-                let range = range.map_err(|error| Status::internal(error.to_string()))?;
-                let (seal, entries) = range
-                    .ok_or_else(|| Status::not_found("this node does not have the requested entries"))?;
-                Ok(Some((encode_range(&seal, &entries), seal.from.saturating_sub(1))))
-            }
-        });
-        ranges
-            .map_ok(|messages| stream::iter(messages).map(Ok))
-            .try_flatten()
+        archive.backfill(seal, entries).await.map_err(malformed)?;
+        // Keep archiving new entries during a long backfill.
+        archive.archive_sealed().await.map_err(malformed)?;
     }
+    Ok(())
+}
+
+/// Streams the sealed ranges within a gap to a peer, newest first.
+///
+/// The transfer can take minutes, so the peer's certificate is checked again before each range.
+pub(crate) fn serve(
+    archive: Archive,
+    Gap { from, to }: Gap,
+    identity: PeerIdentity,
+) -> impl Stream<Item = Result<peer::ReadArchiveResponse, Status>> + Send {
+    let ranges = stream::try_unfold(to, move |to| {
+        let (archive, identity) = (archive.clone(), identity.clone());
+        async move {
+            if to < from {
+                return Ok::<_, Status>(None);
+            }
+            (identity.revalidate)()?;
+            let range = archive.sealed(to).await;
+            let range = range.map_err(|error| Status::internal(error.to_string()))?;
+            let (seal, entries) =
+                range.ok_or_else(|| Status::not_found("this node does not have the requested entries"))?;
+            let messages = stream::iter(encode_range(&seal, &entries)).map(Ok::<_, Status>);
+            Ok(Some((messages, seal.from.saturating_sub(1))))
+        }
+    });
+    ranges.try_flatten()
 }
 
 /// Splits a sealed range into messages. The last message carries the seal.
@@ -173,10 +143,8 @@ async fn receive_range(
             return Err(malformed("the sealed range exceeds the size limit"));
         }
         if !message.seal.is_empty() {
-            return Ok(Some((
-                minicbor::decode(&message.seal).map_err(malformed)?,
-                entries,
-            )));
+            let seal = minicbor::decode(&message.seal).map_err(malformed)?;
+            return Ok(Some((seal, entries)));
         }
     }
     Ok(None)

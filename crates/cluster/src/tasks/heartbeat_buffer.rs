@@ -10,10 +10,8 @@ use machine::Command;
 use machine::command::RecordHeartbeats;
 use parking_lot::Mutex;
 
-use crate::health::disk_space::{DiskAdmission, WriteClass};
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
-use crate::replica::Replica;
 
 /// How often the buffer is flushed. Agents send a heartbeat every 30 seconds.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(15);
@@ -31,17 +29,12 @@ impl HeartbeatBuffer {
         self.0.lock().insert(session);
     }
 
-    /// Flushes the buffer periodically until the node stops. Sessions stay in the buffer if disk
-    /// space is low or the proposal fails.
-    pub async fn run(
-        self: Arc<Self>,
-        replica: Arc<Replica>,
-        disk: Arc<DiskAdmission>,
-        submitter: Arc<Submitter>,
-    ) {
-        while replica.is_running() {
+    /// Flushes the buffer periodically until the node stops. Sessions stay in the buffer if the
+    /// proposal fails, for example because disk space is low.
+    pub async fn run(self: Arc<Self>, submitter: Arc<Submitter>) {
+        while submitter.replica.is_running() {
             tokio::time::sleep(FLUSH_INTERVAL).await;
-            while disk.check(WriteClass::Maintenance).is_ok() {
+            loop {
                 let sessions = self.take_batch();
                 if sessions.is_empty() {
                     break;
@@ -49,11 +42,8 @@ impl HeartbeatBuffer {
                 let command = Command::RecordHeartbeats(RecordHeartbeats {
                     sessions: sessions.clone(),
                 });
-                if submitter
-                    .propose(command, Priority::Call, FLUSH_TIMEOUT)
-                    .await
-                    .is_err()
-                {
+                let reply = submitter.propose(command, Priority::Call, FLUSH_TIMEOUT).await;
+                if reply.is_err() {
                     self.0.lock().extend(sessions);
                     break;
                 }

@@ -39,11 +39,8 @@ const MAX_ENDORSEMENT_TRANSFERS: u32 = 3;
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fires expired timers while this node is the leader.
-pub(crate) async fn run_timer_loop(
-    replica: Arc<Replica>,
-    clock: Arc<ClusterClock>,
-    submitter: Arc<Submitter>,
-) {
+pub(crate) async fn run_timer_loop(submitter: Arc<Submitter>, clock: Arc<ClusterClock>) {
+    let replica = &submitter.replica;
     let has_expired = |now| replica.reader.is_due(now).unwrap_or(false);
     while replica.is_running() {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -63,11 +60,11 @@ pub(crate) async fn run_timer_loop(
 /// Seals new audit entries in batches while this node is the leader, so that requests never wait
 /// for a signature.
 pub(crate) async fn run_seal_loop(
-    replica: Arc<Replica>,
-    key: Arc<SigningKey>,
     submitter: Arc<Submitter>,
+    key: Arc<SigningKey>,
     transfer: Arc<LeaderTransfer>,
 ) {
+    let replica = &submitter.replica;
     let mut progress = replica.reader.progress();
     let mut key_changes = key.subscribe();
     let mut transfers = 0;
@@ -85,17 +82,15 @@ pub(crate) async fn run_seal_loop(
         }
         if replica.leadership.is_leader() && key.is_retired() {
             // The server soon generates a replacement, unless the key is managed externally.
-            if tokio::time::timeout(STEP_TIMEOUT, key_changes.changed())
-                .await
-                .is_err()
-            {
+            let replaced = tokio::time::timeout(STEP_TIMEOUT, key_changes.changed()).await;
+            if replaced.is_err() {
                 tracing::warn!("this leader's signing key was retired; transferring leadership");
                 // If no other node can take over, new entries remain unsealed for now.
                 let _best_effort = transfer.transfer(None, STEP_TIMEOUT).await;
             }
             continue;
         }
-        match seal_next_range(&replica, &key, &submitter).await {
+        match seal_next_range(replica, &key, &submitter).await {
             // There is a backlog, so skip the pause to keep up with the log.
             Some(SEAL_BATCH_SIZE..) => continue,
             Some(_) => transfers = 0,
@@ -141,11 +136,11 @@ fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal>
 }
 
 /// Registers this node's public key, and every key that replaces it.
-pub(crate) async fn run_key_loop(replica: Arc<Replica>, key: Arc<SigningKey>, submitter: Arc<Submitter>) {
+pub(crate) async fn run_key_loop(submitter: Arc<Submitter>, key: Arc<SigningKey>) {
     let mut key_changes = key.subscribe();
-    while replica.is_running() {
+    while submitter.replica.is_running() {
         let signer = key_changes.borrow_and_update().clone();
-        if register_key(&replica, &submitter, &signer).await {
+        if register_key(&submitter.replica, &submitter, &signer).await {
             // The channel cannot close, because `key` holds its sender.
             let _never_closed = key_changes.changed().await;
         } else {

@@ -15,7 +15,6 @@ use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::Unavailable;
 use crate::replica::Replica;
-use crate::transport::peers::Peers;
 
 /// How often the scheduler checks whether a snapshot is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,23 +34,18 @@ pub(crate) enum SnapshotState {
 }
 
 /// Builds snapshots on a schedule and on request.
-#[expect(
-    missing_debug_implementations,
-    reason = "holds the Raft instance and connections"
-)]
+#[expect(missing_debug_implementations, reason = "holds the Raft instance")]
 pub struct SnapshotScheduler {
     replica: Arc<Replica>,
-    peers: Peers,
     pub(crate) store: Snapshots,
     state: Mutex<SnapshotState>,
     failures: AtomicU64,
 }
 
 impl SnapshotScheduler {
-    pub(crate) fn new(replica: &Arc<Replica>, peers: &Peers, store: Snapshots) -> Arc<Self> {
+    pub(crate) fn new(replica: &Arc<Replica>, store: Snapshots) -> Arc<Self> {
         Arc::new(Self {
             replica: replica.clone(),
-            peers: peers.clone(),
             store,
             state: Mutex::default(),
             failures: AtomicU64::default(),
@@ -71,10 +65,8 @@ impl SnapshotScheduler {
         let trigger = self.replica.raft.trigger();
         trigger.snapshot().await.map_err(Unavailable::raft_stopped)?;
         if is_long && previous > 0 {
-            trigger
-                .purge_log(previous)
-                .await
-                .map_err(Unavailable::raft_stopped)?;
+            let purged = trigger.purge_log(previous).await;
+            purged.map_err(Unavailable::raft_stopped)?;
         }
         Ok(())
     }
@@ -180,7 +172,7 @@ impl SnapshotScheduler {
         let others = self.replica.other_members();
         let requests = others
             .iter()
-            .map(|other| self.peers.hello(&other.member, PEER_TIMEOUT));
+            .map(|other| self.replica.peers.hello(&other.member, PEER_TIMEOUT));
         let responses = futures::future::join_all(requests).await;
         let mut responses = others.iter().zip(responses);
         responses.any(|(other, response)| response.is_ok_and(|hello| predicate(other.raft_id, &hello)))

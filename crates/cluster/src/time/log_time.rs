@@ -8,6 +8,8 @@
 use decision::{DurationNs, Timestamp};
 use tokio::time::Instant;
 
+use crate::time::source::nanos;
+
 /// How far log time may run ahead of the median. This is more than the difference between
 /// synchronized clocks, and small compared with the shortest duration that is measured in log time.
 const MAX_AHEAD: DurationNs = DurationNs::from_secs(1);
@@ -32,7 +34,7 @@ impl Slew {
             None if clock_time >= applied => return clock_time,
             None => (applied, now),
         };
-        let elapsed = u64::try_from(now.saturating_duration_since(since).as_nanos()).unwrap_or(u64::MAX);
+        let elapsed = nanos(now.saturating_duration_since(since)).nanos();
         let slewed = from.plus(DurationNs::from_nanos(elapsed / 10 * 9));
         // Another leader has advanced log time further in the meantime.
         let (from, since, slewed) = if applied > slewed {

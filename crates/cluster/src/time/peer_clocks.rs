@@ -9,7 +9,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::raft::RaftNode;
+use crate::raft_config::RaftNode;
 use crate::status::MemberStatus;
 use crate::time::log_time::{Median, Reading, Slew};
 use crate::time::source::{Clock, nanos};
@@ -93,10 +93,8 @@ impl Clocks {
     pub fn log_time(&self, voters: &Voters, applied: Timestamp) -> Option<(Timestamp, Timestamp)> {
         let local = self.local();
         let clock_time = self.median(voters, local)?.clamp_clock(local);
-        Some((
-            self.slew.lock().advance(clock_time, applied, Instant::now()),
-            clock_time,
-        ))
+        let log_time = self.slew.lock().advance(clock_time, applied, Instant::now());
+        Some((log_time, clock_time))
     }
 
     /// Returns the median of the voters' clocks, given that the local clock shows `local`.
@@ -118,15 +116,12 @@ impl Clocks {
 
     /// Stores the time that a peer reported in response to a request that was sent at `sent`.
     pub fn record(&self, raft_id: u64, reported: Timestamp, sent: Instant) {
-        let received = Instant::now();
-        self.samples.lock().insert(
-            raft_id,
-            ClockSample {
-                reported,
-                sent,
-                received,
-            },
-        );
+        let sample = ClockSample {
+            reported,
+            sent,
+            received: Instant::now(),
+        };
+        self.samples.lock().insert(raft_id, sample);
     }
 
     /// Discards the samples of nodes that are no longer members.

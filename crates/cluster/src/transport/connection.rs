@@ -165,10 +165,8 @@ impl ConnectionPool {
         let generation = self.connector.generation();
         let mut channels = self.channels.lock();
         if channels.generation != generation {
-            *channels = Channels {
-                generation,
-                open: BTreeMap::new(),
-            };
+            channels.generation = generation;
+            channels.open.clear();
         }
         let connection = channels.open.entry(key).or_insert_with(|| PeerConnection {
             channel: self.channel(peer),
@@ -190,10 +188,8 @@ impl ConnectionPool {
     pub fn drop_if_unresponsive(&self, peer: &Member, class: TrafficClass) -> bool {
         let mut channels = self.channels.lock();
         let key = (peer.name.clone(), peer.peer.clone(), class);
-        let is_unresponsive = channels
-            .open
-            .get(&key)
-            .is_none_or(PeerConnection::is_unresponsive);
+        let connection = channels.open.get(&key);
+        let is_unresponsive = connection.is_none_or(PeerConnection::is_unresponsive);
         if is_unresponsive {
             channels.open.remove(&key);
         }
@@ -233,10 +229,8 @@ impl Dialer {
             return Err(error);
         }
         let connected = self.connector.connect(&self.peer).await.map_err(Arc::new);
-        *failed() = connected
-            .as_ref()
-            .err()
-            .map(|error| (Instant::now(), Arc::clone(error)));
+        let error = connected.as_ref().err();
+        *failed() = error.map(|error| (Instant::now(), Arc::clone(error)));
         connected.map(TokioIo::new)
     }
 }

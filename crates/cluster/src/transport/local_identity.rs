@@ -1,7 +1,6 @@
 //! The identity that this node attaches to every peer message.
 
 use store::{IdentityHandle, Member, StoreError};
-use wire::proto::haltgate::peer::v1 as peer;
 
 /// This node's Raft ID, name, addresses and cluster ID.
 #[derive(Clone)]
@@ -28,16 +27,5 @@ impl LocalIdentity {
     /// Durably stores the cluster ID. Fails if the node belongs to a different cluster.
     pub fn set_cluster_id(&self, cluster_id: &str) -> Result<(), StoreError> {
         self.stored.set_cluster_id(cluster_id)
-    }
-
-    /// Returns the sender field of a message for the Raft ID `to_raft_id`. Zero addresses any node
-    /// that listens on the destination port.
-    pub fn sender(&self, to_raft_id: u64) -> peer::Sender {
-        peer::Sender {
-            cluster_id: self.cluster_id(),
-            raft_id: self.raft_id,
-            node: self.member.name.clone(),
-            to_raft_id,
-        }
     }
 }

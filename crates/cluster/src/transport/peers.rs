@@ -1,7 +1,6 @@
 //! The handle through which components send requests to other nodes, including the `Hello` RPC,
 //! which returns a node's identity, clock and status.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use store::{Member, Progress};
@@ -13,7 +12,7 @@ use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 
 use crate::error::MemberError;
 use crate::status::MemberStatus;
-use crate::transport::connection::{ConnectionPool, Connector, PeerConnection, TrafficClass};
+use crate::transport::connection::{ConnectionPool, PeerConnection, TrafficClass};
 use crate::transport::local_identity::LocalIdentity;
 
 /// The timeout of one `Hello` or `Join` request during a membership operation.
@@ -26,29 +25,23 @@ pub(crate) const MEMBERSHIP_RETRY_INTERVAL: Duration = Duration::from_millis(200
 pub(crate) struct Peers {
     pub identity: LocalIdentity,
     pub pool: ConnectionPool,
-    progress: watch::Receiver<Progress>,
+    pub progress: watch::Receiver<Progress>,
 }
 
 impl Peers {
-    pub fn new(
-        identity: LocalIdentity,
-        connector: Arc<dyn Connector>,
-        progress: watch::Receiver<Progress>,
-    ) -> Self {
-        Self {
-            identity,
-            pool: ConnectionPool::new(connector),
-            progress,
-        }
-    }
-
     pub fn client(&self, member: &Member, class: TrafficClass) -> PeerClient<PeerConnection> {
         self.pool.connection(member, class).client()
     }
 
-    /// Returns the value of a request's `sender` field. See [`LocalIdentity::sender`].
+    /// Returns the `sender` field of a request for the node with the Raft ID `to_raft_id`. Zero
+    /// addresses any node that listens on the destination port.
     pub fn sender(&self, to_raft_id: u64) -> Option<peer::Sender> {
-        Some(self.identity.sender(to_raft_id))
+        Some(peer::Sender {
+            cluster_id: self.identity.cluster_id(),
+            raft_id: self.identity.raft_id,
+            node: self.identity.member.name.clone(),
+            to_raft_id,
+        })
     }
 
     /// Sends a routine `Hello`. It uses the Raft connection, so that a timeout cannot close the
@@ -60,10 +53,8 @@ impl Peers {
     /// Sends a `Hello` for an admin operation. Returns `None` unless the node responds in time and
     /// has the expected Raft ID.
     pub async fn hello_member(&self, known: &MemberStatus, timeout: Duration) -> Option<peer::HelloResponse> {
-        let hello = self
-            .send_hello(TrafficClass::Urgent, &known.member, false, timeout)
-            .await;
-        hello.ok().filter(|hello| hello.raft_id == known.raft_id)
+        let hello = self.send_hello(TrafficClass::Urgent, &known.member, false, timeout);
+        hello.await.ok().filter(|hello| hello.raft_id == known.raft_id)
     }
 
     /// Retries a `Hello` until it succeeds or `deadline` passes. If `bootstrap` is set, a receiver
@@ -75,10 +66,8 @@ impl Peers {
         deadline: Instant,
     ) -> Result<peer::HelloResponse, MemberError> {
         loop {
-            let reason = match self
-                .send_hello(TrafficClass::Urgent, member, bootstrap, HELLO_TIMEOUT)
-                .await
-            {
+            let hello = self.send_hello(TrafficClass::Urgent, member, bootstrap, HELLO_TIMEOUT);
+            let reason = match hello.await {
                 Ok(hello) => return Ok(hello),
                 Err(status) => status.message().to_owned(),
             };

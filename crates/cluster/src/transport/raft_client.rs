@@ -70,10 +70,8 @@ impl EntryStream {
     ) -> Result<(Self, Bytes), Status> {
         let (messages, outgoing) = mpsc::channel(1);
         messages.try_send(first).map_err(|_full| stream_closed())?;
-        let opened = connection
-            .client()
-            .replicate(ReceiverStream::new(outgoing))
-            .await?;
+        let mut client = connection.client();
+        let opened = client.replicate(ReceiverStream::new(outgoing)).await?;
         let mut stream = Self {
             connection: connection.clone(),
             messages,
@@ -85,10 +83,8 @@ impl EntryStream {
 
     async fn send(&mut self, message: peer::ReplicateRequest) -> Result<Bytes, Status> {
         self.connection.record_request();
-        self.messages
-            .send(message)
-            .await
-            .map_err(|_closed| stream_closed())?;
+        let sent = self.messages.send(message).await;
+        sent.map_err(|_closed| stream_closed())?;
         self.response().await
     }
 
@@ -134,10 +130,8 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
         let payload = encode(&rpc)?;
         let connection = self.connection();
         // The stream is put back only after a response, so a failure or a cancellation closes it.
-        let mut open = self
-            .entries
-            .take()
-            .filter(|open| open.connection.is_same(&connection));
+        let mut open = self.entries.take();
+        open = open.filter(|open| open.connection.is_same(&connection));
         let exchange = self.exchange(&connection, &mut open, &payload);
         let response = self
             .await_response(RPCTypes::AppendEntries, option, &connection, exchange)
@@ -204,7 +198,7 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
         if snapshot.snapshot.is_corrupt() {
-            return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Damaged)));
+            return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Corrupt)));
         }
         let header = SnapshotHeader {
             vote,
@@ -217,7 +211,7 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
             let from = self.chunks_received(&header).await;
             let first = peer::InstallSnapshotRequest {
                 sender: self.sender(),
-                part: Some(Part::Header(encode(&header).map_err(to_streaming_error)?)),
+                part: Some(Part::Header(encode(&header)?)),
             };
             let mut response = pin!(client.install_snapshot(ReceiverStream::new(receiver)));
             let sending = send_chunks(parts, first, &snapshot.snapshot, from);
@@ -225,16 +219,13 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
             let response = tokio::select! {
                 response = &mut response => response,
                 sent = sending => {
-                    sent.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
+                    sent.map_err(|error| Unreachable::new(&error))?;
                     let installed = tokio::time::timeout(option.hard_ttl(), response).await;
-                    installed.map_err(|_elapsed| {
-                        StreamingError::Timeout(self.timeout(RPCTypes::InstallSnapshot, option.hard_ttl()))
-                    })?
+                    installed.map_err(|_elapsed| self.timeout(RPCTypes::InstallSnapshot, option.hard_ttl()))?
                 }
             };
-            let response =
-                response.map_err(|status| StreamingError::Unreachable(Unreachable::new(&status)))?;
-            decode(&response.into_inner().payload).map_err(to_streaming_error)
+            let response = response.map_err(|status| Unreachable::new(&status))?;
+            decode(&response.into_inner().payload).map_err(StreamingError::<Raft>::from)
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -304,8 +295,8 @@ async fn send_chunks(
 enum SendError {
     #[error(transparent)]
     Unreadable(#[from] store::StoreError),
-    #[error("the snapshot is damaged; this node must build a new one first")]
-    Damaged,
+    #[error("the snapshot is corrupt; this node must build a new one first")]
+    Corrupt,
     #[error("the peer stopped accepting snapshot chunks")]
     Stalled(#[from] SendTimeoutError<peer::InstallSnapshotRequest>),
 }
@@ -394,10 +385,8 @@ impl PeerRaftClient {
                 Ok(Err(status)) => return Err(RPCError::Unreachable(Unreachable::new(&status))),
                 Err(_elapsed) => {
                     // Another caller may already have replaced this connection in the pool.
-                    let is_unresponsive = self
-                        .peers
-                        .pool
-                        .drop_if_unresponsive(&self.member, TrafficClass::Raft)
+                    let pool = &self.peers.pool;
+                    let is_unresponsive = pool.drop_if_unresponsive(&self.member, TrafficClass::Raft)
                         || connection.is_unresponsive();
                     if is_unresponsive || started.elapsed() >= SLOW_PEER_TIMEOUT {
                         return Err(RPCError::Timeout(self.timeout(action, started.elapsed())));
@@ -428,13 +417,4 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RPCError<Raft>> {
 /// Decodes an openraft message from the payload of a peer message.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RPCError<Raft>> {
     minicbor_serde::from_slice(bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))
-}
-
-fn to_streaming_error(error: RPCError<Raft>) -> StreamingError<Raft> {
-    match error {
-        RPCError::Timeout(timeout) => StreamingError::Timeout(timeout),
-        RPCError::Unreachable(unreachable) => StreamingError::Unreachable(unreachable),
-        RPCError::Network(network) => StreamingError::Network(network),
-        RPCError::RemoteError(remote) => match remote.source {},
-    }
 }

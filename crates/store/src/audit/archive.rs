@@ -8,7 +8,6 @@
 //! archive tracks these gaps, and the `cluster` crate backfills them from peers. It fetches the
 //! newest entries first, so that each range can be verified against the hash chain that follows it.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,25 +15,21 @@ use audit::{Entry, Seal, chain};
 use machine::row::{Key, Read as _, Row, Rows as _};
 use parking_lot::Mutex;
 
-use crate::audit::reader::{ChainView, first};
-use crate::data_dir::DataDir;
+use crate::audit::reader::{ChainView, first_sequence};
+use crate::context::StoreContext;
 use crate::error::{BackfillError, StoreError};
-use crate::executor::Executor;
 use crate::keys;
 use crate::kv::{Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
-use crate::state::current::CurrentState;
 use crate::state::rows::DbRows;
 use crate::testing::fail_point;
 
 /// A handle to a node's archive of old audit entries.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Archive {
     // Fields are dropped in order, so the databases are closed before the directory is unlocked.
-    current: Arc<CurrentState>,
     db: Arc<dyn KvStore>,
-    data_dir: Arc<dyn DataDir>,
-    executor: Executor,
+    ctx: StoreContext,
     /// The number of recent entries that stay in the state.
     recent: u64,
     /// Serializes changes, because each one reads and rewrites the list of gaps.
@@ -71,18 +66,10 @@ const SEALS_PER_WRITE: usize = 16;
 const STEP_BYTES: usize = 64 << 20;
 
 impl Archive {
-    pub(crate) fn open(
-        current: Arc<CurrentState>,
-        db: Arc<dyn KvStore>,
-        data_dir: Arc<dyn DataDir>,
-        executor: Executor,
-        recent: u64,
-    ) -> Result<Self, StoreError> {
+    pub(crate) fn open(ctx: StoreContext, db: Arc<dyn KvStore>, recent: u64) -> Result<Self, StoreError> {
         let archive = Self {
-            current,
             db,
-            data_dir,
-            executor,
+            ctx,
             recent,
             write_lock: Arc::default(),
             missing_count: Arc::default(),
@@ -100,7 +87,7 @@ impl Archive {
     /// Fails if the disk is full or fails. No entries are lost.
     pub async fn archive_sealed(&self) -> Result<(), StoreError> {
         loop {
-            let elapsed = self.executor.stopwatch();
+            let elapsed = self.ctx.executor.stopwatch();
             if !self.run(Self::archive_step).await? {
                 return Ok(());
             }
@@ -114,7 +101,7 @@ impl Archive {
     /// # Errors
     /// Fails if a database fails or is corrupt.
     pub fn newest_gap(&self) -> Result<Option<Gap>, StoreError> {
-        let state = self.current.state();
+        let state = self.ctx.current.state();
         let gaps = self.gaps(state.db.view().as_ref())?;
         let counts = gaps
             .iter()
@@ -137,10 +124,10 @@ impl Archive {
     /// Fails if the disk is full or fails.
     pub(crate) fn archive_before(&self, new_state: &dyn Read) -> Result<(), StoreError> {
         let _guard = self.write_lock.lock();
-        let state = self.current.state();
+        let state = self.ctx.current.state();
         let view = state.db.view();
-        let until = first(new_state)?.unwrap_or(u64::MAX).saturating_sub(1);
-        match first(view.as_ref())? {
+        let until = first_sequence(new_state)?.unwrap_or(u64::MAX).saturating_sub(1);
+        match first_sequence(view.as_ref())? {
             Some(first) if first <= until => self.copy(view.as_ref(), first, until, usize::MAX).map(drop),
             _ => Ok(()),
         }
@@ -153,7 +140,7 @@ impl Archive {
     /// Fails if a database fails or is corrupt.
     pub async fn sealed(&self, to: u64) -> Result<Option<(Seal, Vec<Entry>)>, StoreError> {
         self.run(move |archive| {
-            let state = archive.current.state();
+            let state = archive.ctx.current.state();
             let view = state.db.view();
             let chain = archive.chain(view.as_ref());
             let found = match chain.seals_from(to, 1) {
@@ -180,11 +167,10 @@ impl Archive {
     /// Archives up to about `STEP_BYTES`. Returns whether more entries may remain.
     fn archive_step(&self) -> Result<bool, StoreError> {
         let _guard = self.write_lock.lock();
-        let state = self.current.state();
+        let state = self.ctx.current.state();
         let view = state.db.view();
-        let rows = DbRows(view.as_ref());
-        let (Some(chain), Some(first)) = (rows.chain().map_err(StoreError::corrupt)?, first(view.as_ref())?)
-        else {
+        let chain = DbRows(view.as_ref()).chain().map_err(StoreError::corrupt)?;
+        let (Some(chain), Some(first)) = (chain, first_sequence(view.as_ref())?) else {
             return Ok(false);
         };
         let until = chain.head.sequence.saturating_sub(self.recent);
@@ -228,11 +214,8 @@ impl Archive {
         let (mut next, mut bytes, mut seals) = (first, 0, Vec::new());
         let mut ops = vec![put_gaps(&self.gaps(recent)?)];
         while bytes < bytes_max {
-            let found = DbRows(recent).scan(
-                &Key::Seal(next),
-                &Key::Seal(until.saturating_add(1)),
-                SEALS_PER_WRITE,
-            );
+            let (start, end) = (Key::Seal(next), Key::Seal(until.saturating_add(1)));
+            let found = DbRows(recent).scan(&start, &end, SEALS_PER_WRITE);
             let found = found.map_err(StoreError::corrupt)?;
             let Some((Key::Seal(to), _)) = found.last() else {
                 break;
@@ -259,25 +242,22 @@ impl Archive {
 
     fn verify_and_store(&self, seal: &Seal, entries: &[Entry]) -> Result<(), StoreError> {
         let _guard = self.write_lock.lock();
-        let state = self.current.state();
+        let state = self.ctx.current.state();
         let view = state.db.view();
         let mut gaps = self.gaps(view.as_ref())?;
         let gap = gaps.last_mut().filter(|gap| gap.to == seal.to);
         let gap = gap.ok_or(BackfillError::NotMissing(seal.to))?;
         let next = self.chain(view.as_ref()).entry(seal.to.saturating_add(1))?;
-        let first_sequence = entries.first().map(|entry| entry.sequence);
         if seal.from < gap.from {
             return Err(BackfillError::Overlap(seal.from).into());
         }
-        if first_sequence != Some(seal.from)
+        if entries.first().map(|entry| entry.sequence) != Some(seal.from)
             || !next.is_some_and(|next| chain::is_chain_leading_to(entries, &next))
         {
             return Err(BackfillError::OtherChain(seal.to).into());
         }
-        let keys = DbRows(view.as_ref())
-            .keys()
-            .map_err(StoreError::corrupt)?
-            .unwrap_or_default();
+        let keys = DbRows(view.as_ref()).keys().map_err(StoreError::corrupt)?;
+        let keys = keys.unwrap_or_default();
         let verified = keys
             .signing(&seal.key_id, seal.to)
             .and_then(|key| seal.verify(key, entries).map(|()| key.registered_at));
@@ -293,10 +273,7 @@ impl Archive {
         } else {
             gaps.pop();
         }
-        let puts = entries.iter().map(|entry| {
-            let key = keys::number(entry.sequence).to_vec();
-            Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
-        });
+        let puts = entries.iter().map(codec::put_audit_entry);
         let key = keys::encode(&Key::Seal(seal.to));
         let seal = Op::Put(Keyspace::Rows, key, machine::row::bytes(&Row::Seal(seal.clone())));
         self.write(&puts.chain([seal, put_gaps(&gaps)]).collect::<Vec<_>>())
@@ -305,22 +282,16 @@ impl Archive {
     /// Returns all gaps, oldest first. These are the recorded gaps, plus any gap that installing a
     /// snapshot has left between the archive and the state.
     fn gaps(&self, recent: &dyn Read) -> Result<Vec<Gap>, StoreError> {
-        let recorded = self.db.get(Keyspace::StateMeta, keys::MISSING)?;
-        let recorded: Option<Vec<(u64, u64)>> = recorded
-            .map(|bytes| codec::exact(&bytes))
-            .transpose()
-            .map_err(|error| {
-                StoreError::Corrupt(format!("cannot decode the archive's list of gaps: {error}"))
-            })?;
+        let db = self.db.as_ref();
+        let decode = |bytes: &[u8]| codec::exact::<Vec<(u64, u64)>>(bytes);
+        let name = "archive's list of gaps";
+        let recorded = codec::read(db, Keyspace::StateMeta, keys::MISSING, name, decode)?;
         let recorded = recorded.unwrap_or_default().into_iter();
         let mut gaps: Vec<Gap> = recorded.map(|(from, to)| Gap { from, to }).collect();
-        let newest = self
-            .db
-            .last(Keyspace::Audit)?
-            .map(|(key, _)| keys::read_number(&key));
+        let newest = db.last(Keyspace::Audit)?.map(|(key, _)| keys::read_number(&key));
         let newest = newest.transpose().map_err(StoreError::corrupt)?;
         let from = newest.map_or(1, |newest| newest.saturating_add(1));
-        if let Some(to) = first(recent)?.map(|first| first.saturating_sub(1))
+        if let Some(to) = first_sequence(recent)?.map(|first| first.saturating_sub(1))
             && from <= to
         {
             gaps.push(Gap { from, to });
@@ -336,7 +307,7 @@ impl Archive {
     }
 
     fn write(&self, ops: &[Op]) -> Result<(), StoreError> {
-        let fits = self.data_dir.disk_monitor().fits(0);
+        let fits = self.ctx.data_dir.disk_monitor().fits(0);
         fits.map_err(StoreError::io("archiving audit entries"))?;
         Ok(self.db.write(ops, Durability::Unsynced)?)
     }
@@ -346,25 +317,13 @@ impl Archive {
         job: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let archive = self.clone();
-        let result = self.executor.run(move || job(&archive)).await;
-        result.map_err(StoreError::io("archiving audit entries"))?
-    }
-}
-
-impl fmt::Debug for Archive {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Archive")
-            .field("db", &self.db)
-            .finish_non_exhaustive()
+        let job = move || job(&archive);
+        self.ctx.executor.run("archiving audit entries", job).await?
     }
 }
 
 /// Returns the operation that records the list of gaps.
 fn put_gaps(gaps: &[Gap]) -> Op {
     let gaps: Vec<(u64, u64)> = gaps.iter().map(|gap| (gap.from, gap.to)).collect();
-    Op::Put(
-        Keyspace::StateMeta,
-        keys::MISSING.to_vec(),
-        machine::row::bytes(&gaps),
-    )
+    Op::put(Keyspace::StateMeta, keys::MISSING, machine::row::bytes(&gaps))
 }

@@ -5,7 +5,7 @@ use machine::row::{Fault, Key, Row, Rows as _};
 
 use crate::error::StoreError;
 use crate::keys;
-use crate::kv::{Keyspace, Read};
+use crate::kv::{Keyspace, Read, read_range};
 use crate::raft::codec;
 use crate::state::rows::DbRows;
 
@@ -26,7 +26,7 @@ impl ChainView<'_> {
         };
         match found {
             Some(bytes) => decode(sequence, &bytes).map(Some),
-            None if sequence > 0 && first(self.recent)?.is_some_and(|first| sequence < first) => {
+            None if sequence > 0 && first_sequence(self.recent)?.is_some_and(|first| sequence < first) => {
                 Err(StoreError::NotBackfilled(sequence))
             }
             None => Ok(None),
@@ -88,47 +88,29 @@ impl ChainView<'_> {
 }
 
 /// Returns the sequence number of the first audit entry in a database.
-pub(crate) fn first(db: &dyn Read) -> Result<Option<u64>, StoreError> {
-    let mut first = None;
-    db.visit(Keyspace::Audit, &[], None, &mut |key, _| {
-        first = Some(keys::read_number(key));
-        false
-    })?;
-    first.transpose().map_err(StoreError::corrupt)
+pub(crate) fn first_sequence(db: &dyn Read) -> Result<Option<u64>, StoreError> {
+    let sequence = |key: &[u8], _: &[u8]| keys::read_number(key).map_err(StoreError::corrupt);
+    Ok(read_range(db, Keyspace::Audit, &[], None, 1, sequence)?.pop())
 }
 
+/// Returns up to `max` entries whose sequence numbers are in `from..until`.
 fn entries(db: &dyn Read, from: u64, until: Option<u64>, max: usize) -> Result<Vec<Entry>, StoreError> {
-    let mut entries = Vec::new();
-    let mut failure = None;
-    if max == 0 {
-        return Ok(entries);
-    }
-    let until = until.map(keys::number);
+    let (from, until) = (keys::number(from), until.map(keys::number));
     let until = until.as_ref().map(<[u8; 8]>::as_slice);
-    db.visit(Keyspace::Audit, &keys::number(from), until, &mut |key, bytes| {
-        let entry = keys::read_number(key)
-            .map_err(StoreError::corrupt)
-            .and_then(|sequence| decode(sequence, bytes));
-        match entry {
-            Ok(entry) => entries.push(entry),
-            Err(error) => failure = Some(error),
-        }
-        failure.is_none() && entries.len() < max
-    })?;
-    failure.map_or(Ok(entries), Err)
+    read_range(db, Keyspace::Audit, &from, until, max, |key, bytes| {
+        decode(keys::read_number(key).map_err(StoreError::corrupt)?, bytes)
+    })
 }
 
 /// Returns up to `max` seals whose last entry is in `from..until`.
 fn seals(db: &dyn Read, from: u64, until: u64, max: usize) -> Result<Vec<Seal>, StoreError> {
     // The key of a seal is the last sequence number that it covers.
     let rows = DbRows(db).scan(&Key::Seal(from), &Key::Seal(until), max);
-    let seals = rows
-        .map_err(StoreError::corrupt)?
-        .into_iter()
-        .map(|(key, row)| match row {
-            Row::Seal(seal) => Ok(seal),
-            _ => Err(StoreError::corrupt(Fault::WrongRow(key))),
-        });
+    let rows = rows.map_err(StoreError::corrupt)?;
+    let seals = rows.into_iter().map(|(key, row)| match row {
+        Row::Seal(seal) => Ok(seal),
+        _ => Err(StoreError::corrupt(Fault::WrongRow(key))),
+    });
     seals.collect()
 }
 

@@ -8,7 +8,7 @@
 //! disk.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +47,7 @@ pub struct DiskSpace {
 #[derive(Debug, Clone)]
 pub struct DiskMonitor(Arc<Inner>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     /// The data directory, or `None` in a simulation, where space is unlimited.
     dir: Option<PathBuf>,
@@ -76,8 +76,7 @@ impl DiskMonitor {
         let disk_monitor = Self(Arc::new(Inner {
             dir: Some(dir.to_owned()),
             configured_min_free,
-            space: Mutex::default(),
-            closing: AtomicBool::new(false),
+            ..Inner::default()
         }));
         disk_monitor.refresh();
         disk_monitor
@@ -86,12 +85,7 @@ impl DiskMonitor {
     /// Creates a monitor for a simulated disk that never fills up.
     #[cfg(feature = "testing")]
     pub(crate) fn unbounded() -> Self {
-        Self(Arc::new(Inner {
-            dir: None,
-            configured_min_free: None,
-            space: Mutex::default(),
-            closing: AtomicBool::new(false),
-        }))
+        Self(Arc::default())
     }
 
     /// Returns `true` for a real disk and `false` for a simulated one.
@@ -163,11 +157,8 @@ impl DiskMonitor {
         if !self.is_bounded() {
             return Ok(());
         }
-        let DiskSpace {
-            free_bytes,
-            min_free_bytes,
-            ..
-        } = self.refresh();
+        let space = self.refresh();
+        let (free_bytes, min_free_bytes) = (space.free_bytes, space.min_free_bytes);
         if free_bytes >= bytes.saturating_add(min_free_bytes / 2) {
             return Ok(());
         }
@@ -205,12 +196,9 @@ impl DiskPressure {
     /// Returns the pressure for the given free space. To avoid flapping, a level is left only when
     /// the free space exceeds its threshold by 25%.
     fn next(self, free: u64, min_free: u64) -> Self {
-        let is_below = |threshold: u64, is_active: bool| {
-            free < if is_active {
-                with_hysteresis(threshold)
-            } else {
-                threshold
-            }
+        let is_below = |threshold: u64, is_active: bool| match is_active {
+            true => free < with_hysteresis(threshold),
+            false => free < threshold,
         };
         if is_below(min_free / 2, self == Self::AdminOnly) {
             Self::AdminOnly
@@ -239,13 +227,7 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
         // Write zeros if the file system does not support fallocate.
         Err(Errno::OPNOTSUPP) => {
-            let zeros = vec![0; 1 << 20];
-            let mut remaining = usize::try_from(bytes).unwrap_or(usize::MAX);
-            while remaining > 0 {
-                let chunk = zeros.get(..remaining).unwrap_or(&zeros);
-                file.write_all(chunk)?;
-                remaining = remaining.saturating_sub(chunk.len());
-            }
+            io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
             file.sync_all()
         }
         result => Ok(result?),
@@ -256,9 +238,7 @@ fn release_reserve(path: &Path) {
     match fs::remove_file(path) {
         Ok(()) => tracing::warn!("released the disk space reserve because the disk is almost full"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => {
-            tracing::warn!(%error, "could not release the disk space reserve")
-        }
+        Err(error) => tracing::warn!(%error, "could not release the disk space reserve"),
     }
 }
 

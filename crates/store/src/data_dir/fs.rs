@@ -126,28 +126,18 @@ impl FsDataDir {
     }
 
     pub fn open_log(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        Ok(Arc::new(RocksStore::open(
-            &self.dir.join(LOG),
-            Kind::Log,
-            Missing::Refuse,
-            self.cache_bytes,
-            &self.disk_monitor,
-        )?))
+        self.open_db(LOG, Kind::Log, Missing::Refuse)
     }
 
     pub fn open_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        let path = self.state_path(*self.state.lock());
-        Ok(Arc::new(RocksStore::open(
-            &path,
-            Kind::State,
-            Missing::Refuse,
-            self.cache_bytes,
-            &self.disk_monitor,
-        )?))
+        let name = state_name(*self.state.lock());
+        self.open_db(&name, Kind::State, Missing::Refuse)
     }
 
-    fn state_path(&self, number: u64) -> PathBuf {
-        self.dir.join(state_name(number))
+    fn open_db(&self, name: &str, kind: Kind, missing: Missing) -> Result<Arc<dyn KvStore>, StoreError> {
+        let path = self.dir.join(name);
+        let db = RocksStore::open(&path, kind, missing, self.cache_bytes, &self.disk_monitor)?;
+        Ok(Arc::new(db))
     }
 
     /// Deletes all state databases except the active one, after checking that the active one
@@ -203,7 +193,7 @@ impl DataDir for FsDataDir {
 
     fn set_cluster_id(&self, cluster_id: &str) -> Result<(), StoreError> {
         let mut identity = self.identity.lock();
-        let joined = identity.joined(cluster_id)?;
+        let joined = identity.with_cluster_id(cluster_id)?;
         if joined != *identity {
             joined.write(&self.dir)?;
             fail_point!(ClusterIdStored);
@@ -213,17 +203,12 @@ impl DataDir for FsDataDir {
     }
 
     fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        let path = self.state_path(self.state.lock().saturating_add(1));
+        let name = state_name(self.state.lock().saturating_add(1));
+        let path = self.dir.join(&name);
         if path.exists() {
             remove_dir(&path)?;
         }
-        Ok(Arc::new(RocksStore::open(
-            &path,
-            Kind::State,
-            Missing::Create,
-            self.cache_bytes,
-            &self.disk_monitor,
-        )?))
+        self.open_db(&name, Kind::State, Missing::Create)
     }
 
     fn activate_new_state(&self) -> Result<(), StoreError> {
@@ -236,15 +221,9 @@ impl DataDir for FsDataDir {
     }
 
     fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        let archive = RocksStore::open(
-            &self.dir.join(ARCHIVE),
-            Kind::Archive,
-            Missing::Create,
-            self.cache_bytes,
-            &self.disk_monitor,
-        )?;
+        let archive = self.open_db(ARCHIVE, Kind::Archive, Missing::Create)?;
         metadata::sync_dir(&self.dir)?;
-        Ok(Arc::new(archive))
+        Ok(archive)
     }
 
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {
@@ -308,6 +287,7 @@ impl DataDir for FsDataDir {
 /// that is queued for the disk.
 const CHUNKS_PER_SYNC: u64 = 4;
 
+#[derive(Debug)]
 struct FileSnapshotWriter {
     disk_monitor: DiskMonitor,
     file: BufWriter<File>,
@@ -354,28 +334,16 @@ fn initialize(dir: &Path, cache_bytes: usize, disk_monitor: &DiskMonitor) -> Res
         RESTORING,
         "state-1",
     ];
-    if let Some(other) = list_dir(dir)?
-        .into_iter()
-        .find(|name| !known.contains(&name.as_str()))
-    {
+    let names = list_dir(dir)?;
+    if let Some(other) = names.iter().find(|name| !known.contains(&name.as_str())) {
         return Err(StoreError::Corrupt(format!(
             "the data directory contains {other:?}, but no IDENTITY file"
         )));
     }
-    let log = RocksStore::open(
-        &dir.join(LOG),
-        Kind::Log,
-        Missing::Create,
-        cache_bytes,
-        disk_monitor,
-    )?;
-    let state = RocksStore::open(
-        &dir.join(state_name(1)),
-        Kind::State,
-        Missing::Create,
-        cache_bytes,
-        disk_monitor,
-    )?;
+    let create =
+        |path: PathBuf, kind| RocksStore::open(&path, kind, Missing::Create, cache_bytes, disk_monitor);
+    let log = create(dir.join(LOG), Kind::Log)?;
+    let state = create(dir.join(state_name(1)), Kind::State)?;
     // Refuse to give existing data a new identity: a node that forgets its vote could vote twice.
     if log.last(Keyspace::LogMeta)?.is_some()
         || log.last(Keyspace::LogEntries)?.is_some()

@@ -106,28 +106,22 @@ impl DataDir for MemoryNode {
 
     fn set_cluster_id(&self, cluster_id: &str) -> Result<(), StoreError> {
         let mut disks = self.0.lock();
-        disks.identity = disks.identity.joined(cluster_id)?;
+        disks.identity = disks.identity.with_cluster_id(cluster_id)?;
         Ok(())
     }
 
     fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         let disk = MemoryDisk::default();
-        let session = disk.attach();
+        let db = disk.attach();
         self.0.lock().new_state = Some(disk);
-        Ok(Arc::new(session))
+        Ok(Arc::new(db))
     }
 
     fn activate_new_state(&self) -> Result<(), StoreError> {
         let mut disks = self.0.lock();
-        match disks.new_state.take() {
-            Some(state) => {
-                disks.state = state;
-                Ok(())
-            }
-            None => Err(StoreError::Corrupt(
-                "no new state database has been created".to_owned(),
-            )),
-        }
+        let missing = || StoreError::corrupt("no new state database has been created");
+        disks.state = disks.new_state.take().ok_or_else(missing)?;
+        Ok(())
     }
 
     fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
@@ -151,6 +145,7 @@ impl DataDir for MemoryNode {
     }
 }
 
+#[derive(Debug)]
 struct MemorySnapshotWriter(Vec<Chunk>);
 
 impl SnapshotWriter for MemorySnapshotWriter {

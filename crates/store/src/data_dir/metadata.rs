@@ -56,7 +56,7 @@ impl Identity {
     ///
     /// # Errors
     /// Fails if the identity already belongs to another cluster.
-    pub(crate) fn joined(&self, cluster_id: &str) -> Result<Self, StoreError> {
+    pub(crate) fn with_cluster_id(&self, cluster_id: &str) -> Result<Self, StoreError> {
         if self.cluster_id.is_empty() || self.cluster_id == cluster_id {
             Ok(Self {
                 cluster_id: cluster_id.to_owned(),
@@ -87,17 +87,12 @@ impl Identity {
                 .map_err(|error| StoreError::Corrupt(format!("IDENTITY has an invalid {name}: {error}")))
         };
         let found = u32::try_from(number("format")?).unwrap_or(u32::MAX);
-        if found > FORMAT {
-            return Err(StoreError::NewerFormat {
-                found,
-                supported: FORMAT,
-            });
+        let supported = FORMAT;
+        if found > supported {
+            return Err(StoreError::NewerFormat { found, supported });
         }
-        if found < FORMAT {
-            return Err(StoreError::OlderFormat {
-                found,
-                supported: FORMAT,
-            });
+        if found < supported {
+            return Err(StoreError::OlderFormat { found, supported });
         }
         Ok(Some(Self {
             cluster_id: value("cluster_id")?.to_owned(),
@@ -108,13 +103,10 @@ impl Identity {
 
     /// Replaces the `IDENTITY` file atomically and durably.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), StoreError> {
-        let Self {
-            cluster_id,
-            raft_id,
-            created_at,
-        } = self;
-        let text =
-            format!("format={FORMAT}\ncluster_id={cluster_id}\nraft_id={raft_id}\ncreated_at={created_at}\n");
+        let text = format!(
+            "format={FORMAT}\ncluster_id={}\nraft_id={}\ncreated_at={}\n",
+            self.cluster_id, self.raft_id, self.created_at
+        );
         write_file(dir, "IDENTITY", &text)
     }
 }
@@ -215,10 +207,13 @@ mod tests {
             raft_id: 7,
             created_at: 1,
         };
-        let joined = fresh.joined("a").unwrap();
+        let joined = fresh.with_cluster_id("a").unwrap();
         assert_eq!((joined.cluster_id.as_str(), joined.raft_id), ("a", 7));
-        assert_eq!(joined.joined("a").unwrap(), joined);
-        assert!(matches!(joined.joined("b"), Err(StoreError::OtherCluster { .. })));
+        assert_eq!(joined.with_cluster_id("a").unwrap(), joined);
+        assert!(matches!(
+            joined.with_cluster_id("b"),
+            Err(StoreError::OtherCluster { .. })
+        ));
     }
 
     #[test]

@@ -1,24 +1,14 @@
-use openraft::impls::leader_id_adv::LeaderId;
+//! Tests that the file system and in-memory data directories behave in the same way.
 
 use super::{DataDir, FsDataDir};
 use crate::data_dir::memory::MemoryNode;
-use crate::raft::type_config::{LogId, StoredMembership};
+use crate::raft::codec;
+use crate::raft::type_config::StoredMembership;
 use crate::snapshot::{SnapshotData, SnapshotInfo};
 
 fn finished_snapshot(data_dir: &dyn DataDir, index: u64) -> SnapshotData {
-    let applied = Some(LogId {
-        leader_id: LeaderId { term: 1, node_id: 1 },
-        index,
-    });
-    let (cluster_id, membership) = (String::new(), StoredMembership::default());
-    let info = SnapshotInfo {
-        cluster_id,
-        applied,
-        membership,
-        chunks: 0,
-        bytes: 0,
-        sha256: [0; 32],
-    };
+    let applied = Some(codec::log_id(1, 1, index));
+    let info = SnapshotInfo::empty(String::new(), applied, StoredMembership::default());
     data_dir.new_snapshot().unwrap().finish(info).unwrap()
 }
 

@@ -1,3 +1,5 @@
+//! Tests that keys survive a round trip, keep their order and keep their encoding on disk.
+
 use decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
 use machine::row::{Key, Requester, Timer};
 use machine::{AccountId, GuardScope, Scope};
@@ -22,7 +24,7 @@ fn request() -> impl Strategy<Value = RequestId> {
     "[!a~]{1,3}".prop_map(|text| RequestId::parse(&text).unwrap())
 }
 
-fn run() -> impl Strategy<Value = SessionKey> {
+fn session_key() -> impl Strategy<Value = SessionKey> {
     "[!a~]{1,3}".prop_map(|text| SessionKey::parse(&text).unwrap())
 }
 
@@ -48,7 +50,7 @@ fn timer() -> impl Strategy<Value = Timer> {
         session().prop_map(Timer::SessionIdle),
         session().prop_map(Timer::SessionEnd),
         session().prop_map(Timer::SessionRemoval),
-        (requester(), request()).prop_map(|(by, id)| Timer::RequestExpiry(by, id)),
+        (requester(), request()).prop_map(|(requester, id)| Timer::RequestExpiry(requester, id)),
         credential().prop_map(Timer::CredentialExpiry),
         (organization(), agent()).prop_map(|(org, agent)| Timer::LabelsExpiry(org, agent)),
         Just(Timer::RestoredGuards),
@@ -76,10 +78,10 @@ fn key() -> impl Strategy<Value = Key> {
         (session(), number()).prop_map(|(id, number)| Key::Call(id, number)),
         (session(), number()).prop_map(|(id, number)| Key::Hold(id, number)),
         (session(), number()).prop_map(|(id, block)| Key::Nonces(id, block)),
-        (requester(), request()).prop_map(|(by, id)| Key::Request(by, id)),
-        (number(), timer()).prop_map(|(at, timer)| Key::Timer(Timestamp::from_nanos(at), timer)),
+        (requester(), request()).prop_map(|(requester, id)| Key::Request(requester, id)),
+        (number(), timer()).prop_map(|(nanos, timer)| Key::Timer(Timestamp::from_nanos(nanos), timer)),
         number().prop_map(Key::Seal),
-        (organization(), agent(), run())
+        (organization(), agent(), session_key())
             .prop_map(|(org, agent, name)| Key::SessionKeyIndex(org, agent, name)),
         credential().prop_map(Key::Credential),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),

@@ -28,7 +28,8 @@ pub enum CrashSurvival {
     Everything,
 }
 
-type Keyspaces = BTreeMap<Keyspace, BTreeMap<Vec<u8>, Arc<[u8]>>>;
+type Records = BTreeMap<Vec<u8>, Arc<[u8]>>;
+type Keyspaces = BTreeMap<Keyspace, Records>;
 
 #[derive(Default)]
 struct DiskImage {
@@ -43,8 +44,10 @@ struct DiskImage {
     syncs: u64,
     /// The number of syncs that will succeed before one fails.
     fail_after: Option<u64>,
+    /// Whether a sync has failed since the last crash.
     broken: bool,
     stalled: bool,
+    /// The writes that a stall has blocked, oldest first.
     waiting: VecDeque<Deferred>,
 }
 
@@ -58,9 +61,8 @@ impl MemoryDisk {
             CrashSurvival::Nothing => 0,
             CrashSurvival::Everything => image.unsynced.len(),
             CrashSurvival::Prefix(seed) => {
-                let choices = u64::try_from(image.unsynced.len())
-                    .unwrap_or(u64::MAX)
-                    .saturating_add(1);
+                let batches = u64::try_from(image.unsynced.len()).unwrap_or(u64::MAX);
+                let choices = batches.saturating_add(1);
                 usize::try_from(seed % choices).unwrap_or(0)
             }
         };
@@ -79,9 +81,7 @@ impl MemoryDisk {
     /// Returns the size of the largest stored log entry, in bytes.
     pub fn largest_entry(&self) -> usize {
         let image = self.0.lock();
-        let entries = Keyspaces::get(&image.visible, &Keyspace::LogEntries)
-            .into_iter()
-            .flatten();
+        let entries = image.visible.get(&Keyspace::LogEntries).into_iter().flatten();
         entries.map(|(_, entry)| entry.len()).max().unwrap_or(0)
     }
 
@@ -95,12 +95,8 @@ impl MemoryDisk {
         })))
     }
 
-    /// Makes the next sync fail. All operations then fail until the next crash.
-    pub fn fail_next_sync(&self) {
-        self.fail_sync_after(0);
-    }
-
-    /// Makes a sync fail after `syncs` more have succeeded.
+    /// Makes a sync fail after `syncs` more have succeeded. All operations then fail until the next
+    /// crash.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.0.lock().fail_after = Some(syncs);
     }
@@ -165,10 +161,9 @@ impl MemoryStore {
         job();
     }
 
-    fn keyspaces(&self) -> Result<Arc<Keyspaces>, DiskError> {
+    fn contents(&self) -> MemoryView {
         let image = self.disk.0.lock();
-        self.check_usable(&image)?;
-        Ok(Arc::clone(&image.visible))
+        MemoryView(self.check_usable(&image).map(|()| Arc::clone(&image.visible)))
     }
 
     fn check_usable(&self, image: &DiskImage) -> Result<(), DiskError> {
@@ -186,7 +181,7 @@ impl MemoryStore {
 
 impl Read for MemoryStore {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        self.keyspaces()?.get(keyspace, key)
+        self.contents().get(keyspace, key)
     }
 
     fn visit(
@@ -196,11 +191,11 @@ impl Read for MemoryStore {
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
-        self.keyspaces()?.visit(keyspace, from, until, visit)
+        self.contents().visit(keyspace, from, until, visit)
     }
 
     fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
-        self.keyspaces()?.last(keyspace)
+        self.contents().last(keyspace)
     }
 }
 
@@ -226,15 +221,12 @@ impl KvStore for MemoryStore {
         0
     }
 
-    fn compact(&self, _space: Keyspace, _until: &[u8]) -> Result<(), DiskError> {
+    fn compact(&self, _keyspace: Keyspace, _until: &[u8]) -> Result<(), DiskError> {
         Ok(())
     }
 
     fn view(&self) -> Box<dyn Read + '_> {
-        match self.keyspaces() {
-            Ok(keyspaces) => Box::new(keyspaces),
-            Err(error) => Box::new(Broken(error)),
-        }
+        Box::new(self.contents())
     }
 
     fn retire(&self) {}
@@ -247,7 +239,7 @@ impl DiskImage {
                 self.broken = true;
                 return Err(DiskError("the sync failed".to_owned()));
             }
-            Some(left) => self.fail_after = Some(left.saturating_sub(1)),
+            Some(remaining) => self.fail_after = Some(remaining.saturating_sub(1)),
             None => {}
         }
         self.syncs = self.syncs.saturating_add(1);
@@ -268,22 +260,27 @@ fn apply(keyspaces: &mut Keyspaces, batch: Vec<Op>) {
                 keyspaces.entry(keyspace).or_default().remove(&key);
             }
             Op::DeleteRange(keyspace, from, until) => {
-                keyspaces
-                    .entry(keyspace)
-                    .or_default()
-                    .retain(|key, _| *key < from || *key >= until);
+                let records = keyspaces.entry(keyspace).or_default();
+                records.retain(|key, _| *key < from || *key >= until);
             }
         }
     }
 }
 
-impl Read for Arc<Keyspaces> {
+/// A point-in-time view of a disk. If the disk was unusable, every read returns that error.
+struct MemoryView(Result<Arc<Keyspaces>, DiskError>);
+
+impl MemoryView {
+    fn records(&self, keyspace: Keyspace) -> Result<&Records, DiskError> {
+        static EMPTY: Records = Records::new();
+        let keyspaces = self.0.as_ref().map_err(DiskError::clone)?;
+        Ok(keyspaces.get(&keyspace).unwrap_or(&EMPTY))
+    }
+}
+
+impl Read for MemoryView {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        Ok(self
-            .as_ref()
-            .get(&keyspace)
-            .and_then(|keys| keys.get(key))
-            .map(|value| value.to_vec()))
+        Ok(self.records(keyspace)?.get(key).map(|value| value.to_vec()))
     }
 
     fn visit(
@@ -293,15 +290,9 @@ impl Read for Arc<Keyspaces> {
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
-        if until.is_some_and(|until| until <= from) {
-            return Ok(());
-        }
-        let until = until.map_or(Bound::Unbounded, Bound::Excluded);
-        let Some(keys) = self.as_ref().get(&keyspace) else {
-            return Ok(());
-        };
-        for (key, value) in keys.range::<[u8], _>((Bound::Included(from), until)) {
-            if !visit(key, value) {
+        let records = self.records(keyspace)?;
+        for (key, value) in records.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)) {
+            if until.is_some_and(|until| key.as_slice() >= until) || !visit(key, value) {
                 break;
             }
         }
@@ -309,25 +300,8 @@ impl Read for Arc<Keyspaces> {
     }
 
     fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
-        let last = self.as_ref().get(&keyspace).and_then(BTreeMap::last_key_value);
+        let last = self.records(keyspace)?.last_key_value();
         Ok(last.map(|(key, value)| (key.clone(), value.to_vec())))
-    }
-}
-
-/// A view of a failed disk, which returns the error from every read.
-struct Broken(DiskError);
-
-impl Read for Broken {
-    fn get(&self, _: Keyspace, _: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        Err(self.0.clone())
-    }
-
-    fn visit(&self, _: Keyspace, _: &[u8], _: Option<&[u8]>, _: Visitor<'_>) -> Result<(), DiskError> {
-        Err(self.0.clone())
-    }
-
-    fn last(&self, _: Keyspace) -> Result<Option<Record>, DiskError> {
-        Err(self.0.clone())
     }
 }
 

@@ -9,7 +9,6 @@
 
 mod wal_check;
 
-use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,6 +24,7 @@ use crate::error::StoreError;
 use crate::kv::{Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visitor, size};
 
 /// One RocksDB database.
+#[derive(Debug)]
 pub(crate) struct RocksStore {
     // Fields are dropped in order, so the database is closed before its directory is removed.
     db: DB,
@@ -200,6 +200,18 @@ impl RocksStore {
         Ok(encoded)
     }
 
+    /// Returns the column families of all keyspaces that this database has.
+    fn families(&self) -> impl Iterator<Item = &ColumnFamily> {
+        let keyspaces = Keyspace::LOG.iter().chain(Keyspace::STATE);
+        keyspaces.filter_map(|keyspace| self.db.cf_handle(name(*keyspace)))
+    }
+
+    /// Returns the sum of a numeric RocksDB property over all keyspaces.
+    fn sum_property(&self, property: &str) -> u64 {
+        let value = |family| self.db.property_int_value_cf(family, property).ok()?;
+        self.families().filter_map(value).fold(0, u64::saturating_add)
+    }
+
     fn family(&self, keyspace: Keyspace) -> Result<&ColumnFamily, DiskError> {
         self.db
             .cf_handle(name(keyspace))
@@ -219,12 +231,8 @@ impl Read for RocksStore {
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
-        scan(
-            self.db
-                .raw_iterator_cf_opt(self.family(keyspace)?, bounded(until)),
-            from,
-            visit,
-        )
+        let family = self.family(keyspace)?;
+        scan(self.db.raw_iterator_cf_opt(family, bounded(until)), from, visit)
     }
 
     fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
@@ -245,33 +253,16 @@ impl KvStore for RocksStore {
     }
 
     fn size(&self) -> u64 {
-        let sum = |property: &str| {
-            let families = Keyspace::LOG
-                .iter()
-                .chain(Keyspace::STATE)
-                .filter_map(|keyspace| self.db.cf_handle(name(*keyspace)));
-            let sizes = families.filter_map(|family| self.db.property_int_value_cf(family, property).ok()?);
-            sizes.fold(0, u64::saturating_add)
-        };
         // Compression makes tables about half as large as their contents.
-        sum("rocksdb.estimate-live-data-size")
+        self.sum_property("rocksdb.estimate-live-data-size")
             .saturating_mul(2)
-            .saturating_add(sum("rocksdb.cur-size-active-mem-table"))
+            .saturating_add(self.sum_property("rocksdb.cur-size-active-mem-table"))
     }
 
     fn backlog(&self) -> Backlog {
-        let pending = Keyspace::LOG
-            .iter()
-            .chain(Keyspace::STATE)
-            .filter_map(|keyspace| {
-                let family = self.db.cf_handle(name(*keyspace))?;
-                self.db
-                    .property_int_value_cf(family, "rocksdb.estimate-pending-compaction-bytes")
-                    .ok()?
-            });
         let is_set = |property: &str| matches!(self.db.property_int_value(property), Ok(Some(1..)));
         Backlog {
-            compaction_bytes: pending.fold(0, u64::saturating_add),
+            compaction_bytes: self.sum_property("rocksdb.estimate-pending-compaction-bytes"),
             stalled: is_set("rocksdb.is-write-stopped") || is_set("rocksdb.actual-delayed-write-rate"),
         }
     }
@@ -283,10 +274,7 @@ impl KvStore for RocksStore {
         let family = self.family(keyspace)?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        let all = Keyspace::LOG.iter().chain(Keyspace::STATE);
-        let all: Vec<_> = all
-            .filter_map(|keyspace| self.db.cf_handle(name(*keyspace)))
-            .collect();
+        let all: Vec<_> = self.families().collect();
         self.retry_while_full(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))?;
         self.db
             .compact_range_cf_opt(family, None::<&[u8]>, Some(until), &options);
@@ -314,12 +302,6 @@ impl KvStore for RocksStore {
     }
 }
 
-impl fmt::Debug for RocksStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("RocksDisk").field(&self.directory.path).finish()
-    }
-}
-
 /// A point-in-time view, backed by a RocksDB snapshot.
 struct RocksView<'a> {
     store: &'a RocksStore,
@@ -329,9 +311,8 @@ struct RocksView<'a> {
 
 impl Read for RocksView<'_> {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        self.snapshot
-            .get_cf(self.store.family(keyspace)?, key)
-            .map_err(failed)
+        let family = self.store.family(keyspace)?;
+        self.snapshot.get_cf(family, key).map_err(failed)
     }
 
     fn visit(
@@ -343,12 +324,8 @@ impl Read for RocksView<'_> {
     ) -> Result<(), DiskError> {
         let mut options = bounded(until);
         options.fill_cache(self.fills_cache);
-        scan(
-            self.snapshot
-                .raw_iterator_cf_opt(self.store.family(keyspace)?, options),
-            from,
-            visit,
-        )
+        let family = self.store.family(keyspace)?;
+        scan(self.snapshot.raw_iterator_cf_opt(family, options), from, visit)
     }
 
     fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
@@ -378,6 +355,8 @@ fn check_table_files(db: &DB, dir: &Path) -> Result<(), StoreError> {
     }
     Ok(db.enable_file_deletions().map_err(failed)?)
 }
+
+/// Returns the options for a scan that stops before `until`.
 fn bounded(until: Option<&[u8]>) -> ReadOptions {
     let mut options = ReadOptions::default();
     if let Some(until) = until {
@@ -440,6 +419,7 @@ fn family_options(keyspace: Keyspace, cache: &Cache, buffer_bytes: usize) -> Opt
 }
 
 /// A database's directory, which is removed on drop if the database has been retired.
+#[derive(Debug)]
 struct Directory {
     path: PathBuf,
     retired: AtomicBool,

@@ -1,15 +1,20 @@
-//! The CBOR encoding of openraft's types in the databases and in snapshots.
+//! The CBOR encoding of openraft's types in the databases and in snapshots, and the database
+//! operations that store them.
 //!
 //! Field and variant numbers are part of the storage format and must never be reused.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use minicbor::{Decode, Encode};
 use openraft::EntryPayload;
 use openraft::errors::MembershipError;
 use openraft::impls::leader_id_adv::LeaderId;
 
-use crate::raft::type_config::{self, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
+use crate::error::StoreError;
+use crate::keys;
+use crate::kv::{Keyspace, Op, Read};
+use crate::raft::type_config::{Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 
 /// The reason why a stored record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +60,57 @@ pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
     })
 }
 
-pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {
+impl Payload {
+    /// Decodes the batch.
+    ///
+    /// # Errors
+    /// Fails if the payload is not exactly one encoded batch.
+    pub fn decode(&self) -> Result<machine::Batch, DecodeError> {
+        exact(self.bytes())
+    }
+}
+
+/// Reads and decodes one record, or returns `None` if it does not exist. `name` identifies the
+/// record in the error message.
+pub(crate) fn read<T, E: Display>(
+    db: &dyn Read,
+    keyspace: Keyspace,
+    key: &[u8],
+    name: &str,
+    decode: impl FnOnce(&[u8]) -> Result<T, E>,
+) -> Result<Option<T>, StoreError> {
+    let decoded = db.get(keyspace, key)?.map(|bytes| decode(&bytes)).transpose();
+    decoded.map_err(|error| StoreError::Corrupt(format!("cannot decode the {name}: {error}")))
+}
+
+pub(crate) fn put_vote(vote: &Vote) -> Op {
+    Op::put(Keyspace::LogMeta, keys::VOTE, encode_vote(vote))
+}
+
+pub(crate) fn put_purged(log_id: &LogId) -> Op {
+    Op::put(Keyspace::LogMeta, keys::PURGED, encode_log_id(log_id))
+}
+
+pub(crate) fn put_applied(log_id: &LogId) -> Op {
+    Op::put(Keyspace::StateMeta, keys::APPLIED, encode_log_id(log_id))
+}
+
+pub(crate) fn put_membership(stored: &StoredMembership) -> Op {
+    Op::put(Keyspace::StateMeta, keys::MEMBERSHIP, encode_membership(stored))
+}
+
+pub(crate) fn put_audit_entry(entry: &audit::Entry) -> Op {
+    let key = keys::number(entry.sequence);
+    Op::put(Keyspace::Audit, &key, machine::row::bytes(entry))
+}
+
+/// Returns the ID of the log entry at `index` that the leader `node_id` created in `term`.
+pub(crate) fn log_id(term: u64, node_id: u64, index: u64) -> LogId {
+    let leader_id = LeaderId { term, node_id };
+    LogId { leader_id, index }
+}
+
+fn encode_vote(vote: &Vote) -> Vec<u8> {
     machine::row::bytes(&VoteRecord {
         term: vote.leader_id.term,
         node: vote.leader_id.node_id,
@@ -65,13 +120,9 @@ pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {
 
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
     let record: VoteRecord = exact(bytes)?;
-    let leader_id = LeaderId {
-        term: record.term,
-        node_id: record.node,
-    };
-    Ok(Vote {
-        leader_id,
-        committed: record.committed,
+    Ok(match record.committed {
+        true => Vote::new_committed(record.term, record.node),
+        false => Vote::new(record.term, record.node),
     })
 }
 
@@ -83,7 +134,7 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeError> {
     Ok(exact::<LogIdRecord>(bytes)?.value())
 }
 
-pub(crate) fn encode_membership(membership: &StoredMembership) -> Vec<u8> {
+fn encode_membership(membership: &StoredMembership) -> Vec<u8> {
     machine::row::bytes(&StoredMembershipRecord::new(membership))
 }
 
@@ -150,13 +201,7 @@ impl LogIdRecord {
     }
 
     pub fn value(&self) -> LogId {
-        type_config::LogId {
-            leader_id: LeaderId {
-                term: self.term,
-                node_id: self.node,
-            },
-            index: self.index,
-        }
+        log_id(self.term, self.node, self.index)
     }
 }
 

@@ -98,7 +98,7 @@ impl LogCache {
 
     /// Records that the entries below `until` are on disk, and evicts entries if the cache is too
     /// large.
-    pub fn written(&mut self, until: u64) {
+    pub fn mark_written(&mut self, until: u64) {
         self.written = self.written.max(until);
         while self.bytes > self.bytes_max && self.first < self.written {
             let Some(entry) = self.entries.pop_front() else {
@@ -190,10 +190,9 @@ pub(crate) fn size(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Blank => OVERHEAD,
         EntryPayload::Normal(payload) => payload.bytes().len().saturating_add(OVERHEAD),
-        EntryPayload::Membership(membership) => membership
-            .nodes()
-            .count()
-            .saturating_add(1)
-            .saturating_mul(OVERHEAD),
+        EntryPayload::Membership(membership) => {
+            let members = membership.nodes().count();
+            members.saturating_add(1).saturating_mul(OVERHEAD)
+        }
     }
 }

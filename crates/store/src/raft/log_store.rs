@@ -9,22 +9,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use futures::{Stream, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use openraft::base::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::data_dir::DataDir;
+use crate::context::StoreContext;
 use crate::error::StoreError;
-use crate::executor::Executor;
 use crate::keys;
 use crate::kv::{self, DiskError, Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
 use crate::raft::log_cache::{self, LogCache, ReadPlan};
 use crate::raft::log_writer::Writer;
 use crate::raft::type_config::{Entry, LogId, Raft, Vote};
-use crate::state::current::CurrentState;
 use crate::testing::fail_point;
 
 /// The write side of the Raft log, which openraft owns.
@@ -83,15 +81,15 @@ impl LogGrowth {
 
     /// Reclaims the disk space of purged entries.
     pub fn compact_purged(&self) -> Result<(), StoreError> {
-        let Some(purged) = self.db.get(Keyspace::LogMeta, keys::PURGED)? else {
+        let Some(purged) = read_log_id(self.db.as_ref(), keys::PURGED, "purged log ID")? else {
             return Ok(());
         };
-        let purged = codec::decode_log_id(&purged).map_err(StoreError::corrupt)?;
         let until = keys::number(purged.index.saturating_add(1));
         Ok(self.db.compact(Keyspace::LogEntries, &until)?)
     }
 }
 
+#[derive(Debug)]
 struct Log {
     // Fields are dropped in order: the writer stops, the database is closed, and the directory is
     // unlocked.
@@ -103,36 +101,23 @@ struct Log {
     /// The committed index that was last written to disk.
     committed_saved: AtomicU64,
     growth: LogGrowth,
-    current: Arc<CurrentState>,
-    executor: Executor,
-    _data_dir: Arc<dyn DataDir>,
+    ctx: StoreContext,
 }
 
 impl LogStore {
     /// Opens the log and checks that it is consistent with the state and the snapshot.
     pub(crate) fn open(
+        ctx: StoreContext,
         db: Arc<dyn KvStore>,
         writer: Writer,
-        current: Arc<CurrentState>,
-        data_dir: Arc<dyn DataDir>,
-        executor: Executor,
         cache_bytes: usize,
     ) -> Result<Self, StoreError> {
-        let meta = |key: &[u8]| db.get(Keyspace::LogMeta, key);
-        let vote = meta(keys::VOTE)?.map(|bytes| codec::decode_vote(&bytes));
-        let vote = vote
-            .transpose()
-            .map_err(|error| StoreError::Corrupt(format!("cannot decode the vote: {error}")))?;
-        let log_id = |name: &str, bytes: Option<Vec<u8>>| {
-            bytes
-                .map(|bytes| codec::decode_log_id(&bytes))
-                .transpose()
-                .map_err(|error| StoreError::Corrupt(format!("cannot decode the {name} log ID: {error}")))
-        };
-        let purged = log_id("purged", meta(keys::PURGED)?)?;
-        let committed = log_id("committed", meta(keys::COMMITTED)?)?;
+        let (current, data_dir) = (&ctx.current, &ctx.data_dir);
+        let vote = codec::read(&*db, Keyspace::LogMeta, keys::VOTE, "vote", codec::decode_vote)?;
+        let purged = read_log_id(&*db, keys::PURGED, "purged log ID")?;
+        let committed = read_log_id(&*db, keys::COMMITTED, "committed log ID")?;
         let last = match db.last(Keyspace::LogEntries)? {
-            Some((key, value)) => Some(entry(&key, &value)?.log_id),
+            Some((key, value)) => Some(decode_stored(&key, &value)?.log_id),
             None => None,
         };
         let begin = first_index(&*db, purged.map(|id| id.index))?;
@@ -140,12 +125,9 @@ impl LogStore {
         // applied entry, and a log with entries must have a vote.
         if !data_dir.identity().cluster_id.is_empty() {
             let snapshot_applied = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
-            let durable = [&last, &purged, &snapshot_applied]
-                .into_iter()
-                .flatten()
-                .map(|id| id.index)
-                .max();
-            let applied = current.progress().borrow().applied_index;
+            let log_ends = [last, purged, snapshot_applied];
+            let durable = log_ends.iter().flatten().map(|id| id.index).max();
+            let applied = current.progress.borrow().applied_index;
             // The state may legitimately be ahead: a node can apply an entry that other nodes
             // committed before its own log write finishes. The state then records where the durable
             // log ended, and the log must reach at least that far.
@@ -174,9 +156,7 @@ impl LogStore {
             committed_saved: AtomicU64::new(committed.map_or(0, |id| id.index)),
             growth: LogGrowth::new(Arc::clone(&db)),
             db,
-            current,
-            executor,
-            _data_dir: data_dir,
+            ctx,
         })))
     }
 
@@ -196,19 +176,16 @@ impl LogStore {
     }
 }
 
+fn read_log_id(db: &dyn Read, key: &[u8], name: &str) -> Result<Option<LogId>, StoreError> {
+    codec::read(db, Keyspace::LogMeta, key, name, codec::decode_log_id)
+}
+
 /// Returns the index of the first stored entry, and checks that it directly follows the purged
 /// entries.
 fn first_index(db: &dyn KvStore, purged: Option<u64>) -> Result<u64, StoreError> {
-    let mut found = None;
-    db.visit(Keyspace::LogEntries, &[], None, &mut |key, _| {
-        found = Some(keys::read_number(key));
-        false
-    })?;
+    let mut found = kv::read_range(db, Keyspace::LogEntries, &[], None, 1, |key, _| index_in_key(key))?;
     let begin = purged.map_or(0, |index| index.saturating_add(1));
-    let found = found
-        .transpose()
-        .map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))?;
-    match found {
+    match found.pop() {
         Some(first) if purged.is_some() && first != begin => Err(StoreError::Corrupt(format!(
             "log entry {begin} is missing; the first stored entry is {first}"
         ))),
@@ -233,7 +210,7 @@ impl RaftLogStorage<Raft> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let put = Op::Put(Keyspace::LogMeta, keys::VOTE.to_vec(), codec::encode_vote(vote));
+        let put = codec::put_vote(vote);
         fail_point!(BeforeVote);
         if crate::injected_bug!(VoteNotSynced) {
             self.0
@@ -258,11 +235,7 @@ impl RaftLogStorage<Raft> for LogStore {
         }
         self.0.committed_saved.store(index, Ordering::Relaxed);
         let op = match &committed {
-            Some(id) => Op::Put(
-                Keyspace::LogMeta,
-                keys::COMMITTED.to_vec(),
-                codec::encode_log_id(id),
-            ),
+            Some(id) => Op::put(Keyspace::LogMeta, keys::COMMITTED, codec::encode_log_id(id)),
             None => Op::Delete(Keyspace::LogMeta, keys::COMMITTED.to_vec()),
         };
         // The result can be ignored, because after a failure the writer fails all later writes.
@@ -282,13 +255,11 @@ impl RaftLogStorage<Raft> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let ops: Vec<Op> = entries
-            .iter()
-            .map(|entry| {
-                let key = keys::number(entry.log_id.index).to_vec();
-                Op::Put(Keyspace::LogEntries, key, codec::encode_entry(entry))
-            })
-            .collect();
+        let put = |entry: &Entry| {
+            let key = keys::number(entry.log_id.index);
+            Op::put(Keyspace::LogEntries, &key, codec::encode_entry(entry))
+        };
+        let ops: Vec<Op> = entries.iter().map(put).collect();
         self.0.growth.add(&ops);
         let until = entries
             .last()
@@ -296,12 +267,12 @@ impl RaftLogStorage<Raft> for LogStore {
         self.0.cache.lock().append(&entries)?;
         // The callback must not own the `Log`. If the writer thread dropped the last reference to
         // it, no other thread would wait for the writer to finish.
-        let (cache, current) = (Arc::clone(&self.0.cache), Arc::clone(&self.0.current));
+        let (cache, current) = (Arc::clone(&self.0.cache), Arc::clone(&self.0.ctx.current));
         let done = move |result: Result<(), DiskError>| {
             if result.is_ok() {
                 fail_point!(EntriesSynced);
                 let mut cache = cache.lock();
-                cache.written(until);
+                cache.mark_written(until);
                 current.set_first_unwritten(cache.unwritten());
             }
             callback.io_completed(result.map_err(io::Error::from));
@@ -333,21 +304,14 @@ impl RaftLogStorage<Raft> for LogStore {
         if self.0.cache.lock().purged() >= Some(upto) {
             return Ok(());
         }
-        if self.0.current.durable() < Some(upto) {
-            let current = Arc::clone(&self.0.current);
-            self.0.executor.run(move || current.flush()).await??;
+        if self.0.ctx.current.durable() < Some(upto) {
+            self.0.ctx.flush_state().await?;
         }
         fail_point!(BeforePurge);
         self.0.update_cache(|cache| cache.purge(upto));
+        let delete = delete_entries(0, upto.index.saturating_add(1));
         self.0
-            .write_synced(vec![
-                Op::Put(
-                    Keyspace::LogMeta,
-                    keys::PURGED.to_vec(),
-                    codec::encode_log_id(&upto),
-                ),
-                delete_entries(0, upto.index.saturating_add(1)),
-            ])
+            .write_synced(vec![codec::put_purged(&upto), delete])
             .await?;
         fail_point!(PurgeSynced);
         Ok(())
@@ -379,48 +343,16 @@ impl RaftLogReader<Raft> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend,
     {
-        let (from, until) = bounds(&range);
-        let chunks = ChunkedRange {
-            log: Arc::clone(&self.0),
-            next: from,
-            until,
-            read: Vec::new().into_iter(),
-        };
-        stream::unfold(chunks, |mut chunks| async move {
-            chunks.next().map(|entry| (entry, chunks))
-        })
-    }
-}
-
-/// An iterator over a range of the log that reads one chunk at a time.
-struct ChunkedRange {
-    log: Arc<Log>,
-    next: u64,
-    until: u64,
-    read: std::vec::IntoIter<Entry>,
-}
-
-impl ChunkedRange {
-    fn next(&mut self) -> Option<Result<Entry, io::Error>> {
-        if let Some(entry) = self.read.next() {
-            return Some(Ok(entry));
-        }
-        if self.next >= self.until {
-            return None;
-        }
-        match self.log.read(self.next, self.until, READ_BYTES_MAX) {
-            Err(error) => {
-                self.next = self.until;
-                Some(Err(error))
-            }
-            Ok(entries) => {
-                self.next = entries
-                    .last()
-                    .map_or(self.until, |last| last.log_id.index.saturating_add(1));
-                self.read = entries.into_iter();
-                self.read.next().map(Ok)
-            }
-        }
+        let (mut next, until) = bounds(&range);
+        let log = Arc::clone(&self.0);
+        let chunks = std::iter::from_fn(move || {
+            let chunk = (next < until).then(|| log.read(next, until, READ_BYTES_MAX))?;
+            // An error or an empty chunk ends the stream.
+            let last = chunk.as_ref().ok().and_then(|entries| entries.last());
+            next = last.map_or(until, |last| last.log_id.index.saturating_add(1));
+            Some(chunk.map(|entries| stream::iter(entries).map(Ok::<_, io::Error>)))
+        });
+        stream::iter(chunks).try_flatten()
     }
 }
 
@@ -429,20 +361,15 @@ impl Log {
     fn update_cache(&self, update: impl FnOnce(&mut LogCache)) {
         let mut cache = self.cache.lock();
         update(&mut cache);
-        self.current.set_first_unwritten(cache.unwritten());
+        self.ctx.current.set_first_unwritten(cache.unwritten());
     }
 
     /// Writes a batch and waits until it is synced.
     async fn write_synced(&self, ops: Vec<Op>) -> io::Result<()> {
         let (done, written) = oneshot::channel();
-        self.writer.submit(
-            ops,
-            Durability::Synced,
-            Box::new(move |result| {
-                // The receiver is gone if the node is shutting down.
-                let _ = done.send(result);
-            }),
-        );
+        // Sending fails only if the node is shutting down.
+        let callback = Box::new(move |result| drop(done.send(result)));
+        self.writer.submit(ops, Durability::Synced, callback);
         written.await.map_err(io::Error::other)?.map_err(io::Error::from)
     }
 
@@ -470,11 +397,7 @@ impl Log {
 }
 
 /// Reads a range of entries from disk, up to `bytes_max`. A missing entry is an error.
-fn read_entries(
-    view: &(impl Read + ?Sized),
-    range: std::ops::Range<u64>,
-    bytes_max: usize,
-) -> io::Result<Vec<Entry>> {
+fn read_entries(view: &dyn Read, range: std::ops::Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut failure = None;
     let mut expected = range.start;
@@ -484,20 +407,20 @@ fn read_entries(
         Keyspace::LogEntries,
         &from,
         Some(&until),
-        &mut |key, value| match entry(key, value) {
-            Ok(read) if read.log_id.index == expected => {
-                bytes = bytes.saturating_add(log_cache::size(&read));
+        &mut |key, value| match decode_stored(key, value) {
+            Ok(stored) if stored.log_id.index == expected => {
+                bytes = bytes.saturating_add(log_cache::size(&stored));
                 if !entries.is_empty() && bytes > bytes_max {
                     return false;
                 }
                 expected = expected.saturating_add(1);
-                entries.push(read);
+                entries.push(stored);
                 true
             }
-            Ok(read) => {
+            Ok(stored) => {
                 failure = Some(StoreError::Corrupt(format!(
                     "log entry {expected} is missing; the next stored entry is {}",
-                    read.log_id.index
+                    stored.log_id.index
                 )));
                 false
             }
@@ -513,9 +436,13 @@ fn read_entries(
     failure.map_or(Ok(entries), |error| Err(error.into()))
 }
 
+fn index_in_key(key: &[u8]) -> Result<u64, StoreError> {
+    keys::read_number(key).map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))
+}
+
 /// Decodes a stored entry and checks that its index matches its key.
-fn entry(key: &[u8], value: &[u8]) -> Result<Entry, StoreError> {
-    let index = keys::read_number(key).map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))?;
+fn decode_stored(key: &[u8], value: &[u8]) -> Result<Entry, StoreError> {
+    let index = index_in_key(key)?;
     let entry = codec::decode_entry(value)
         .map_err(|error| StoreError::Corrupt(format!("log entry {index}: {error}")))?;
     if entry.log_id.index != index {
@@ -525,14 +452,13 @@ fn entry(key: &[u8], value: &[u8]) -> Result<Entry, StoreError> {
     Ok(entry)
 }
 
+/// Returns the operation that deletes the entries in `from..until`.
 fn delete_entries(from: u64, until: u64) -> Op {
-    Op::DeleteRange(
-        Keyspace::LogEntries,
-        keys::number(from).to_vec(),
-        keys::number(until).to_vec(),
-    )
+    let (from, until) = (keys::number(from), keys::number(until));
+    Op::DeleteRange(Keyspace::LogEntries, from.to_vec(), until.to_vec())
 }
 
+/// Converts any range of indexes to an inclusive start and an exclusive end.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(from) => *from,
@@ -545,15 +471,6 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
         Bound::Unbounded => u64::MAX,
     };
     (from, until)
-}
-
-impl fmt::Debug for Log {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Log")
-            .field("db", &self.db)
-            .field("last", &self.cache.lock().last())
-            .finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

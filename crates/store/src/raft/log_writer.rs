@@ -16,12 +16,7 @@ pub(crate) type Callback = Box<dyn FnOnce(Result<(), DiskError>) + Send>;
 
 /// Performs writes in the order in which they were submitted.
 #[derive(Debug)]
-pub(crate) struct Writer {
-    mode: Mode,
-}
-
-#[derive(Debug)]
-enum Mode {
+pub(crate) enum Writer {
     /// A dedicated thread performs the writes.
     Thread {
         queue: Option<Sender<Request>>,
@@ -32,7 +27,8 @@ enum Mode {
     Inline(MemoryStore),
 }
 
-struct Request {
+/// A write that is waiting in the queue.
+pub(crate) struct Request {
     ops: Vec<Op>,
     durability: Durability,
     done: Callback,
@@ -51,19 +47,10 @@ impl Writer {
         let thread = thread::Builder::new()
             .name("log-writer".to_owned())
             .spawn(move || write_groups(db.as_ref(), &requests))?;
-        Ok(Self {
-            mode: Mode::Thread {
-                queue: Some(queue),
-                thread: Some(thread),
-            },
+        Ok(Self::Thread {
+            queue: Some(queue),
+            thread: Some(thread),
         })
-    }
-
-    #[cfg(feature = "testing")]
-    pub fn inline(db: MemoryStore) -> Self {
-        Self {
-            mode: Mode::Inline(db),
-        }
     }
 
     /// Queues a write. `done` is called with its result.
@@ -73,8 +60,8 @@ impl Writer {
             durability,
             done,
         };
-        match &self.mode {
-            Mode::Thread { queue, .. } => {
+        match self {
+            Self::Thread { queue, .. } => {
                 let refused = match queue {
                     Some(queue) => queue.send(request).err().map(|unsent| unsent.0),
                     None => Some(request),
@@ -84,7 +71,7 @@ impl Writer {
                 }
             }
             #[cfg(feature = "testing")]
-            Mode::Inline(db) => {
+            Self::Inline(db) => {
                 let target = db.clone();
                 db.run_in_order(Box::new(move || {
                     (request.done)(target.write(&request.ops, request.durability));
@@ -127,15 +114,15 @@ fn write_groups(db: &dyn KvStore, requests: &Receiver<Request>) {
 /// Waits for the queued writes, so that the database is closed when the log store has been dropped.
 impl Drop for Writer {
     fn drop(&mut self) {
-        match &mut self.mode {
-            Mode::Thread { queue, thread } => {
+        match self {
+            Self::Thread { queue, thread } => {
                 *queue = None;
                 if thread.take().is_some_and(|thread| thread.join().is_err()) {
                     tracing::error!("the log writer thread panicked");
                 }
             }
             #[cfg(feature = "testing")]
-            Mode::Inline(_) => {}
+            Self::Inline(_) => {}
         }
     }
 }

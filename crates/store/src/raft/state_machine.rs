@@ -9,7 +9,6 @@
 //! before the write to reduce latency.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,25 +21,24 @@ use openraft::base::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 
 use crate::audit::archive::Archive;
-use crate::data_dir::DataDir;
+use crate::context::StoreContext;
 use crate::error::StoreError;
-use crate::executor::Executor;
 use crate::keys;
-use crate::kv::{Durability, Keyspace, Op};
+use crate::kv::{Durability, Keyspace, Op, read_range};
 use crate::raft::codec;
 use crate::raft::log_cache;
 use crate::raft::type_config::{ApplyResponse, Entry, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
-use crate::snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData};
-use crate::state::current::{CurrentState, Progress, read_meta};
+use crate::snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData, SnapshotInfo};
+use crate::state::current::{Progress, read_meta};
 use crate::state::row_cache::StateDb;
 use crate::testing::fail_point;
 
 /// The replicated state machine, which openraft owns.
+#[derive(Debug)]
 pub struct StateMachine {
     // Fields are dropped in order, so the database is closed before the directory is unlocked.
     rows: Arc<StateDb>,
-    current: Arc<CurrentState>,
-    data_dir: Arc<dyn DataDir>,
+    ctx: StoreContext,
     rows_max: usize,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -50,7 +48,6 @@ pub struct StateMachine {
     placeholder: Option<SnapshotData>,
     /// Whether the database may contain the marker that the state is ahead of the durable log.
     is_ahead_of_log: bool,
-    executor: Executor,
     archive: Archive,
     #[cfg(feature = "testing")]
     stop_install_at: Option<snapshot::InstallStage>,
@@ -71,31 +68,27 @@ impl StateMachine {
     /// # Errors
     /// Fails if the state cannot be read, or if this binary does not support its version.
     pub(crate) fn open(
-        current: Arc<CurrentState>,
-        data_dir: Arc<dyn DataDir>,
-        executor: Executor,
+        ctx: StoreContext,
         archive: Archive,
         last_purged: Option<LogId>,
         rows_max: usize,
     ) -> Result<Self, StoreError> {
-        let rows = current.state();
+        let (rows, data_dir) = (ctx.current.state(), &ctx.data_dir);
         let (applied, membership) = read_meta(rows.db.view().as_ref())?;
         let built = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
         // openraft stops if no snapshot covers the purged log. Building one here could fail on a
         // full disk, so a placeholder is used until the next build.
-        let placeholder = (built < last_purged)
-            .then(|| SnapshotData::placeholder(data_dir.identity().cluster_id, applied, membership.clone()));
+        let info = SnapshotInfo::empty(data_dir.identity().cluster_id, applied, membership.clone());
+        let placeholder = (built < last_purged).then(|| SnapshotData::placeholder(info));
         check_version(&rows)?;
         Ok(Self {
             rows,
             rows_max,
-            current,
-            data_dir,
+            ctx,
             applied,
             membership,
             last_reported_snapshot: placeholder.as_ref().map_or(built, |_| applied),
             placeholder,
-            executor,
             archive,
             #[cfg(feature = "testing")]
             stop_install_at: None,
@@ -112,9 +105,12 @@ impl StateMachine {
 
     /// Applies entries from the front of `group` until it is empty or the time limit is reached.
     fn apply_group(&mut self, group: &mut VecDeque<EntryResponder<Raft>>) -> Result<(), io::Error> {
-        let elapsed = self.executor.stopwatch();
+        let elapsed = self.ctx.executor.stopwatch();
         let mut overlay = Overlay::over(&*self.rows);
-        let mut chain = GroupEntries::new(self.current.state());
+        let mut chain = GroupEntries {
+            state: self.ctx.current.state(),
+            created: Vec::new(),
+        };
         let mut members = member_ids(&self.membership);
         let mut applied = self.applied;
         let mut membership = None;
@@ -143,10 +139,7 @@ impl StateMachine {
                     let output = apply_payload(&mut overlay, input, &payload)?;
                     response.replies = output.replies;
                     events.extend(output.events);
-                    audit_ops.extend(output.entries.iter().map(|entry| {
-                        let key = keys::number(entry.sequence).to_vec();
-                        Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
-                    }));
+                    audit_ops.extend(output.entries.iter().map(codec::put_audit_entry));
                     chain.created.extend(output.entries);
                 }
                 EntryPayload::Membership(changed) => {
@@ -187,8 +180,7 @@ impl StateMachine {
         }
         ops.extend(applied.iter().flat_map(|applied| self.position_ops(applied)));
         if let Some(membership) = &membership {
-            let bytes = codec::encode_membership(membership);
-            ops.push(Op::Put(Keyspace::StateMeta, keys::MEMBERSHIP.to_vec(), bytes));
+            ops.push(codec::put_membership(membership));
             fail_point!(BeforeMembership);
         }
         fail_point!(BeforeBatch);
@@ -209,7 +201,7 @@ impl StateMachine {
         // Publish before replying, so that a caller that has a reply also sees its effects on this
         // node.
         let progress = Progress::load(&*self.rows, applied).map_err(io::Error::other)?;
-        self.current.publish(applied, progress, fingerprints, events);
+        self.ctx.current.publish(applied, progress, fingerprints, events);
         responses.into_iter().for_each(send);
         Ok(())
     }
@@ -217,21 +209,19 @@ impl StateMachine {
     /// Returns the operations that record the applied log ID, and whether it is ahead of the
     /// durable log.
     fn position_ops(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
-        let put = |key: &[u8], value| Op::Put(Keyspace::StateMeta, key.to_vec(), value);
-        let unwritten = self.current.unwritten();
+        let unwritten = self.ctx.current.unwritten();
         let was_ahead = std::mem::replace(&mut self.is_ahead_of_log, applied.index >= unwritten);
         let ahead = if self.is_ahead_of_log {
-            Some(put(keys::AHEAD_OF_LOG, keys::number(unwritten).to_vec()))
+            let index = keys::number(unwritten).to_vec();
+            Some(Op::put(Keyspace::StateMeta, keys::AHEAD_OF_LOG, index))
         } else {
             was_ahead.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF_LOG.to_vec()))
         };
-        [put(keys::APPLIED, codec::encode_log_id(applied))]
-            .into_iter()
-            .chain(ahead)
+        [codec::put_applied(applied)].into_iter().chain(ahead)
     }
 
     async fn install(&mut self, data: SnapshotData) -> Result<(), StoreError> {
-        let (data_dir, archive) = (Arc::clone(&self.data_dir), self.archive.clone());
+        let (data_dir, archive) = (Arc::clone(&self.ctx.data_dir), self.archive.clone());
         let info = data.info().clone();
         #[cfg(feature = "testing")]
         let stop_at = self.stop_install_at;
@@ -244,11 +234,7 @@ impl StateMachine {
                 stop_at,
             )
         };
-        let installed = self
-            .executor
-            .run(install)
-            .await
-            .map_err(StoreError::io("installing a snapshot"))?;
+        let installed = self.ctx.executor.run("installing a snapshot", install).await?;
         let state = StateDb::new(installed?, self.rows_max);
         #[cfg(feature = "fault-injection")]
         crate::testing::injected_bugs::drop_table(state.db.as_ref())?;
@@ -258,7 +244,7 @@ impl StateMachine {
         self.last_reported_snapshot = info.applied.max(self.last_reported_snapshot);
         self.membership = info.membership;
         let progress = Progress::load(&*self.rows, info.applied).map_err(StoreError::corrupt)?;
-        self.current.replace(state, info.applied, progress);
+        self.ctx.current.replace(state, info.applied, progress);
         self.archive.newest_gap().map(drop)
     }
 }
@@ -289,7 +275,7 @@ impl RaftStateMachine<Raft> for StateMachine {
             if group.is_empty() {
                 return Ok(());
             }
-            self.executor.in_place(|| self.apply_group(&mut group))?;
+            self.ctx.executor.in_place(|| self.apply_group(&mut group))?;
             // Let heartbeats run while a long range is applied.
             tokio::task::yield_now().await;
         }
@@ -304,7 +290,7 @@ impl RaftStateMachine<Raft> for StateMachine {
         if force {
             return Some(self.get_snapshot_builder().await);
         }
-        let current = self.data_dir.snapshot()?;
+        let current = self.ctx.data_dir.snapshot()?;
         let newer = current.info().applied > self.last_reported_snapshot;
         newer.then(|| {
             self.last_reported_snapshot = current.info().applied;
@@ -313,12 +299,9 @@ impl RaftStateMachine<Raft> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let (current, data_dir) = (Arc::clone(&self.current), Arc::clone(&self.data_dir));
-        let built = self
-            .executor
-            .run(move || snapshot::build(&current, data_dir.as_ref()))
-            .await;
-        let built = built.map_err(StoreError::io("building a snapshot"));
+        let ctx = self.ctx.clone();
+        let build = move || snapshot::build(&ctx.current, ctx.data_dir.as_ref());
+        let built = self.ctx.executor.run("building a snapshot", build).await;
         SnapshotBuilder::new(built.and_then(|built| built))
     }
 
@@ -329,15 +312,11 @@ impl RaftStateMachine<Raft> for StateMachine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         // `max_by_key` returns the last of equal elements, so a real snapshot wins over the
         // placeholder.
-        let known = self
-            .placeholder
-            .clone()
-            .into_iter()
-            .chain(self.data_dir.snapshot());
-        Ok(known.max_by_key(|data| data.info().applied).map(|data| Snapshot {
-            meta: data.info().meta(),
-            snapshot: data,
-        }))
+        let known = self.placeholder.clone().into_iter();
+        let known = known.chain(self.ctx.data_dir.snapshot());
+        Ok(known
+            .max_by_key(|data| data.info().applied)
+            .map(SnapshotData::into_snapshot))
     }
 }
 
@@ -371,25 +350,17 @@ fn apply_payload(
 
 /// Fails if this binary does not support the active state machine version.
 fn check_version(rows: &StateDb) -> Result<(), StoreError> {
-    let cluster = rows
-        .cluster()
-        .map_err(|fault| StoreError::from_fault(fault, ""))?;
-    match cluster {
-        Some(cluster) => {
-            machine::version::check(cluster.version).map_err(|fault| StoreError::from_fault(fault, ""))
-        }
+    let fault = |fault| StoreError::from_fault(fault, "");
+    match rows.cluster().map_err(fault)? {
+        Some(cluster) => machine::version::check(cluster.version).map_err(fault),
         None => Ok(()),
     }
 }
 
 /// Returns the Raft IDs of the voters and learners, in ascending order.
 fn member_ids(membership: &StoredMembership) -> Vec<u64> {
-    membership
-        .nodes()
-        .map(|(id, _)| *id)
-        .collect::<std::collections::BTreeSet<_>>()
-        .into_iter()
-        .collect()
+    // openraft keeps the nodes in a `BTreeMap`, so they are already sorted.
+    membership.nodes().map(|(id, _)| *id).collect()
 }
 
 /// The stored audit entries, followed by those that the current apply group has created.
@@ -398,38 +369,15 @@ struct GroupEntries {
     created: Vec<audit::Entry>,
 }
 
-impl GroupEntries {
-    fn new(state: Arc<StateDb>) -> Self {
-        Self {
-            state,
-            created: Vec::new(),
-        }
-    }
-}
-
 impl Entries for GroupEntries {
     fn entries(&self, from: u64, to: u64) -> Result<Vec<audit::Entry>, Fault> {
-        let fault = |error: &dyn fmt::Display| Fault::Storage(error.to_string());
-        let (first, until) = (keys::number(from), keys::number(to.saturating_add(1)));
-        let (mut found, mut failure) = (Vec::new(), None);
+        let (start, end) = (keys::number(from), keys::number(to.saturating_add(1)));
         let view = self.state.db.view();
-        let visit = view.visit(Keyspace::Audit, &first, Some(&until), &mut |_, value| {
-            match codec::exact(value) {
-                Ok(entry) => found.push(entry),
-                Err(error) => failure = Some(fault(&error)),
-            }
-            failure.is_none()
-        });
-        visit.map_err(|error| fault(&error))?;
+        let decode = |_: &[u8], value: &[u8]| {
+            codec::exact::<audit::Entry>(value).map_err(|error| Fault::Storage(error.to_string()))
+        };
+        let mut found = read_range(&*view, Keyspace::Audit, &start, Some(&end), usize::MAX, decode)?;
         found.extend(self.created.as_slice().entries(from, to)?);
-        failure.map_or(Ok(found), Err)
-    }
-}
-
-impl fmt::Debug for StateMachine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateMachine")
-            .field("applied", &self.applied)
-            .finish_non_exhaustive()
+        Ok(found)
     }
 }

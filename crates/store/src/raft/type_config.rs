@@ -9,7 +9,6 @@ use minicbor::{Decode, Encode};
 use openraft::alias;
 use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
-use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 openraft::declare_raft_types!(
@@ -55,22 +54,6 @@ impl Payload {
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
-
-    /// Decodes the batch.
-    ///
-    /// # Errors
-    /// Fails if the payload is not exactly one encoded batch.
-    pub fn decode(&self) -> Result<Batch, minicbor::decode::Error> {
-        let mut decoder = minicbor::Decoder::new(&self.0);
-        let batch = decoder.decode()?;
-        if decoder.position() == self.0.len() {
-            Ok(batch)
-        } else {
-            Err(minicbor::decode::Error::message(
-                "unexpected bytes after the end of the batch",
-            ))
-        }
-    }
 }
 
 impl fmt::Debug for Payload {
@@ -86,20 +69,17 @@ impl fmt::Display for Payload {
 }
 
 /// The result of applying a log entry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+///
+/// openraft requires the serde traits, but a response never leaves the node that computed it, so
+/// its fields are not serialized.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyResponse {
     /// One reply for each command. Blank and membership entries have none.
-    #[n(0)]
+    #[serde(skip)]
     pub replies: Vec<Reply>,
-    /// The time that this node spent on the entry's apply group before responding, for tracing.
-    #[cbor(skip)]
+    /// The time that this node spent applying the entry and the others in its group, for tracing.
+    #[serde(skip)]
     pub applied_in: Duration,
-}
-
-impl fmt::Display for ApplyResponse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} replies", self.replies.len())
-    }
 }
 
 /// A node's name and addresses, as recorded in the Raft membership.
@@ -133,46 +113,7 @@ impl Serialize for Payload {
 
 impl<'de> Deserialize<'de> for Payload {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_byte_buf(Bytes).map(Self::from_bytes)
-    }
-}
-
-impl Serialize for ApplyResponse {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&machine::row::bytes(self))
-    }
-}
-
-impl<'de> Deserialize<'de> for ApplyResponse {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let bytes = deserializer.deserialize_byte_buf(Bytes)?;
-        minicbor::decode(&bytes).map_err(D::Error::custom)
-    }
-}
-
-/// A serde visitor that accepts either a byte string or a sequence of numbers.
-struct Bytes;
-
-impl<'de> Visitor<'de> for Bytes {
-    type Value = Vec<u8>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("bytes")
-    }
-
-    fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
-        Ok(bytes.to_vec())
-    }
-
-    fn visit_byte_buf<E>(self, bytes: Vec<u8>) -> Result<Vec<u8>, E> {
-        Ok(bytes)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut numbers: A) -> Result<Vec<u8>, A::Error> {
-        let mut bytes = Vec::new();
-        while let Some(byte) = numbers.next_element()? {
-            bytes.push(byte);
-        }
-        Ok(bytes)
+        // Peer messages are decoded from a complete buffer, so the bytes can be borrowed from it.
+        <&[u8]>::deserialize(deserializer).map(Self::from_bytes)
     }
 }

@@ -31,11 +31,7 @@ impl RaftSnapshotBuilder<Raft> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let already_used = || io::Error::other("the snapshot builder has already been used");
-        let snapshot = self.0.take().ok_or_else(already_used)??;
-        Ok(Snapshot {
-            meta: snapshot.info().meta(),
-            snapshot,
-        })
+        Ok(self.0.take().ok_or_else(already_used)??.into_snapshot())
     }
 }
 
@@ -49,19 +45,19 @@ pub(crate) fn build(current: &CurrentState, data_dir: &dyn DataDir) -> Result<Sn
     let previous = data_dir.snapshot().map_or(0, |previous| previous.info().bytes);
     let fits = data_dir.disk_monitor().fits(state.db.size().max(previous));
     fits.map_err(StoreError::io("building a snapshot"))?;
-    let mut chunks = ChunkWriter::new(data_dir.new_snapshot()?);
+    let mut chunks = ChunkWriter {
+        writer: data_dir.new_snapshot()?,
+        chunk: Vec::with_capacity(CHUNK_BYTES),
+        number: 0,
+        bytes: 0,
+        hasher: Sha256::new(),
+    };
     for keyspace in TAGS {
         chunks.write_keyspace(view.as_ref(), *keyspace)?;
     }
     fail_point!(SnapshotHalfBuilt);
-    let data = chunks.finish(SnapshotInfo {
-        cluster_id: data_dir.identity().cluster_id,
-        applied,
-        membership,
-        chunks: 0,
-        bytes: 0,
-        sha256: [0; 32],
-    })?;
+    let cluster_id = data_dir.identity().cluster_id;
+    let data = chunks.finish(SnapshotInfo::empty(cluster_id, applied, membership))?;
     fail_point!(SnapshotBuilt);
     // Sync the state first. A snapshot that is newer than the durable state would have to be
     // installed after a power loss.
@@ -74,11 +70,11 @@ const TAGS: &[(Keyspace, u8)] = &[(Keyspace::Rows, 1), (Keyspace::Audit, 2)];
 
 /// Returns the keyspace for a record's tag.
 pub(crate) fn keyspace_for_tag(byte: u8) -> Option<Keyspace> {
-    TAGS.iter()
-        .find(|(_, tag)| *tag == byte)
-        .map(|(keyspace, _)| *keyspace)
+    let (keyspace, _) = TAGS.iter().find(|(_, tag)| *tag == byte)?;
+    Some(*keyspace)
 }
 
+/// The name of the operation in I/O errors.
 const WRITING: &str = "writing a snapshot";
 
 /// Splits a stream of records into chunks and writes them.
@@ -91,32 +87,14 @@ struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    fn new(writer: Box<dyn SnapshotWriter>) -> Self {
-        Self {
-            writer,
-            chunk: Vec::with_capacity(CHUNK_BYTES),
-            number: 0,
-            bytes: 0,
-            hasher: Sha256::new(),
-        }
-    }
-
     fn write_keyspace(&mut self, view: &dyn Read, (keyspace, tag): (Keyspace, u8)) -> Result<(), StoreError> {
-        let mut failed = None;
+        let mut result = Ok(());
         view.visit(keyspace, &[], None, &mut |key, value| {
-            let written = self
-                .write(&[tag])
-                .and_then(|()| self.write(&length(key)))
-                .and_then(|()| self.write(&length(value)))
-                .and_then(|()| self.write(key))
-                .and_then(|()| self.write(value));
-            failed = written.err();
-            failed.is_none()
+            let parts: [&[u8]; 5] = [&[tag], &length(key), &length(value), key, value];
+            result = parts.into_iter().try_for_each(|part| self.write(part));
+            result.is_ok()
         })?;
-        match failed {
-            Some(error) => Err(StoreError::io(WRITING)(error)),
-            None => Ok(()),
-        }
+        result.map_err(StoreError::io(WRITING))
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
@@ -134,9 +112,8 @@ impl ChunkWriter {
 
     fn end_chunk(&mut self) -> io::Result<()> {
         let bytes = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES));
-        self.bytes = self
-            .bytes
-            .saturating_add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
+        let size = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        self.bytes = self.bytes.saturating_add(size);
         let chunk = Chunk::new(self.number, bytes);
         self.number = self.number.saturating_add(1);
         self.hasher.update(chunk.sha256);
@@ -148,23 +125,17 @@ impl ChunkWriter {
         if !self.chunk.is_empty() {
             self.end_chunk().map_err(StoreError::io(WRITING))?;
         }
-        let Self {
-            writer,
-            number,
-            bytes,
-            hasher,
-            ..
-        } = self;
         let info = SnapshotInfo {
-            chunks: number,
-            bytes,
-            sha256: hasher.finalize().into(),
+            chunks: self.number,
+            bytes: self.bytes,
+            sha256: self.hasher.finalize().into(),
             ..info
         };
-        writer.finish(info).map_err(StoreError::io(WRITING))
+        self.writer.finish(info).map_err(StoreError::io(WRITING))
     }
 }
 
+/// Encodes the length of a key or a value.
 fn length(bytes: &[u8]) -> [u8; 4] {
     // INVARIANT: Keys are short, and a row is no larger than a log entry, so both are far below 4
     // GiB.

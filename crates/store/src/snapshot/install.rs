@@ -10,8 +10,7 @@ use sha2::{Digest as _, Sha256};
 use crate::audit::archive::Archive;
 use crate::data_dir::DataDir;
 use crate::error::{SnapshotError, StoreError};
-use crate::keys;
-use crate::kv::{Durability, Keyspace, KvStore, Op};
+use crate::kv::{Durability, KvStore, Op};
 use crate::raft::codec;
 use crate::snapshot::build::keyspace_for_tag;
 use crate::snapshot::{Chunk, SnapshotData};
@@ -52,7 +51,7 @@ pub(crate) fn install(
     data: &SnapshotData,
     #[cfg(feature = "testing")] stop_at: Option<InstallStage>,
 ) -> Result<Arc<dyn KvStore>, StoreError> {
-    let joined = data_dir.identity().joined(&data.info().cluster_id)?;
+    let identity = data_dir.identity().with_cluster_id(&data.info().cluster_id)?;
     let db = data_dir.new_state()?;
     load(db.as_ref(), data, || {
         #[cfg(feature = "testing")]
@@ -67,8 +66,8 @@ pub(crate) fn install(
     if let Err(error) = archive.archive_before(db.view().as_ref()) {
         tracing::warn!(%error, "could not archive the audit entries of the replaced state; they will be fetched from peers");
     }
-    if !joined.cluster_id.is_empty() {
-        data_dir.set_cluster_id(&joined.cluster_id)?;
+    if !identity.cluster_id.is_empty() {
+        data_dir.set_cluster_id(&identity.cluster_id)?;
     }
     data_dir.commit_snapshot(data)?;
     fail_point!(SnapshotCommitted);
@@ -106,18 +105,8 @@ pub(crate) fn load(
     if <[u8; 32]>::from(hasher.finalize()) != info.sha256 {
         return Err(SnapshotError::Checksum.into());
     }
-    let mut meta = vec![Op::Put(
-        Keyspace::StateMeta,
-        keys::MEMBERSHIP.to_vec(),
-        codec::encode_membership(&info.membership),
-    )];
-    if let Some(applied) = &info.applied {
-        meta.push(Op::Put(
-            Keyspace::StateMeta,
-            keys::APPLIED.to_vec(),
-            codec::encode_log_id(applied),
-        ));
-    }
+    let mut meta = vec![codec::put_membership(&info.membership)];
+    meta.extend(info.applied.as_ref().map(codec::put_applied));
     Ok(db.write(&meta, Durability::Unsynced)?)
 }
 
@@ -126,16 +115,10 @@ pub(crate) fn load(
 pub(crate) fn records(bytes: &[u8]) -> Result<(Vec<Op>, usize), StoreError> {
     let mut ops = Vec::new();
     let mut rest = bytes;
-    while let Some(Record {
-        tag,
-        key,
-        value,
-        after,
-    }) = record(rest)
-    {
-        let keyspace = keyspace_for_tag(tag).ok_or(SnapshotError::UnknownTag(tag))?;
-        ops.push(Op::Put(keyspace, key.to_vec(), value.to_vec()));
-        rest = after;
+    while let Some(record) = parse_record(rest) {
+        let keyspace = keyspace_for_tag(record.tag).ok_or(SnapshotError::UnknownTag(record.tag))?;
+        ops.push(Op::put(keyspace, record.key, record.value.to_vec()));
+        rest = record.after;
     }
     Ok((ops, bytes.len().saturating_sub(rest.len())))
 }
@@ -144,11 +127,12 @@ struct Record<'b> {
     tag: u8,
     key: &'b [u8],
     value: &'b [u8],
+    /// The bytes that follow this record.
     after: &'b [u8],
 }
 
 /// Parses one record. Returns `None` if `bytes` ends before the record does.
-fn record(bytes: &[u8]) -> Option<Record<'_>> {
+fn parse_record(bytes: &[u8]) -> Option<Record<'_>> {
     let (tag, after) = bytes.split_first()?;
     let (key_length, after) = after.split_first_chunk::<4>()?;
     let (value_length, after) = after.split_first_chunk::<4>()?;

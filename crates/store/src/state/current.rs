@@ -25,17 +25,14 @@ pub(crate) struct CurrentState {
     applied: Mutex<Applied>,
     /// The index of the first log entry that is not durable on this node.
     unwritten: AtomicU64,
-    progress: watch::Sender<Progress>,
-    events: broadcast::Sender<Arc<Vec<Event>>>,
+    pub progress: watch::Sender<Progress>,
+    pub events: broadcast::Sender<Arc<Vec<Event>>>,
     /// The subset of `events` that streaming RPCs wait for.
-    watched_events: broadcast::Sender<Arc<Vec<Event>>>,
-    fingerprints: Mutex<Fingerprints>,
+    pub watched_events: broadcast::Sender<Arc<Vec<Event>>>,
+    /// The state fingerprint (a hash of all changes so far) after each recent log index. Nodes
+    /// compare fingerprints at the same index to detect divergence.
+    fingerprints: Mutex<VecDeque<(u64, [u8; 32])>>,
 }
-
-/// The state fingerprint (a hash of all changes so far) after each recent log index. Nodes compare
-/// fingerprints at the same index to detect divergence.
-#[derive(Debug, Default)]
-struct Fingerprints(VecDeque<(u64, [u8; 32])>);
 
 /// The number of fingerprints to retain. This covers several seconds at full load, and a peer's
 /// report is about one second old.
@@ -43,13 +40,14 @@ const FINGERPRINTS_MAX: usize = 8_192;
 
 #[derive(Debug, Clone, Copy)]
 struct Applied {
-    to: Option<LogId>,
+    /// The last applied entry.
+    last: Option<LogId>,
     /// The last applied entry that is known to survive power loss.
     durable: Option<LogId>,
 }
 
-/// A summary of the applied state. It is published after each apply group and each snapshot
-/// installation.
+/// A summary of the applied state. It is published after each group of applied entries and after
+/// each snapshot installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
     /// The index of the last applied log entry, or 0 if there is none.
@@ -78,14 +76,11 @@ impl CurrentState {
         Self {
             state: RwLock::new(state),
             applied: Mutex::new(Applied {
-                to: applied,
+                last: applied,
                 durable: None,
             }),
             unwritten: AtomicU64::new(0),
-            fingerprints: Mutex::new(Fingerprints(VecDeque::from([(
-                progress.applied_index,
-                progress.fingerprint,
-            )]))),
+            fingerprints: Mutex::new(VecDeque::from([(progress.applied_index, progress.fingerprint)])),
             progress: watch::Sender::new(progress),
             events: broadcast::Sender::new(EVENT_BACKLOG_MAX),
             watched_events: broadcast::Sender::new(EVENT_BACKLOG_MAX),
@@ -101,13 +96,9 @@ impl CurrentState {
     /// Reads the marker that the state was written ahead of the durable log. Returns the index of
     /// the first log entry that was not durable at that time, or `None` if the state was not ahead.
     pub fn ahead_of_log_marker(&self) -> Result<Option<u64>, StoreError> {
-        let index = self.state().db.get(Keyspace::StateMeta, keys::AHEAD_OF_LOG)?;
-        let index = index.map(|bytes| keys::read_number(&bytes));
-        index.transpose().map_err(|error| {
-            StoreError::Corrupt(format!(
-                "cannot decode the marker for a state that is ahead of the log: {error}"
-            ))
-        })
+        let (state, key) = (self.state(), keys::AHEAD_OF_LOG);
+        let name = "marker for a state that is ahead of the log";
+        codec::read(&*state.db, Keyspace::StateMeta, key, name, keys::read_number)
     }
 
     /// Records that the log entries below `until` are durable.
@@ -126,11 +117,12 @@ impl CurrentState {
         slot.db.retire();
         *slot = state;
         *self.applied.lock() = Applied {
-            to: applied,
+            last: applied,
             durable: applied,
         };
-        self.fingerprints.lock().0 = VecDeque::from([(progress.applied_index, progress.fingerprint)]);
+        *self.fingerprints.lock() = VecDeque::from([(progress.applied_index, progress.fingerprint)]);
         self.progress.send_replace(progress);
+        // An empty list tells the subscribers that a snapshot was installed.
         let _ = self.watched_events.send(Arc::default());
     }
 
@@ -138,10 +130,10 @@ impl CurrentState {
     pub fn flush(&self) -> Result<(), DiskError> {
         // Holding the lock prevents the database from being replaced during the sync.
         let state = self.state.read();
-        let to = self.applied.lock().to;
+        let last = self.applied.lock().last;
         state.db.flush()?;
         let mut applied = self.applied.lock();
-        applied.durable = applied.durable.max(to);
+        applied.durable = applied.durable.max(last);
         Ok(())
     }
 
@@ -150,20 +142,20 @@ impl CurrentState {
         self.applied.lock().durable
     }
 
-    /// Publishes the progress and events of an apply group, after it has been written.
+    /// Publishes the progress and events of a group of applied entries, after it has been written.
     pub fn publish(
         &self,
-        to: Option<LogId>,
+        last: Option<LogId>,
         progress: Progress,
         new_fingerprints: Vec<(u64, [u8; 32])>,
         events: Vec<Event>,
     ) {
-        self.applied.lock().to = to;
+        self.applied.lock().last = last;
         {
             let mut fingerprints = self.fingerprints.lock();
-            fingerprints.0.extend(new_fingerprints);
-            let excess = fingerprints.0.len().saturating_sub(FINGERPRINTS_MAX);
-            fingerprints.0.drain(..excess);
+            fingerprints.extend(new_fingerprints);
+            let excess = fingerprints.len().saturating_sub(FINGERPRINTS_MAX);
+            fingerprints.drain(..excess);
         }
         self.progress.send_replace(progress);
         // Sending fails only if there are no subscribers.
@@ -180,23 +172,9 @@ impl CurrentState {
     /// Returns the state fingerprint after log entry `index`, if that entry was applied recently.
     pub fn fingerprint_at(&self, index: u64) -> Option<[u8; 32]> {
         let fingerprints = self.fingerprints.lock();
-        let found = fingerprints
-            .0
-            .binary_search_by_key(&index, |(index, _)| *index)
-            .ok()?;
-        fingerprints.0.get(found).map(|(_, fingerprint)| *fingerprint)
-    }
-
-    pub fn progress(&self) -> watch::Receiver<Progress> {
-        self.progress.subscribe()
-    }
-
-    pub fn events(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.events.subscribe()
-    }
-
-    pub fn watched_events(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.watched_events.subscribe()
+        let position = fingerprints.binary_search_by_key(&index, |(index, _)| *index);
+        let (_, fingerprint) = fingerprints.get(position.ok()?)?;
+        Some(*fingerprint)
     }
 }
 
@@ -223,15 +201,9 @@ impl Progress {
 
 /// Reads the applied log ID and the membership.
 pub(crate) fn read_meta(view: &dyn Read) -> Result<(Option<LogId>, StoredMembership), StoreError> {
-    let corrupt =
-        |name: &'static str| move |error| StoreError::Corrupt(format!("cannot decode the {name}: {error}"));
-    let applied = match view.get(Keyspace::StateMeta, keys::APPLIED)? {
-        Some(bytes) => Some(codec::decode_log_id(&bytes).map_err(corrupt("applied log ID"))?),
-        None => None,
-    };
-    let membership = match view.get(Keyspace::StateMeta, keys::MEMBERSHIP)? {
-        Some(bytes) => codec::decode_membership(&bytes).map_err(corrupt("membership"))?,
-        None => StoredMembership::default(),
-    };
-    Ok((applied, membership))
+    use codec::{decode_log_id, decode_membership};
+    let meta = Keyspace::StateMeta;
+    let applied = codec::read(view, meta, keys::APPLIED, "applied log ID", decode_log_id)?;
+    let membership = codec::read(view, meta, keys::MEMBERSHIP, "membership", decode_membership)?;
+    Ok((applied, membership.unwrap_or_default()))
 }

@@ -1,6 +1,6 @@
-//! A negative lookup cache for guard and halt rows.
+//! A negative lookup cache for guard (policy) and halt (kill switch) rows.
 //!
-//! Each PreExec looks up about eight guard and halt keys, and most of them do not exist. This
+//! Deciding one call looks up about eight guard and halt keys, and most of them do not exist. This
 //! filter keeps the set of existing keys in memory, so that a miss does not read from disk.
 
 use std::collections::BTreeSet;
@@ -57,14 +57,13 @@ impl KeyFilter {
     fn load(db: &dyn Read) -> Result<Self, Fault> {
         let mut filter = Self::Loaded(BTreeSet::new());
         for table in [keys::table::GUARD, keys::table::HALT] {
-            let visited = db.visit(Keyspace::Rows, &[table], Some(&[table + 1]), &mut |key, _| {
+            db.visit(Keyspace::Rows, &[table], Some(&[table + 1]), &mut |key, _| {
                 match keys::decode(key) {
                     Ok(key) => filter.put(key),
                     Err(_) => filter = Self::Disabled,
                 }
                 matches!(filter, Self::Loaded(_))
-            });
-            visited.map_err(|error| Fault::Storage(error.to_string()))?;
+            })?;
         }
         Ok(filter)
     }

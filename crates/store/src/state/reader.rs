@@ -9,18 +9,17 @@ use std::sync::Arc;
 use audit::{Entry, KeyRing, Seal};
 use decision::{Digest, Timestamp};
 use machine::Event;
-use machine::row::{Chain, Cluster, Fault, Key, LeaderTerm, Read as _, Row, Rows, Table};
+use machine::row::{Chain, Fault, Key, LeaderTerm, Read as _, Row, Rows, Table};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{broadcast, watch};
 
 use crate::audit::reader::ChainView;
-use crate::data_dir::DataDir;
+use crate::context::StoreContext;
 use crate::error::StoreError;
-use crate::executor::Executor;
 use crate::keys;
 use crate::kv::{Backlog, Keyspace, KvStore, Read};
 use crate::raft::type_config::{LogId, StoredMembership};
-use crate::state::current::{CurrentState, Progress, read_meta};
+use crate::state::current::{Progress, read_meta};
 use crate::state::row_cache::CachedReader;
 use crate::state::rows::DbRows;
 
@@ -30,11 +29,9 @@ use crate::state::rows::DbRows;
 #[derive(Debug, Clone)]
 pub struct StateReader {
     // Fields are dropped in order, so the databases are closed before the directory is unlocked.
-    current: Arc<CurrentState>,
-    archive: Arc<dyn KvStore>,
-    log: Arc<dyn KvStore>,
-    _data_dir: Arc<dyn DataDir>,
-    executor: Executor,
+    pub(crate) archive: Arc<dyn KvStore>,
+    pub(crate) log: Arc<dyn KvStore>,
+    pub(crate) ctx: StoreContext,
 }
 
 /// A consistent view of the state at one applied index. Rows are read through the [`Rows`] trait.
@@ -60,22 +57,6 @@ pub struct StateHash {
 }
 
 impl StateReader {
-    pub(crate) fn new(
-        current: Arc<CurrentState>,
-        archive: Arc<dyn KvStore>,
-        log: Arc<dyn KvStore>,
-        data_dir: Arc<dyn DataDir>,
-        executor: Executor,
-    ) -> Self {
-        Self {
-            current,
-            archive,
-            log,
-            _data_dir: data_dir,
-            executor,
-        }
-    }
-
     /// Calls `read` with a consistent view of the state.
     ///
     /// The view is limited to the call, because an open view prevents RocksDB from discarding
@@ -97,7 +78,7 @@ impl StateReader {
         now: Timestamp,
         read: impl FnOnce(&StateView<'_>) -> T,
     ) -> Result<T, StoreError> {
-        let state = self.current.state();
+        let state = self.ctx.current.state();
         let view = state.db.view();
         let (applied, membership) = read_meta(view.as_ref())?;
         Ok(read(&StateView {
@@ -115,37 +96,37 @@ impl StateReader {
     /// # Errors
     /// Fails if the database fails or is corrupt.
     pub fn row<T: Table>(&self, id: &T::Id) -> Result<Option<T>, StoreError> {
-        let state = self.current.state();
+        let state = self.ctx.current.state();
         DbRows(state.db.as_ref()).get(id).map_err(StoreError::corrupt)
     }
 
     /// Returns a reader that uses the row cache. Its reads are not consistent with each other, so
     /// use it only for data that is immutable or that the state machine checks again.
     pub fn cached(&self) -> CachedReader {
-        CachedReader(self.current.state())
+        CachedReader(self.ctx.current.state())
     }
 
     /// Subscribes to the apply progress.
     pub fn progress(&self) -> watch::Receiver<Progress> {
-        self.current.progress()
+        self.ctx.current.progress.subscribe()
     }
 
     /// Returns the state fingerprint after a log entry, or `None` if that entry was not applied
     /// recently. Two nodes whose fingerprints differ at the same index have diverged.
     pub fn fingerprint_at(&self, log_index: u64) -> Option<[u8; 32]> {
-        self.current.fingerprint_at(log_index)
+        self.ctx.current.fingerprint_at(log_index)
     }
 
     /// Subscribes to all future events. A subscriber must read the state again if it lags behind,
     /// or if a snapshot installation makes `applied_index` jump.
     pub fn events(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.current.events()
+        self.ctx.current.events.subscribe()
     }
 
     /// Subscribes to [the events that streaming RPCs wait for](Event::is_watched). An empty list
     /// means that a snapshot was installed.
     pub fn watched_events(&self) -> broadcast::Receiver<Arc<Vec<Event>>> {
-        self.current.watched_events()
+        self.ctx.current.watched_events.subscribe()
     }
 
     /// Reads one audit entry. See [`StateView::entry`].
@@ -165,11 +146,8 @@ impl StateReader {
 
     /// Reads the public keys of the audit log.
     pub fn keys(&self) -> Result<KeyRing, StoreError> {
-        self.at(|view| {
-            view.keys()
-                .map(Option::unwrap_or_default)
-                .map_err(StoreError::corrupt)
-        })?
+        let keys = self.at(|view| view.keys())?.map_err(StoreError::corrupt)?;
+        Ok(keys.unwrap_or_default())
     }
 
     /// Reads the head of the audit log. Returns `None` if the cluster is not initialized.
@@ -180,27 +158,26 @@ impl StateReader {
     /// Returns whether any timer has expired at `now`. This uses the timer cache, so it is much
     /// cheaper than a scan.
     pub fn is_due(&self, now: Timestamp) -> Result<bool, StoreError> {
-        let state = self.current.state();
+        let state = self.ctx.current.state();
         let is_due = state.timers.lock().is_due(state.db.as_ref(), now);
         is_due.map_err(StoreError::corrupt)
     }
 
     /// Makes all applied entries durable.
     pub async fn flush(&self) -> Result<(), StoreError> {
-        let current = Arc::clone(&self.current);
-        Ok(self.run(move || current.flush()).await??)
+        self.ctx.flush_state().await
     }
 
     /// Returns the last applied entry that is known to be durable.
     pub fn durable_applied(&self) -> Option<LogId> {
-        self.current.durable()
+        self.ctx.current.durable()
     }
 
     /// Returns the name and the compaction backlog of each database.
     pub fn backlogs(&self) -> [(&'static str, Backlog); 3] {
         [
             ("log", self.log.backlog()),
-            ("state", self.current.state().db.backlog()),
+            ("state", self.ctx.current.state().db.backlog()),
             ("archive", self.archive.backlog()),
         ]
     }
@@ -216,10 +193,7 @@ impl StateReader {
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.executor
-            .run(job)
-            .await
-            .map_err(StoreError::io("reading the state"))
+        self.ctx.executor.run("reading the state", job).await
     }
 }
 
@@ -279,44 +253,32 @@ impl StateView<'_> {
             }
             true
         })?;
+        let chain = self.chain().map_err(StoreError::corrupt)?;
         Ok(StateHash {
             hash: Digest::new(hash.finalize().into()),
             applied_index: self.applied.map_or(0, |id| id.index),
-            head_sequence: self
-                .chain()
-                .map_err(StoreError::corrupt)?
-                .map_or(0, |chain| chain.head.sequence),
+            head_sequence: chain.map_or(0, |chain| chain.head.sequence),
         })
     }
 }
 
 impl Rows for StateView<'_> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        let row = DbRows(self.view).read(key)?;
-        Ok(row.map(|row| match row {
-            Row::Cluster(cluster) => {
-                let now = cluster.now.max(self.now);
-                // The cluster row records a new leader's term only when that leader's first command
-                // is applied. If the applied log ID has a newer term, report that term as starting
-                // now.
-                let in_new_term = self.applied.filter(|applied| {
-                    let term = applied.leader_id.term;
-                    cluster
-                        .leader_term
-                        .is_some_and(|leader_term| leader_term.term < term)
-                });
-                let leader_term = in_new_term.map(|applied| LeaderTerm {
+        let mut row = DbRows(self.view).read(key)?;
+        if let Some(Row::Cluster(cluster)) = &mut row {
+            cluster.now = cluster.now.max(self.now);
+            // The cluster row records a new leader's term only when that leader's first command is
+            // applied. If the applied log ID has a newer term, report that term as starting now.
+            if let (Some(applied), Some(recorded)) = (self.applied, cluster.leader_term)
+                && recorded.term < applied.leader_id.term
+            {
+                cluster.leader_term = Some(LeaderTerm {
                     term: applied.leader_id.term,
-                    since: now,
+                    since: cluster.now,
                 });
-                Row::Cluster(Cluster {
-                    now,
-                    leader_term: leader_term.or(cluster.leader_term),
-                    ..cluster
-                })
             }
-            other => other,
-        }))
+        }
+        Ok(row)
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {

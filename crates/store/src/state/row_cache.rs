@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::keys;
 use crate::kv::{Keyspace, KvStore, Op};
 use crate::state::key_filter::KeyFilter;
-use crate::state::rows::{DbRows, decode, fault, read_row, scan_rows};
+use crate::state::rows::{DbRows, decode, read_row, scan_rows};
 use crate::state::timer_cache::TimerCache;
 
 /// A state database and its caches.
@@ -91,22 +91,18 @@ impl StateDb {
                 Op::Put(_, key, value) => (key, value.len()),
                 Op::Delete(_, key) | Op::DeleteRange(_, key, _) => (key, 0),
             };
-            if let Change::Put(changed, ..) = &change
-                && KeyFilter::covers(changed)
-            {
+            let (changed, row) = match change {
+                Change::Put(changed, row, _) => (changed, Some(row)),
+                Change::Delete(changed) => (changed, None),
+            };
+            if row.is_some() && KeyFilter::covers(&changed) {
                 self.key_filter.lock().put(changed.clone());
             }
-            match change {
-                Change::Put(Key::Timer(..), row, _) => timers.put(key, Some(row)),
-                Change::Delete(Key::Timer(..)) => timers.put(key, None),
-                Change::Put(changed, row, _) => self
-                    .partition(&changed)
-                    .lock()
-                    .insert(key, CachedRow::new(Some(row), bytes)),
-                Change::Delete(changed) => self
-                    .partition(&changed)
-                    .lock()
-                    .insert(key, CachedRow::new(None, bytes)),
+            if let Key::Timer(..) = changed {
+                timers.put(key, row);
+            } else {
+                let partition = self.partition(&changed);
+                partition.lock().insert(key, CachedRow::new(row, bytes));
             }
         }
     }
@@ -132,7 +128,7 @@ impl Rows for StateDb {
         if let Some(row) = rows.lock().get(&key) {
             return Ok(row);
         }
-        let found = db.get(Keyspace::Rows, &key).map_err(fault)?;
+        let found = db.get(Keyspace::Rows, &key)?;
         let bytes = found.as_ref().map_or(0, Vec::len);
         let row = found.map(|found| decode(&key, &found)).transpose()?;
         // Do not cache the absence of a transient row, because a new call writes it right after

@@ -3,7 +3,7 @@
 use machine::row::{Fault, Key, Row, Rows};
 
 use crate::keys;
-use crate::kv::{DiskError, Keyspace, Read};
+use crate::kv::{Keyspace, Read, read_range};
 use crate::raft::codec;
 
 /// Uncached access to the rows in a database or a view.
@@ -20,10 +20,8 @@ impl Rows for DbRows<'_> {
 }
 
 pub(crate) fn read_row(db: &dyn Read, key: &[u8]) -> Result<Option<Row>, Fault> {
-    db.get(Keyspace::Rows, key)
-        .map_err(fault)?
-        .map(|bytes| decode(key, &bytes))
-        .transpose()
+    let bytes = db.get(Keyspace::Rows, key)?;
+    bytes.map(|bytes| decode(key, &bytes)).transpose()
 }
 
 pub(crate) fn scan_rows(
@@ -32,31 +30,13 @@ pub(crate) fn scan_rows(
     until: &[u8],
     limit: usize,
 ) -> Result<Vec<(Key, Row)>, Fault> {
-    let mut rows = Vec::new();
-    let mut failure = None;
-    if limit == 0 || from >= until {
-        return Ok(rows);
+    if from >= until {
+        return Ok(Vec::new());
     }
-    db.visit(Keyspace::Rows, from, Some(until), &mut |bytes, value| {
-        let row = keys::decode(bytes)
-            .map_err(|error| Fault::Storage(error.to_string()))
-            .and_then(|key| Ok((key, decode(bytes, value)?)));
-        match row {
-            Ok(row) => {
-                rows.push(row);
-                rows.len() < limit
-            }
-            Err(fault) => {
-                failure = Some(fault);
-                false
-            }
-        }
+    read_range(db, Keyspace::Rows, from, Some(until), limit, |key, value| {
+        let decoded_key = keys::decode(key).map_err(|error| Fault::Storage(error.to_string()))?;
+        Ok((decoded_key, decode(key, value)?))
     })
-    .map_err(fault)?;
-    match failure {
-        Some(fault) => Err(fault),
-        None => Ok(rows),
-    }
 }
 
 pub(crate) fn decode(key: &[u8], bytes: &[u8]) -> Result<Row, Fault> {
@@ -64,8 +44,4 @@ pub(crate) fn decode(key: &[u8], bytes: &[u8]) -> Result<Row, Fault> {
         Ok(key) => Fault::Storage(format!("row {key:?}: {error}")),
         Err(_) => Fault::Storage(format!("row {key:02x?}: {error}")),
     })
-}
-
-pub(crate) fn fault(error: DiskError) -> Fault {
-    Fault::Storage(error.to_string())
 }

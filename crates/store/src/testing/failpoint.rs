@@ -3,8 +3,8 @@
 //! `HALTGATE_CRASH=BatchWritten` makes the process send itself SIGKILL when it first reaches that
 //! failpoint, and `HALTGATE_CRASH=BatchWritten:20` when it reaches it for the twentieth time.
 //!
-//! `chaos/tests/proc/crash_recovery.rs` crashes a node at every failpoint. It reads the list of variants from
-//! this file, so keep each variant on a separate line.
+//! `chaos/tests/process_tests/crash_recovery.rs` crashes a node at every failpoint. It reads the
+//! list of variants from this file, so keep each variant on a separate line.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -32,13 +32,13 @@ pub(crate) enum Failpoint {
     BeforePurge,
     /// The purge is durable.
     PurgeSynced,
-    /// An apply group is about to be written. Its plain verdicts may already have been sent.
+    /// A group of applied entries is about to be written. Its verdicts may already have been sent.
     BeforeBatch,
-    /// An apply group has been written, but its other replies have not been sent.
+    /// A group of applied entries has been written, but its other replies have not been sent.
     BatchWritten,
-    /// An apply group that changes the membership is about to be written.
+    /// A group of applied entries that changes the membership is about to be written.
     BeforeMembership,
-    /// An apply group that changes the membership has been written.
+    /// A group of applied entries that changes the membership has been written.
     MembershipWritten,
     /// The snapshot file lacks its last chunk and its footer.
     SnapshotHalfBuilt,

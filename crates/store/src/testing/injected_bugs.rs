@@ -2,8 +2,9 @@
 //! docs/internals/testing.md.
 //!
 //! Two scripts read the list of variants from this file. `scripts/simulate` searches for every
-//! variant that has no trailing comment. `scripts/chaos` searches for the others. Their comments
-//! give the scenario that must fail, and a regular expression that its failure message must match.
+//! variant that has no trailing comment. `scripts/test-chaos` searches for the others. Their
+//! comments give the scenario that must fail, and a regular expression that its failure message
+//! must match.
 
 use machine::row::Row;
 

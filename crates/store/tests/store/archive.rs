@@ -1,12 +1,13 @@
-//! Tests of archiving audit entries, reading across the archive and the state, and backfilling
-//! gaps.
+//! Tests of the audit archive, to which sealed audit entries move from the replicated state. They
+//! cover reads that span the archive and the state, and backfilling the gap that installing a
+//! snapshot leaves in the archive.
 
 use audit::{Signer, seal};
 use machine::Command;
 use machine::command::RegisterKey;
 use store::{CrashSurvival, Gap, Options, Store, StoreError};
 
-use crate::fixture::{Backend, apply, entries, reference_hash, with};
+use crate::fixture::{Backend, apply, entries, entry_with_commands, reference_hash};
 use crate::snapshots::{build, install, transfer};
 
 fn options() -> Options {
@@ -33,7 +34,11 @@ pub async fn seal_all(store: &mut Store, mut next: u64, per_seal: usize) -> u64 
         node: "a".to_owned(),
         public: signer().public(),
     };
-    apply(store, vec![with(next, vec![Command::RegisterKey(key)])]).await;
+    apply(
+        store,
+        vec![entry_with_commands(next, vec![Command::RegisterKey(key)])],
+    )
+    .await;
     loop {
         next += 1;
         let sealed_to = store.reader.chain().unwrap().unwrap().sealed_to;
@@ -42,7 +47,7 @@ pub async fn seal_all(store: &mut Store, mut next: u64, per_seal: usize) -> u64 
             return next;
         }
         let sealed = Command::Seal(seal(&signer(), &unsealed).unwrap());
-        apply(store, vec![with(next, vec![sealed])]).await;
+        apply(store, vec![entry_with_commands(next, vec![sealed])]).await;
     }
 }
 
@@ -51,18 +56,21 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
     for backend in Backend::both() {
         let mut store = backend.open_with(options());
         let next = fill(&mut store, 0..60).await;
-        let all = |store: &Store| {
+        let entries_and_seals = |store: &Store| {
             let reader = &store.reader;
             (
                 reader.entries(1, 10_000).unwrap(),
                 reader.seals_from(1, 1_000).unwrap(),
             )
         };
-        let (before, hash) = (all(&store), store.reader.state_hash().await.unwrap());
+        let (before, hash) = (
+            entries_and_seals(&store),
+            store.reader.state_hash().await.unwrap(),
+        );
         let size = build(&mut store).await.info().bytes;
         store.archive.archive_sealed().await.unwrap();
         assert_eq!(store.archive.newest_gap().unwrap(), None);
-        assert_eq!(all(&store), before);
+        assert_eq!(entries_and_seals(&store), before);
         assert_eq!(store.reader.state_hash().await.unwrap(), hash);
         let count = before.0.len();
         for (from, max) in [
@@ -108,74 +116,77 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
 #[tokio::test]
 async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
     for backend in Backend::both() {
-        let mut from = backend.open_with(options());
-        let next = fill(&mut from, 0..60).await;
-        from.archive.archive_sealed().await.unwrap();
-        let data = build(&mut from).await;
+        let mut source = backend.open_with(options());
+        let next = fill(&mut source, 0..60).await;
+        source.archive.archive_sealed().await.unwrap();
+        let data = build(&mut source).await;
         let other_backend = backend.another();
-        let mut to = other_backend.open_with(options());
-        let received = transfer(&data, &to).await.unwrap();
-        install(&mut to, received).await.unwrap();
+        let mut target = other_backend.open_with(options());
+        let received = transfer(&data, &target).await.unwrap();
+        install(&mut target, received).await.unwrap();
 
         let Gap {
             from: first,
             to: last,
-        } = to.archive.newest_gap().unwrap().unwrap();
-        assert_eq!((first, to.archive.missing_count()), (1, last));
+        } = target.archive.newest_gap().unwrap().unwrap();
+        assert_eq!((first, target.archive.missing_count()), (1, last));
         assert!(matches!(
-            to.reader.entries(1, 10),
+            target.reader.entries(1, 10),
             Err(StoreError::NotBackfilled(1))
         ));
-        assert!(matches!(to.reader.entry(last), Err(StoreError::NotBackfilled(_))));
         assert!(matches!(
-            to.reader.seals_from(last, 1),
+            target.reader.entry(last),
             Err(StoreError::NotBackfilled(_))
         ));
-        assert_eq!(to.archive.sealed(last).await.unwrap(), None);
-        let after = to.reader.entries(last + 1, 10_000).unwrap();
-        assert_eq!(after, from.reader.entries(last + 1, 10_000).unwrap());
+        assert!(matches!(
+            target.reader.seals_from(last, 1),
+            Err(StoreError::NotBackfilled(_))
+        ));
+        assert_eq!(target.archive.sealed(last).await.unwrap(), None);
+        let after = target.reader.entries(last + 1, 10_000).unwrap();
+        assert_eq!(after, source.reader.entries(last + 1, 10_000).unwrap());
 
         // The node continues to archive new entries while it has a gap.
-        for store in [&mut from, &mut to] {
+        for store in [&mut source, &mut target] {
             fill(store, next..next + 60).await;
             store.archive.archive_sealed().await.unwrap();
         }
         assert_eq!(
-            to.archive.newest_gap().unwrap(),
+            target.archive.newest_gap().unwrap(),
             Some(Gap {
                 from: first,
                 to: last
             })
         );
 
-        let (sealed, mut changed) = from.archive.sealed(last).await.unwrap().unwrap();
+        let (sealed, mut changed) = source.archive.sealed(last).await.unwrap().unwrap();
         let intact = changed.clone();
         changed[0].reason = "another".to_owned();
         for wrong in [changed, intact[1..].to_vec(), Vec::new()] {
-            let result = to.archive.backfill(sealed.clone(), wrong).await;
+            let result = target.archive.backfill(sealed.clone(), wrong).await;
             assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
         }
         let mut forged = sealed;
         forged.signatures[0][0] ^= 1;
         assert!(matches!(
-            to.archive.backfill(forged, intact).await,
+            target.archive.backfill(forged, intact).await,
             Err(StoreError::Backfill(_))
         ));
 
-        while let Some(gap) = to.archive.newest_gap().unwrap() {
-            let (seal, entries) = from.archive.sealed(gap.to).await.unwrap().unwrap();
-            to.archive.backfill(seal, entries).await.unwrap();
+        while let Some(gap) = target.archive.newest_gap().unwrap() {
+            let (seal, entries) = source.archive.sealed(gap.to).await.unwrap().unwrap();
+            target.archive.backfill(seal, entries).await.unwrap();
         }
         assert_eq!(
-            to.reader.entries(1, 10_000).unwrap(),
-            from.reader.entries(1, 10_000).unwrap()
+            target.reader.entries(1, 10_000).unwrap(),
+            source.reader.entries(1, 10_000).unwrap()
         );
         assert_eq!(
-            to.reader.seals_from(1, 1_000).unwrap(),
-            from.reader.seals_from(1, 1_000).unwrap()
+            target.reader.seals_from(1, 1_000).unwrap(),
+            source.reader.seals_from(1, 1_000).unwrap()
         );
-        let expected = from.reader.state_hash().await.unwrap();
-        assert_eq!(to.reader.state_hash().await.unwrap(), expected);
+        let expected = source.reader.state_hash().await.unwrap();
+        assert_eq!(target.reader.state_hash().await.unwrap(), expected);
         assert_ne!(expected, reference_hash(59).await);
     }
 }
@@ -184,43 +195,43 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
 async fn snapshot_install_archives_the_entries_of_the_old_state() {
     for backend in Backend::both() {
         let other_backend = backend.another();
-        let (mut from, mut to) = (backend.open_with(options()), other_backend.open_with(options()));
-        let next = fill(&mut from, 0..60).await;
-        fill(&mut to, 0..60).await;
-        let stored_to = to.reader.chain().unwrap().unwrap().sealed_to;
-        fill(&mut from, next..next + 60).await;
-        from.archive.archive_sealed().await.unwrap();
-        let data = build(&mut from).await;
-        let received = transfer(&data, &to).await.unwrap();
-        install(&mut to, received).await.unwrap();
+        let (mut source, mut target) = (backend.open_with(options()), other_backend.open_with(options()));
+        let next = fill(&mut source, 0..60).await;
+        fill(&mut target, 0..60).await;
+        let stored_to = target.reader.chain().unwrap().unwrap().sealed_to;
+        fill(&mut source, next..next + 60).await;
+        source.archive.archive_sealed().await.unwrap();
+        let data = build(&mut source).await;
+        let received = transfer(&data, &target).await.unwrap();
+        install(&mut target, received).await.unwrap();
 
-        let gap = to.archive.newest_gap().unwrap().unwrap();
+        let gap = target.archive.newest_gap().unwrap().unwrap();
         assert_eq!(gap.from, stored_to + 1);
         let stored_count = usize::try_from(stored_to).unwrap();
         assert_eq!(
-            to.reader.entries(1, stored_count).unwrap(),
-            from.reader.entries(1, stored_count).unwrap()
+            target.reader.entries(1, stored_count).unwrap(),
+            source.reader.entries(1, stored_count).unwrap()
         );
 
         // A seal that overlaps stored entries is rejected, because they would then have two seals.
         let count = usize::try_from(gap.to - stored_to + 1).unwrap();
-        let covered = from.reader.entries(stored_to, count).unwrap();
+        let covered = source.reader.entries(stored_to, count).unwrap();
         let overlaps = audit::seal(&signer(), &covered).unwrap();
-        let result = to.archive.backfill(overlaps, covered).await;
+        let result = target.archive.backfill(overlaps, covered).await;
         assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
 
-        while let Some(gap) = to.archive.newest_gap().unwrap() {
-            let (seal, entries) = from.archive.sealed(gap.to).await.unwrap().unwrap();
-            to.archive.backfill(seal, entries).await.unwrap();
+        while let Some(gap) = target.archive.newest_gap().unwrap() {
+            let (seal, entries) = source.archive.sealed(gap.to).await.unwrap().unwrap();
+            target.archive.backfill(seal, entries).await.unwrap();
         }
-        assert_eq!(to.archive.missing_count(), 0);
+        assert_eq!(target.archive.missing_count(), 0);
         assert_eq!(
-            to.reader.entries(1, 10_000).unwrap(),
-            from.reader.entries(1, 10_000).unwrap()
+            target.reader.entries(1, 10_000).unwrap(),
+            source.reader.entries(1, 10_000).unwrap()
         );
         assert_eq!(
-            to.reader.seals_from(1, 1_000).unwrap(),
-            from.reader.seals_from(1, 1_000).unwrap()
+            target.reader.seals_from(1, 1_000).unwrap(),
+            source.reader.seals_from(1, 1_000).unwrap()
         );
     }
 }

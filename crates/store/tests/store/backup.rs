@@ -31,13 +31,13 @@ async fn snapshot(dir: &TempDir) -> SnapshotData {
     store.snapshots.build().await.unwrap()
 }
 
-fn written(dir: &TempDir, bytes: &[u8]) -> PathBuf {
+fn write_backup_file(dir: &TempDir, bytes: &[u8]) -> PathBuf {
     let file = dir.path().join("backup");
     fs::write(&file, bytes).unwrap();
     file
 }
 
-fn bytes_of(data: SnapshotData) -> Vec<u8> {
+fn backup_bytes(data: SnapshotData) -> Vec<u8> {
     data.file().flat_map(Result::unwrap).collect()
 }
 
@@ -61,7 +61,7 @@ fn restore(backup: &Backup, into: &Path) -> Result<(), StoreError> {
 #[tokio::test]
 async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
     let dir = TempDir::new().unwrap();
-    let backup = Backup::open(&written(&dir, &bytes_of(snapshot(&dir).await))).unwrap();
+    let backup = Backup::open(&write_backup_file(&dir, &backup_bytes(snapshot(&dir).await))).unwrap();
     let new = dir.path().join("new");
     restore(&backup, &new).unwrap();
     for occupied in [&new, &dir.path().join("old")] {
@@ -84,8 +84,11 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
         (Key::Session(_), Row::Session(session)) => Some(session.status),
         _ => None,
     });
-    let all = usize::try_from(SESSIONS + EXTRA_SESSIONS).unwrap();
-    assert_eq!(Vec::from_iter(sessions), vec![SessionStatus::Terminated; all]);
+    let session_count = usize::try_from(SESSIONS + EXTRA_SESSIONS).unwrap();
+    assert_eq!(
+        Vec::from_iter(sessions),
+        vec![SessionStatus::Terminated; session_count]
+    );
     let chain = store.reader.entries(1, usize::MAX).unwrap();
     let (last, before) = chain.split_last().unwrap();
     assert!(
@@ -101,7 +104,7 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
             .iter()
             .filter(|entry| entry.kind == Kind::SessionEnded)
             .count(),
-        all
+        session_count
     );
 }
 
@@ -110,12 +113,12 @@ async fn truncated_or_modified_backup_is_rejected_with_a_reason() {
     let dir = TempDir::new().unwrap();
     let data = snapshot(&dir).await;
     assert!(data.info().chunks > 2);
-    let intact = bytes_of(data);
+    let intact = backup_bytes(data);
     let frame = CHUNK_BYTES + 32;
     // Test every byte of the footer, both sides of a chunk boundary, and some offsets within
     // chunks.
     let offsets = (intact.len() - 160..intact.len()).chain([0, 31, 32, frame - 1, frame, frame + 32]);
-    let rejection = |bytes: &[u8]| match Backup::open(&written(&dir, bytes)) {
+    let rejection = |bytes: &[u8]| match Backup::open(&write_backup_file(&dir, bytes)) {
         Err(StoreError::Backup { reason, .. }) => reason.to_string(),
         other => unreachable!("{other:?}"),
     };
@@ -157,8 +160,8 @@ async fn backup_of_newer_version_reports_the_required_version() {
     chunks
         .into_iter()
         .for_each(|chunk| receiving.chunk(chunk).unwrap());
-    let newer = bytes_of(receiving.finish().await.unwrap());
-    let error = Backup::open(&written(&dir, &newer)).unwrap_err();
+    let newer = backup_bytes(receiving.finish().await.unwrap());
+    let error = Backup::open(&write_backup_file(&dir, &newer)).unwrap_err();
     let StoreError::Backup {
         reason: BackupError::Version(fault),
         ..

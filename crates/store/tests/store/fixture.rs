@@ -68,6 +68,7 @@ pub fn member(name: &str) -> Member {
     }
 }
 
+/// Returns the workload's log entry at `index`.
 pub fn entry(index: u64) -> Entry {
     let payload = match index {
         0 => EntryPayload::Membership(
@@ -94,7 +95,7 @@ fn batch(index: u64) -> Batch {
         _ => vec![
             pre_exec(index),
             post_exec(index),
-            operator(index),
+            admin_command(index),
             Command::FireTimers,
         ],
     };
@@ -112,10 +113,10 @@ fn batch(index: u64) -> Batch {
 
 /// Returns an entry that opens many sessions, to create a large state.
 pub fn register_sessions(index: u64, sessions: std::ops::Range<u64>) -> Entry {
-    with(index, sessions.map(register).collect())
+    entry_with_commands(index, sessions.map(register).collect())
 }
 
-pub fn with(index: u64, commands: Vec<Command>) -> Entry {
+pub fn entry_with_commands(index: u64, commands: Vec<Command>) -> Entry {
     let batch = Batch {
         // The entries are 1 ms apart, so that no session becomes idle during a long test.
         proposed: Timestamp::from_nanos(1_700_000_002_000_000_000 + index * 1_000_000),
@@ -130,7 +131,7 @@ pub fn with(index: u64, commands: Vec<Command>) -> Entry {
 
 /// Returns an entry that opens one session for each agent in the range.
 pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
-    with(
+    entry_with_commands(
         index,
         agents
             .map(|number| {
@@ -175,7 +176,7 @@ pub fn calls(index: u64, sessions: &BTreeSet<SessionId>) -> Entry {
             ..call.clone()
         })
     };
-    with(index, sessions.iter().map(call_in).collect())
+    entry_with_commands(index, sessions.iter().map(call_in).collect())
 }
 
 fn init() -> Command {
@@ -255,7 +256,8 @@ fn post_exec(index: u64) -> Command {
     })
 }
 
-fn operator(index: u64) -> Command {
+/// Returns a command that engages a halt, releases it or sets a budget, depending on `index`.
+fn admin_command(index: u64) -> Command {
     match index % 10 {
         0 => Command::Engage(Engage {
             by: operator_identity(),
@@ -312,7 +314,7 @@ fn agent_identity() -> Principal {
 }
 
 /// The sessions that the first batch opens, in order.
-static OPENED: LazyLock<Vec<SessionId>> = LazyLock::new(|| {
+static SESSION_IDS: LazyLock<Vec<SessionId>> = LazyLock::new(|| {
     let rows = BTreeMap::new();
     let mut overlay = Overlay::over(&rows);
     let applied = machine::apply(&mut overlay, Position { term: 1, index: 2 }, &batch(2)).unwrap();
@@ -324,7 +326,7 @@ static OPENED: LazyLock<Vec<SessionId>> = LazyLock::new(|| {
 });
 
 fn session(number: u64) -> SessionId {
-    OPENED[usize::try_from(number).unwrap()].clone()
+    SESSION_IDS[usize::try_from(number).unwrap()].clone()
 }
 
 fn organization() -> OrganizationId {

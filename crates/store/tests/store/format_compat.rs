@@ -1,6 +1,6 @@
 //! Checks that data directories written by earlier binaries can still be opened.
 //!
-//! `scripts/make-data-fixture` creates each archive in `tests/directories` by running a node and
+//! `scripts/make-data-fixture` creates each archive in `tests/data_fixtures` by running a node and
 //! killing it. The file `expected` in the archive contains the status that the node last reported.
 
 use std::fs;
@@ -31,7 +31,7 @@ async fn status(store: &Store) -> String {
 
 #[tokio::test]
 async fn data_directories_of_earlier_binaries_open_and_replay() {
-    let archives = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/directories")).unwrap();
+    let archives = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_fixtures")).unwrap();
     let archives = Vec::from_iter(archives.map(|file| file.unwrap().path()));
     assert!(!archives.is_empty());
     for archive in archives {
@@ -45,8 +45,8 @@ async fn data_directories_of_earlier_binaries_open_and_replay() {
         let expected = fs::read_to_string(dir.path().join("expected")).unwrap();
         let mut store = Store::open(&dir.path().join("data-1"), Options::default()).unwrap();
         assert_eq!(status(&store).await, expected, "the state of {archive:?}");
-        let broken = store.reader.at(|view| invariants::check(view)).unwrap().unwrap();
-        assert_eq!(broken, [""; 0]);
+        let violations = store.reader.at(|view| invariants::check(view)).unwrap().unwrap();
+        assert_eq!(violations, [""; 0]);
         let chain = store.reader.entries(1, usize::MAX).unwrap();
         let (last, before) = chain.split_last().unwrap();
         assert!(audit::chain::is_chain_leading_to(before, last));

@@ -1,7 +1,7 @@
 //! Integration tests of the store's public API, on RocksDB and on the in-memory backend.
 //!
 //! The modules with a `path` attribute are the state machine's random command generator, which
-//! `random` reuses.
+//! `random_logs` reuses.
 
 #![expect(
     clippy::unwrap_used,
@@ -11,26 +11,26 @@
 
 mod archive;
 mod backup;
-mod contract;
-mod damage;
-mod directory;
+mod benchmarks;
+mod corruption;
+mod data_directory;
 mod fixture;
 mod format_compat;
 #[path = "../../../machine/tests/properties/generator.rs"]
 mod generator;
-mod kill;
 #[path = "../../../machine/tests/properties/log.rs"]
 mod log;
 #[path = "../../../machine/tests/properties/lookup.rs"]
 mod lookup;
-mod measure;
-#[path = "../../../machine/tests/properties/names.rs"]
-mod names;
-mod power;
-mod random;
+mod power_loss;
+mod raft_storage;
+mod random_logs;
 mod replay;
+#[path = "../../../machine/tests/properties/sample_values.rs"]
+mod sample_values;
 #[path = "../../../machine/tests/properties/seed.rs"]
 mod seed;
+mod sigkill;
 mod snapshots;
 #[path = "../../../machine/tests/properties/step.rs"]
 mod step;

@@ -1,4 +1,5 @@
-//! Checks invariant I8: replaying the log gives the same state on every node.
+//! Checks that replaying a fixed log gives the same state on every node (invariant I8 in
+//! docs/internals/specification.md).
 
 use openraft::storage::RaftLogStorage;
 use store::Options;

@@ -20,12 +20,12 @@ pub async fn build(store: &mut Store) -> SnapshotData {
 }
 
 /// Transfers a snapshot to another store, as the `cluster` crate does.
-pub async fn transfer(from: &SnapshotData, to: &Store) -> Result<SnapshotData, StoreError> {
-    let mut receiving = to
+pub async fn transfer(source: &SnapshotData, target: &Store) -> Result<SnapshotData, StoreError> {
+    let mut receiving = target
         .snapshots
-        .receive(SnapshotInfo::decode(&from.info().encode())?)?;
-    while receiving.next() < from.info().chunks {
-        receiving.chunk(from.chunk(receiving.next())?)?;
+        .receive(SnapshotInfo::decode(&source.info().encode())?)?;
+    while receiving.next() < source.info().chunks {
+        receiving.chunk(source.chunk(receiving.next())?)?;
     }
     receiving.finish().await
 }
@@ -53,48 +53,51 @@ async fn fill(store: &mut Store) {
 #[tokio::test]
 async fn multi_chunk_snapshot_transfers_the_whole_state() {
     for backend in Backend::both() {
-        let mut from = backend.open();
-        from.identity.set_cluster_id("cluster-a").unwrap();
-        fill(&mut from).await;
-        let data = build(&mut from).await;
+        let mut source = backend.open();
+        source.identity.set_cluster_id("cluster-a").unwrap();
+        fill(&mut source).await;
+        let data = build(&mut source).await;
         assert!(data.info().chunks >= 5, "{} chunks", data.info().chunks);
         assert_eq!(data.info().applied, Some(log_id(57)));
 
         let other_backend = backend.another();
-        let mut to = other_backend.open();
-        apply(&mut to, entries(0..20)).await;
-        let received = transfer(&data, &to).await.unwrap();
+        let mut target = other_backend.open();
+        apply(&mut target, entries(0..20)).await;
+        let received = transfer(&data, &target).await.unwrap();
         assert!(matches!(
-            to.snapshots.receive(data.info().clone()),
+            target.snapshots.receive(data.info().clone()),
             Err(StoreError::Busy(_))
         ));
-        install(&mut to, received).await.unwrap();
+        install(&mut target, received).await.unwrap();
 
-        let expected = from.reader.state_hash().await.unwrap();
-        assert_eq!(to.reader.state_hash().await.unwrap(), expected);
-        assert_eq!(*to.reader.progress().borrow(), *from.reader.progress().borrow());
-        assert_eq!(to.reader.durable_applied(), Some(log_id(57)));
+        let expected = source.reader.state_hash().await.unwrap();
+        assert_eq!(target.reader.state_hash().await.unwrap(), expected);
         assert_eq!(
-            to.state.applied_state().await.unwrap(),
-            from.state.applied_state().await.unwrap()
+            *target.reader.progress().borrow(),
+            *source.reader.progress().borrow()
+        );
+        assert_eq!(target.reader.durable_applied(), Some(log_id(57)));
+        assert_eq!(
+            target.state.applied_state().await.unwrap(),
+            source.state.applied_state().await.unwrap()
         );
         assert_eq!(
-            to.reader.entries(1, 10_000).unwrap(),
-            from.reader.entries(1, 10_000).unwrap()
+            target.reader.entries(1, 10_000).unwrap(),
+            source.reader.entries(1, 10_000).unwrap()
         );
-        assert_eq!(to.snapshots.current().unwrap().info(), data.info());
+        assert_eq!(target.snapshots.current().unwrap().info(), data.info());
         // Installing the snapshot made the node a member of the snapshot's cluster.
-        assert_eq!(to.identity.identity().cluster_id, "cluster-a");
-        drop(to);
+        assert_eq!(target.identity.identity().cluster_id, "cluster-a");
+        drop(target);
         // After a restart, the receiver applies further entries exactly as the sender does.
-        let mut to = other_backend.open();
-        assert_eq!(to.reader.state_hash().await.unwrap(), expected);
-        for store in [&mut from, &mut to] {
+        let mut target = other_backend.open();
+        assert_eq!(target.reader.state_hash().await.unwrap(), expected);
+        for store in [&mut source, &mut target] {
             apply(store, entries(58..90)).await;
         }
         assert_eq!(
-            to.reader.state_hash().await.unwrap(),
-            from.reader.state_hash().await.unwrap()
+            target.reader.state_hash().await.unwrap(),
+            source.reader.state_hash().await.unwrap()
         );
         if let Backend::Rocks(dir) = &other_backend {
             let states = fs::read_dir(dir.path()).unwrap().filter(|entry| {
@@ -114,17 +117,17 @@ async fn multi_chunk_snapshot_transfers_the_whole_state() {
 #[tokio::test]
 async fn snapshot_of_empty_state_can_be_installed() {
     for backend in Backend::both() {
-        let mut from = backend.open();
-        apply(&mut from, entries(0..2)).await;
-        let data = build(&mut from).await;
+        let mut source = backend.open();
+        apply(&mut source, entries(0..2)).await;
+        let data = build(&mut source).await;
         assert_eq!((data.info().chunks, data.info().bytes), (0, 0));
         let other_backend = backend.another();
-        let mut to = other_backend.open();
-        let received = transfer(&data, &to).await.unwrap();
-        install(&mut to, received).await.unwrap();
+        let mut target = other_backend.open();
+        let received = transfer(&data, &target).await.unwrap();
+        install(&mut target, received).await.unwrap();
         assert_eq!(
-            to.state.applied_state().await.unwrap(),
-            from.state.applied_state().await.unwrap()
+            target.state.applied_state().await.unwrap(),
+            source.state.applied_state().await.unwrap()
         );
     }
 }
@@ -149,10 +152,13 @@ async fn openraft_receives_each_built_snapshot_once() {
             "openraft has already taken the snapshot"
         );
         let other_backend = backend.another();
-        let mut to = other_backend.open();
-        let received = transfer(&snapshot, &to).await.unwrap();
-        install(&mut to, received).await.unwrap();
-        assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(29).await);
+        let mut target = other_backend.open();
+        let received = transfer(&snapshot, &target).await.unwrap();
+        install(&mut target, received).await.unwrap();
+        assert_eq!(
+            target.reader.state_hash().await.unwrap(),
+            reference_hash(29).await
+        );
     }
 }
 
@@ -181,22 +187,22 @@ async fn newest_snapshot_is_current_and_replaced_one_stays_readable() {
 #[tokio::test]
 async fn invalid_chunks_are_rejected_and_can_be_resent() {
     for backend in Backend::both() {
-        let mut from = backend.open();
-        fill(&mut from).await;
-        let data = build(&mut from).await;
+        let mut source = backend.open();
+        fill(&mut source).await;
+        let data = build(&mut source).await;
         let other_backend = backend.another();
-        let to = other_backend.open();
-        let refused = |result: Result<(), StoreError>| {
+        let target = other_backend.open();
+        let assert_rejected = |result: Result<(), StoreError>| {
             assert!(matches!(result, Err(StoreError::Snapshot(_))), "{result:?}");
         };
-        let mut receiving = to.snapshots.receive(data.info().clone()).unwrap();
-        refused(receiving.chunk(data.chunk(1).unwrap()));
+        let mut receiving = target.snapshots.receive(data.info().clone()).unwrap();
+        assert_rejected(receiving.chunk(data.chunk(1).unwrap()));
         let mut corrupt = data.chunk(0).unwrap();
         corrupt.bytes[CHUNK_BYTES / 2] ^= 1;
-        refused(receiving.chunk(corrupt));
+        assert_rejected(receiving.chunk(corrupt));
         let mut short = data.chunk(0).unwrap();
         short.bytes.pop();
-        refused(receiving.chunk(short));
+        assert_rejected(receiving.chunk(short));
         assert_eq!(receiving.next(), 0);
         receiving.chunk(data.chunk(0).unwrap()).unwrap();
         assert!(matches!(receiving.finish().await, Err(StoreError::Snapshot(_))));
@@ -206,47 +212,50 @@ async fn invalid_chunks_are_rejected_and_can_be_resent() {
             sha256: [7; 32],
             ..data.info().clone()
         };
-        let mut receiving = to.snapshots.receive(info).unwrap();
+        let mut receiving = target.snapshots.receive(info).unwrap();
         for number in 0..data.info().chunks {
             receiving.chunk(data.chunk(number).unwrap()).unwrap();
         }
         assert!(matches!(receiving.finish().await, Err(StoreError::Snapshot(_))));
-        assert!(to.snapshots.current().is_none());
+        assert!(target.snapshots.current().is_none());
         // A failed transfer does not block the next one.
-        transfer(&data, &to).await.unwrap();
+        transfer(&data, &target).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn snapshot_of_another_cluster_is_rejected() {
     for backend in Backend::both() {
-        let mut from = backend.open();
-        from.identity.set_cluster_id("cluster-a").unwrap();
-        fill(&mut from).await;
-        let data = build(&mut from).await;
+        let mut source = backend.open();
+        source.identity.set_cluster_id("cluster-a").unwrap();
+        fill(&mut source).await;
+        let data = build(&mut source).await;
         let other_backend = backend.another();
-        let mut to = other_backend.open();
-        to.identity.set_cluster_id("cluster-b").unwrap();
+        let mut target = other_backend.open();
+        target.identity.set_cluster_id("cluster-b").unwrap();
         assert!(matches!(
-            to.snapshots.receive(data.info().clone()),
+            target.snapshots.receive(data.info().clone()),
             Err(StoreError::OtherCluster { .. })
         ));
-        apply(&mut to, entries(0..20)).await;
-        assert!(install(&mut to, data).await.is_err());
-        assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(19).await);
+        apply(&mut target, entries(0..20)).await;
+        assert!(install(&mut target, data).await.is_err());
+        assert_eq!(
+            target.reader.state_hash().await.unwrap(),
+            reference_hash(19).await
+        );
     }
 }
 
 #[tokio::test]
 async fn installing_a_corrupt_snapshot_keeps_the_old_state() {
     let backend = Backend::both().into_iter().next().unwrap();
-    let mut from = backend.open();
-    fill(&mut from).await;
-    let data = build(&mut from).await;
+    let mut source = backend.open();
+    fill(&mut source).await;
+    let data = build(&mut source).await;
     let other_backend = backend.another();
-    let mut to = other_backend.open();
-    apply(&mut to, entries(0..20)).await;
-    let received = transfer(&data, &to).await.unwrap();
+    let mut target = other_backend.open();
+    apply(&mut target, entries(0..20)).await;
+    let received = transfer(&data, &target).await.unwrap();
     let Backend::Rocks(dir) = &other_backend else {
         unreachable!()
     };
@@ -263,18 +272,24 @@ async fn installing_a_corrupt_snapshot_keeps_the_old_state() {
     file.write_all_at(&[byte[0] ^ 1], at).unwrap();
 
     assert!(matches!(received.chunk(2), Err(StoreError::Snapshot(_))));
-    assert!(install(&mut to, received).await.is_err());
-    assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(19).await);
-    apply(&mut to, entries(20..40)).await;
-    drop(to);
-    let mut to = other_backend.open();
-    assert_eq!(to.reader.state_hash().await.unwrap(), reference_hash(39).await);
-    // The unfinished state database does not block the next installation.
-    let received = transfer(&data, &to).await.unwrap();
-    install(&mut to, received).await.unwrap();
+    assert!(install(&mut target, received).await.is_err());
     assert_eq!(
-        to.reader.state_hash().await.unwrap(),
-        from.reader.state_hash().await.unwrap()
+        target.reader.state_hash().await.unwrap(),
+        reference_hash(19).await
+    );
+    apply(&mut target, entries(20..40)).await;
+    drop(target);
+    let mut target = other_backend.open();
+    assert_eq!(
+        target.reader.state_hash().await.unwrap(),
+        reference_hash(39).await
+    );
+    // The unfinished state database does not block the next installation.
+    let received = transfer(&data, &target).await.unwrap();
+    install(&mut target, received).await.unwrap();
+    assert_eq!(
+        target.reader.state_hash().await.unwrap(),
+        source.reader.state_hash().await.unwrap()
     );
 }
 
@@ -324,13 +339,13 @@ async fn startup_needs_no_disk_space_for_a_snapshot() {
         }
         drop(store);
 
-        let full = Options {
+        let full_disk = Options {
             min_free_bytes: Some(u64::MAX),
             ..Options::default()
         };
         // The second start must also succeed after the changes that the first one made.
         for _ in 0..2 {
-            let mut store = backend.open_with(full);
+            let mut store = backend.open_with(full_disk);
             recover(&mut store).await;
             assert!(store.snapshots.build().await.is_err());
             assert_eq!(store.reader.state_hash().await.unwrap(), reference_hash(19).await);
@@ -339,10 +354,10 @@ async fn startup_needs_no_disk_space_for_a_snapshot() {
         let (mut store, other_backend) = (backend.open(), backend.another());
         recover(&mut store).await;
         let mut peer = other_backend.open();
-        let missing = store.state.get_current_snapshot().await.unwrap().unwrap();
-        assert_eq!(missing.meta.last_log_id, Some(log_id(19)));
-        assert!(missing.snapshot.is_corrupt());
-        assert!(transfer(&missing.snapshot, &peer).await.is_err());
+        let placeholder = store.state.get_current_snapshot().await.unwrap().unwrap();
+        assert_eq!(placeholder.meta.last_log_id, Some(log_id(19)));
+        assert!(placeholder.snapshot.is_corrupt());
+        assert!(transfer(&placeholder.snapshot, &peer).await.is_err());
         build(&mut store).await;
         let built = store.state.get_current_snapshot().await.unwrap().unwrap();
         let received = transfer(&built.snapshot, &peer).await.unwrap();
@@ -354,10 +369,10 @@ async fn startup_needs_no_disk_space_for_a_snapshot() {
 #[tokio::test]
 async fn install_is_atomic_at_every_stage() {
     for backend in Backend::both() {
-        let mut from = backend.open();
-        fill(&mut from).await;
-        let data = build(&mut from).await;
-        let new = from.reader.state_hash().await.unwrap();
+        let mut source = backend.open();
+        fill(&mut source).await;
+        let data = build(&mut source).await;
+        let new = source.reader.state_hash().await.unwrap();
         let old = reference_hash(19).await;
         let stages = [
             (InstallStage::Loading, old, old),
@@ -372,28 +387,28 @@ async fn install_is_atomic_at_every_stage() {
                 stop_install_at: Some(stage),
                 ..Options::default()
             };
-            let mut to = other_backend.open_with(options);
-            append(&mut to, 0..20).await;
-            apply(&mut to, entries(0..20)).await;
-            to.reader.flush().await.unwrap();
-            let received = transfer(&data, &to).await.unwrap();
-            assert!(install(&mut to, received).await.is_err());
+            let mut target = other_backend.open_with(options);
+            append(&mut target, 0..20).await;
+            apply(&mut target, entries(0..20)).await;
+            target.reader.flush().await.unwrap();
+            let received = transfer(&data, &target).await.unwrap();
+            assert!(install(&mut target, received).await.is_err());
             // Until it restarts, the node continues to use the old state.
-            assert_eq!(to.reader.state_hash().await.unwrap(), old, "{stage:?}");
-            drop(to);
+            assert_eq!(target.reader.state_hash().await.unwrap(), old, "{stage:?}");
+            drop(target);
             if let Backend::Memory(node) = &other_backend {
                 node.crash(CrashSurvival::Nothing);
             }
-            let mut to = other_backend.open();
-            assert_eq!(to.reader.state_hash().await.unwrap(), opened, "{stage:?}");
-            recover(&mut to).await;
-            assert_eq!(to.reader.state_hash().await.unwrap(), recovered, "{stage:?}");
+            let mut target = other_backend.open();
+            assert_eq!(target.reader.state_hash().await.unwrap(), opened, "{stage:?}");
+            recover(&mut target).await;
+            assert_eq!(target.reader.state_hash().await.unwrap(), recovered, "{stage:?}");
             let next = recovered.applied_index + 1;
-            apply(&mut to, vec![entry(next)]).await;
+            apply(&mut target, vec![entry(next)]).await;
             if recovered == old {
-                let received = transfer(&data, &to).await.unwrap();
-                install(&mut to, received).await.unwrap();
-                assert_eq!(to.reader.state_hash().await.unwrap(), new, "{stage:?}");
+                let received = transfer(&data, &target).await.unwrap();
+                install(&mut target, received).await.unwrap();
+                assert_eq!(target.reader.state_hash().await.unwrap(), new, "{stage:?}");
             }
         }
     }
@@ -414,40 +429,40 @@ async fn one_snapshot_is_built_at_a_time() {
 #[tokio::test]
 async fn interrupted_transfer_resumes_at_the_next_chunk() {
     for backend in Backend::both() {
-        let mut from = backend.open();
-        fill(&mut from).await;
-        let first = build(&mut from).await;
-        apply(&mut from, entries(58..70)).await;
-        let second = build(&mut from).await;
+        let mut source = backend.open();
+        fill(&mut source).await;
+        let first = build(&mut source).await;
+        apply(&mut source, entries(58..70)).await;
+        let second = build(&mut source).await;
         let other_backend = backend.another();
-        let mut to = other_backend.open();
-        apply(&mut to, entries(0..20)).await;
-        let receive = |data: &SnapshotData| to.snapshots.receive(data.info().clone()).unwrap();
+        let mut target = other_backend.open();
+        apply(&mut target, entries(0..20)).await;
+        let receive = |data: &SnapshotData| target.snapshots.receive(data.info().clone()).unwrap();
         let mut receiving = receive(&first);
         for number in 0..3 {
             receiving.chunk(first.chunk(number).unwrap()).unwrap();
         }
         drop(receiving);
-        assert_eq!(to.snapshots.received(first.info()), 3);
-        assert_eq!(to.snapshots.received(second.info()), 0);
+        assert_eq!(target.snapshots.received(first.info()), 3);
+        assert_eq!(target.snapshots.received(second.info()), 0);
         assert_eq!(receive(&first).next(), 3);
 
         // A different snapshot replaces the interrupted one, and is itself interrupted twice.
         assert_eq!(receive(&second).next(), 0);
-        assert_eq!(to.snapshots.received(first.info()), 0);
+        assert_eq!(target.snapshots.received(first.info()), 0);
         for _interruption in 0..2 {
             let mut receiving = receive(&second);
             receiving.chunk(second.chunk(receiving.next()).unwrap()).unwrap();
         }
-        assert_eq!(to.snapshots.received(second.info()), 2);
+        assert_eq!(target.snapshots.received(second.info()), 2);
         // A sender that restarts at chunk 0 is refused once, and its next attempt succeeds.
         assert!(receive(&second).chunk(second.chunk(0).unwrap()).is_err());
-        assert_eq!(to.snapshots.received(second.info()), 0);
-        let received = transfer(&second, &to).await.unwrap();
-        assert_eq!(to.snapshots.received(second.info()), 0);
-        install(&mut to, received).await.unwrap();
-        let expected = from.reader.state_hash().await.unwrap();
-        assert_eq!(to.reader.state_hash().await.unwrap(), expected);
+        assert_eq!(target.snapshots.received(second.info()), 0);
+        let received = transfer(&second, &target).await.unwrap();
+        assert_eq!(target.snapshots.received(second.info()), 0);
+        install(&mut target, received).await.unwrap();
+        let expected = source.reader.state_hash().await.unwrap();
+        assert_eq!(target.reader.state_hash().await.unwrap(), expected);
     }
 }
 

@@ -1,3 +1,5 @@
+//! Tests for corrupt log entries, the log cache and chunked reads.
+
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 

@@ -1,3 +1,5 @@
+//! Tests that the row cache returns the same rows as the database, and that its size is bounded.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -33,16 +35,24 @@ fn key() -> impl Strategy<Value = Key> {
 enum Step {
     Write(Vec<(Key, Option<u64>)>),
     Read(Key),
-    Due { from: u64, until: u64, limit: usize },
-    Nonces { from: u64, until: u64, limit: usize },
+    ScanTimers { from: u64, until: u64, limit: usize },
+    ScanNonces { from: u64, until: u64, limit: usize },
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         proptest::collection::vec((key(), proptest::option::of(0..9_u64)), 1..6).prop_map(Step::Write),
         key().prop_map(Step::Read),
-        (0..5_u64, 0..22_u64, 0..6_usize).prop_map(|(from, until, limit)| Step::Due { from, until, limit }),
-        (0..6_u64, 0..8_u64, 0..6_usize).prop_map(|(from, until, limit)| Step::Nonces { from, until, limit }),
+        (0..5_u64, 0..22_u64, 0..6_usize).prop_map(|(from, until, limit)| Step::ScanTimers {
+            from,
+            until,
+            limit
+        }),
+        (0..6_u64, 0..8_u64, 0..6_usize).prop_map(|(from, until, limit)| Step::ScanNonces {
+            from,
+            until,
+            limit
+        }),
     ]
 }
 
@@ -81,13 +91,13 @@ proptest! {
                     prop_assert_eq!(&CachedReader(Arc::clone(&cache)).read(&key), &expected);
                     prop_assert_eq!(cache.read(&key), expected);
                 }
-                Step::Due { from, until, limit } => {
-                    let at = |at| Key::Timer(seconds(at), Timer::HoldExpiry(session(0), 0));
-                    assert_scans_match(&cache, db.as_ref(), &model, [at(from), at(until)], limit)?;
+                Step::ScanTimers { from, until, limit } => {
+                    let key_for = |time| Key::Timer(seconds(time), Timer::HoldExpiry(session(0), 0));
+                    assert_scans_match(&cache, db.as_ref(), &model, [key_for(from), key_for(until)], limit)?;
                 }
-                Step::Nonces { from, until, limit } => {
-                    let at = |block| Key::Nonces(session(1), block);
-                    assert_scans_match(&cache, db.as_ref(), &model, [at(from), at(until)], limit)?;
+                Step::ScanNonces { from, until, limit } => {
+                    let key_for = |block| Key::Nonces(session(1), block);
+                    assert_scans_match(&cache, db.as_ref(), &model, [key_for(from), key_for(until)], limit)?;
                 }
             }
         }
@@ -120,22 +130,27 @@ fn assert_scans_match(
 #[test]
 fn timer_scan_spans_multiple_reads() {
     let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
-    let at = |number: u64| Key::Timer(Timestamp::from_nanos(5), Timer::HoldExpiry(session(0), number));
+    let key_for = |number: u64| Key::Timer(Timestamp::from_nanos(5), Timer::HoldExpiry(session(0), number));
     let row = Row::Nonces(Nonces::default());
-    let mut changes: Vec<Change> = (0..10_000).map(|number| put(at(number), row.clone())).collect();
+    let mut changes: Vec<Change> = (0..10_000)
+        .map(|number| put(key_for(number), row.clone()))
+        .collect();
     db.write(&StateDb::ops(&mut changes), Durability::Unsynced)
         .unwrap();
     let cache = StateDb::new(Arc::clone(&db), 16);
     for (limit, expected) in [(1, 1), (4_096, 4_096), (5_000, 5_000), (20_000, 10_000)] {
-        let found = cache.scan(&at(0), &at(u64::MAX), limit).unwrap();
+        let found = cache.scan(&key_for(0), &key_for(u64::MAX), limit).unwrap();
         let keys: Vec<Key> = found.into_iter().map(|(key, _)| key).collect();
-        assert_eq!(keys, (0..expected).map(at).collect::<Vec<_>>());
+        assert_eq!(keys, (0..expected).map(key_for).collect::<Vec<_>>());
     }
-    let mut deletes: Vec<Change> = (0..9_999).map(|number| Change::Delete(at(number))).collect();
+    let mut deletes: Vec<Change> = (0..9_999).map(|number| Change::Delete(key_for(number))).collect();
     let ops = StateDb::ops(&mut deletes);
     db.write(&ops, Durability::Unsynced).unwrap();
     cache.record_writes(deletes, ops);
-    assert_eq!(cache.scan(&at(0), &at(u64::MAX), 9), Ok(vec![(at(9_999), row)]));
+    assert_eq!(
+        cache.scan(&key_for(0), &key_for(u64::MAX), 9),
+        Ok(vec![(key_for(9_999), row)])
+    );
 }
 
 #[test]

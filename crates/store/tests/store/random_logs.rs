@@ -1,5 +1,6 @@
-//! Checks invariant I8 with random commands of every kind: the same log gives the same state,
-//! regardless of the backend, restarts, crashes and snapshots.
+//! Checks that the same log always gives the same state, regardless of the backend, restarts,
+//! crashes and snapshots (invariant I8 in docs/internals/specification.md). The logs contain random
+//! commands of every kind.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +24,7 @@ use crate::step::step;
 
 const COMMANDS: usize = 100_000;
 /// The number of commands in the test that uses a new seed each time.
-const COMMANDS_FRESH: usize = 10_000;
+const COMMANDS_WITH_FRESH_SEED: usize = 10_000;
 /// The number of commands between two checks of the state machine's invariants.
 const CHECK_INTERVAL: usize = 1_000;
 
@@ -31,11 +32,11 @@ const CHECK_INTERVAL: usize = 1_000;
 async fn random_log_with_fixed_seed_gives_the_same_state_everywhere() {
     let (log, accepted) = generate([7; 32], COMMANDS);
     println!("{accepted:#?}");
-    let never: Vec<_> = KINDS
+    let never_accepted: Vec<_> = KINDS
         .iter()
         .filter(|kind| !accepted.contains_key(*kind))
         .collect();
-    assert!(never.is_empty(), "never accepted: {never:?}");
+    assert!(never_accepted.is_empty(), "never accepted: {never_accepted:?}");
     assert_same_state_everywhere(&log).await;
 }
 
@@ -43,16 +44,16 @@ async fn random_log_with_fixed_seed_gives_the_same_state_everywhere() {
 async fn random_log_with_fresh_seed_gives_the_same_state_everywhere() {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&seed().to_be_bytes());
-    let (log, _) = generate(bytes, COMMANDS_FRESH);
+    let (log, _) = generate(bytes, COMMANDS_WITH_FRESH_SEED);
     assert_same_state_everywhere(&log).await;
 }
 
 async fn assert_same_state_everywhere(log: &[Entry]) {
-    let (first, snapshot) = in_large_groups_with_restarts(log).await;
+    let (first, snapshot) = apply_in_large_groups_with_restarts(log).await;
     assert_eq!(first.applied_index, last_index(log));
-    assert_eq!(in_small_groups_with_crashes(log).await, first);
-    assert_eq!(from_a_snapshot(log, snapshot).await, first);
-    assert_eq!(replayed_from_an_empty_directory(log).await, first);
+    assert_eq!(apply_in_small_groups_with_crashes(log).await, first);
+    assert_eq!(apply_after_snapshot(log, snapshot).await, first);
+    assert_eq!(replay_in_empty_directory(log).await, first);
 }
 
 /// Generates a random log. Also returns the number of accepted commands of each kind.
@@ -96,7 +97,7 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
 }
 
 /// Applies the log to RocksDB in large groups, with restarts. Also returns a snapshot from halfway.
-async fn in_large_groups_with_restarts(log: &[Entry]) -> (StateHash, store::SnapshotData) {
+async fn apply_in_large_groups_with_restarts(log: &[Entry]) -> (StateHash, store::SnapshotData) {
     let backend = Backend::Rocks(TempDir::new().unwrap());
     let mut store = backend.open();
     let mut snapshot = None;
@@ -109,7 +110,7 @@ async fn in_large_groups_with_restarts(log: &[Entry]) -> (StateHash, store::Snap
             snapshot = Some(builder.build_snapshot().await.unwrap().snapshot);
         }
         apply_up_to(&mut store, log, until, |_| 500).await;
-        assert_eq!(broken_in(&store), Vec::<String>::new());
+        assert_eq!(invariant_violations(&store), Vec::<String>::new());
         drop(store);
         store = backend.open();
     }
@@ -119,7 +120,7 @@ async fn in_large_groups_with_restarts(log: &[Entry]) -> (StateHash, store::Snap
 }
 
 /// Applies the log to the in-memory backend in small groups, with a small cache and power losses.
-async fn in_small_groups_with_crashes(log: &[Entry]) -> StateHash {
+async fn apply_in_small_groups_with_crashes(log: &[Entry]) -> StateHash {
     let node = MemoryNode::new(1);
     let options = Options {
         rows_max: 16,
@@ -147,12 +148,14 @@ async fn in_small_groups_with_crashes(log: &[Entry]) -> StateHash {
 }
 
 /// Installs a snapshot on RocksDB and applies the rest of the log.
-async fn from_a_snapshot(log: &[Entry], from: store::SnapshotData) -> StateHash {
+async fn apply_after_snapshot(log: &[Entry], snapshot: store::SnapshotData) -> StateHash {
     let backend = Backend::Rocks(TempDir::new().unwrap());
     let mut store = backend.open();
-    let mut receiving = store.snapshots.receive(from.info().clone()).unwrap();
-    while receiving.next() < from.info().chunks {
-        receiving.chunk(from.chunk(receiving.next()).unwrap()).unwrap();
+    let mut receiving = store.snapshots.receive(snapshot.info().clone()).unwrap();
+    while receiving.next() < snapshot.info().chunks {
+        receiving
+            .chunk(snapshot.chunk(receiving.next()).unwrap())
+            .unwrap();
     }
     let received = receiving.finish().await.unwrap();
     let meta = received.info().meta();
@@ -160,12 +163,12 @@ async fn from_a_snapshot(log: &[Entry], from: store::SnapshotData) -> StateHash 
     let installed = store.reader.progress().borrow().applied_index;
     assert!(installed > 0 && installed < last_index(log));
     apply_up_to(&mut store, log, log.len(), |_| 100).await;
-    assert_eq!(broken_in(&store), Vec::<String>::new());
+    assert_eq!(invariant_violations(&store), Vec::<String>::new());
     store.reader.state_hash().await.unwrap()
 }
 
 /// Stores only the log, and lets startup recovery apply it.
-async fn replayed_from_an_empty_directory(log: &[Entry]) -> StateHash {
+async fn replay_in_empty_directory(log: &[Entry]) -> StateHash {
     let backend = Backend::Rocks(TempDir::new().unwrap());
     let mut store = backend.open();
     for part in log.chunks(1_000) {
@@ -205,11 +208,11 @@ fn next_index(store: &Store) -> usize {
     applied.map_or(0, |id| usize::try_from(id.index).unwrap() + 1)
 }
 
-fn broken_in(store: &Store) -> Vec<String> {
+fn invariant_violations(store: &Store) -> Vec<String> {
     store.reader.at(|view| invariants::check(view)).unwrap().unwrap()
 }
 
-/// `Command::Refused` records an authorization failure, so it is accepted regardless of its reply.
+/// Returns whether a command took effect. `RecordAuthFailure` always does, regardless of its reply.
 fn is_accepted(command: &Command, reply: &Reply) -> bool {
     matches!(command, Command::RecordAuthFailure(_))
         || !matches!(reply, Reply::Refused(_) | Reply::Reevaluate(_))
@@ -220,9 +223,9 @@ const KINDS: [&str; 21] = [
     "Register",
     "PreExec",
     "PostExec",
-    "Seen",
+    "RecordHeartbeats",
     "EndSession",
-    "Due",
+    "FireTimers",
     "SetBudget",
     "SetMeter",
     "GrantBudget",
@@ -232,10 +235,10 @@ const KINDS: [&str; 21] = [
     "Session",
     "RegisterKey",
     "Seal",
-    "Members",
-    "Refused",
+    "RecordMembership",
+    "RecordAuthFailure",
     "Decide",
-    "Adjust",
+    "AdjustSpend",
     "Redeem",
 ];
 
@@ -245,9 +248,9 @@ fn kind(command: &Command) -> &'static str {
         Command::Register(_) => "Register",
         Command::PreExec(_) => "PreExec",
         Command::PostExec(_) => "PostExec",
-        Command::RecordHeartbeats(_) => "Seen",
+        Command::RecordHeartbeats(_) => "RecordHeartbeats",
         Command::EndSession(_) => "EndSession",
-        Command::FireTimers => "Due",
+        Command::FireTimers => "FireTimers",
         Command::SetBudget(_) => "SetBudget",
         Command::GrantBudget(_) => "GrantBudget",
         Command::PutGuard(_) => "PutGuard",
@@ -258,24 +261,24 @@ fn kind(command: &Command) -> &'static str {
         Command::Session(_) => "Session",
         Command::RegisterKey(_) => "RegisterKey",
         Command::Seal(_) => "Seal",
-        Command::RecordMembership(_) => "Members",
-        Command::RecordAuthFailure(_) => "Refused",
+        Command::RecordMembership(_) => "RecordMembership",
+        Command::RecordAuthFailure(_) => "RecordAuthFailure",
         Command::Decide(_) => "Decide",
         Command::SetMeter(_) => "SetMeter",
-        Command::AllocateBudget(_) => "Allocate",
+        Command::AllocateBudget(_) => "AllocateBudget",
         Command::ReturnAllocation(_) => "ReturnAllocation",
-        Command::AdjustSpend(_) => "Adjust",
+        Command::AdjustSpend(_) => "AdjustSpend",
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",
         Command::ResetLatch(_) => "ResetLatch",
         Command::RetireKey(_) => "RetireKey",
-        Command::SetRevocation(_) => "Identities",
+        Command::SetRevocation(_) => "SetRevocation",
         Command::IssueCredential(_) => "IssueCredential",
         Command::RevokeCredential(_) => "RevokeCredential",
         Command::OpenConsole(_) => "OpenConsole",
-        Command::TouchConsoleSession(_) => "ConsoleUsed",
+        Command::TouchConsoleSession(_) => "TouchConsoleSession",
         Command::EndConsole(_) => "EndConsole",
-        Command::AdvanceChannelCursor(_) => "ChannelTold",
+        Command::AdvanceChannelCursor(_) => "AdvanceChannelCursor",
         Command::SetAuthorities(_) => "SetAuthorities",
     }
 }

@@ -21,7 +21,7 @@ fn open(dir: &TempDir) -> Result<Store, StoreError> {
     Store::open(dir.path(), Options::default())
 }
 
-async fn vote_of(store: &mut Store) -> Option<Vote> {
+async fn read_vote(store: &mut Store) -> Option<Vote> {
     store.log.get_log_reader().await.read_vote().await.unwrap()
 }
 
@@ -128,7 +128,8 @@ async fn truncated_table_file_is_rejected_at_startup() {
         assert!(open(&copy).is_err(), "{}", table.display());
     }
 }
-async fn hash_of(dir: &TempDir) -> StateHash {
+
+async fn state_hash_in(dir: &TempDir) -> StateHash {
     open(dir).unwrap().reader.state_hash().await.unwrap()
 }
 
@@ -149,15 +150,15 @@ async fn state_recovers_the_prefix_before_a_corrupt_record() {
             bytes.extend(next_block);
         });
         assert_eq!(
-            hash_of(&copy).await,
+            state_hash_in(&copy).await,
             reference_hash(ENTRIES - 5).await,
             "{description}"
         );
     }
 }
 
-/// Simulates power loss just after RocksDB has started a second WAL, which reaches the disk before
-/// the end of the first one does.
+/// Simulates power loss just after RocksDB has started a second write-ahead log (WAL), which
+/// reaches the disk before the end of the first one does.
 #[tokio::test]
 async fn second_wal_is_replayed_only_after_a_complete_first_one() {
     let dir = populated_dir(ENTRIES).await;
@@ -165,19 +166,19 @@ async fn second_wal_is_replayed_only_after_a_complete_first_one() {
     let &[.., start, _, later, _] = records(&file).as_slice() else {
         panic!()
     };
-    let (all, before, none) = (
+    let (complete_state, prefix_state, empty_state) = (
         reference_hash(ENTRIES - 1).await,
         reference_hash(ENTRIES - 5).await,
-        hash_of(&TempDir::new().unwrap()).await,
+        state_hash_in(&TempDir::new().unwrap()).await,
     );
     // Each case gives the remaining length of the first WAL, the number of zeros after it, and the
     // expected state.
     let remaining = [
-        (later, 0, &all),
-        (later, 6, &all),
-        (start, 0, &before),
-        (start, 4_096, &before),
-        (0, 0, &none),
+        (later, 0, &complete_state),
+        (later, 6, &complete_state),
+        (start, 0, &prefix_state),
+        (start, 4_096, &prefix_state),
+        (0, 0, &empty_state),
     ];
     for (remaining, zeros, expected) in remaining {
         let copy = modified_copy(&dir, &file, |bytes| {
@@ -191,7 +192,7 @@ async fn second_wal_is_replayed_only_after_a_complete_first_one() {
         .unwrap();
         for start in 1..=2 {
             assert_eq!(
-                &hash_of(&copy).await,
+                &state_hash_in(&copy).await,
                 expected,
                 "{remaining}, {zeros}: start {start}"
             );
@@ -217,7 +218,7 @@ async fn truncated_last_record_is_discarded() {
             entries(0..ENTRIES),
             "{remaining}, {zeros}"
         );
-        assert_eq!(vote_of(&mut store).await, None);
+        assert_eq!(read_vote(&mut store).await, None);
     }
 }
 

@@ -87,7 +87,7 @@ async fn all_writes_fail_after_a_failed_sync() {
     let node = MemoryNode::new(1);
     let mut store = Store::in_memory(&node, Options::default()).unwrap();
     append(&mut store, 0..2).await;
-    node.log().fail_next_sync();
+    node.log().fail_sync_after(0);
     assert!(store.log.blocking_append(entries(2..3)).await.is_err());
     assert!(store.log.blocking_append(entries(3..4)).await.is_err());
     assert!(store.log.save_vote(&Vote::new(2, 2)).await.is_err());

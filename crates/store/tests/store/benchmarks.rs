@@ -1,5 +1,8 @@
-//! Benchmarks of the store. Run them with `cargo nextest run -p haltgate-store --run-ignored only
-//! --no-capture measure`.
+//! Benchmarks of the store. Run them with this command:
+//!
+//! ```sh
+//! cargo nextest run -p haltgate-store --run-ignored only --no-capture benchmarks::
+//! ```
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,7 +28,7 @@ const ENTRIES: u32 = 20_000;
 
 #[tokio::test]
 #[ignore = "a benchmark that prints timings"]
-async fn measure() {
+async fn measure_append_apply_and_hash() {
     for backend in Backend::both() {
         let name = if matches!(backend, Backend::Rocks(_)) {
             "rocksdb"
@@ -33,18 +36,18 @@ async fn measure() {
             "memory"
         };
         let mut store = backend.open();
-        let all = entries(0..u64::from(ENTRIES));
+        let workload = entries(0..u64::from(ENTRIES));
         let start = Instant::now();
-        for sixteen in all.chunks(16) {
-            store.log.blocking_append(sixteen.to_vec()).await.unwrap();
+        for group in workload.chunks(16) {
+            store.log.blocking_append(group.to_vec()).await.unwrap();
         }
         println!(
             "{name}: append (16 entries per sync): {:?} per entry",
             start.elapsed() / ENTRIES
         );
         let start = Instant::now();
-        for eight in all.chunks(8) {
-            apply(&mut store, eight.to_vec()).await;
+        for group in workload.chunks(8) {
+            apply(&mut store, group.to_vec()).await;
         }
         println!(
             "{name}: apply (groups of 8 entries with 4 commands each): {:?} per entry",
@@ -79,7 +82,7 @@ async fn measure_append_latency_on_a_busy_disk() {
     for name in ["idle disk", "busy disk"] {
         let stop = Arc::new(AtomicBool::new(name == "idle disk"));
         let busy = write_until(Arc::clone(&stop), scratch.path().join("busy"));
-        let (mut by_log, mut by_file) = (Vec::new(), Vec::new());
+        let (mut log_latencies, mut file_latencies) = (Vec::new(), Vec::new());
         for _ in 0..APPENDS {
             let entry = calls(index, &sessions);
             let EntryPayload::Normal(payload) = &entry.payload else {
@@ -88,18 +91,21 @@ async fn measure_append_latency_on_a_busy_disk() {
             let bytes = payload.bytes().to_vec();
             let start = Instant::now();
             store.log.blocking_append([entry]).await.unwrap();
-            by_log.push(start.elapsed());
+            log_latencies.push(start.elapsed());
             let (file, at) = (Arc::clone(&file), end);
             end += u64::try_from(bytes.len()).unwrap();
             let start = Instant::now();
             let append = move || file.write_all_at(&bytes, at).and_then(|()| file.sync_data());
             tokio::task::spawn_blocking(append).await.unwrap().unwrap();
-            by_file.push(start.elapsed());
+            file_latencies.push(start.elapsed());
             index += 1;
         }
         stop.store(true, Ordering::Relaxed);
         busy.join().unwrap();
-        for (target, mut elapsed) in [("the log", by_log), ("a preallocated file", by_file)] {
+        for (target, mut elapsed) in [
+            ("the log", log_latencies),
+            ("a preallocated file", file_latencies),
+        ] {
             elapsed.sort_unstable();
             let (p50, p99) = (elapsed[APPENDS / 2], elapsed[APPENDS * 99 / 100]);
             println!("{name}, {target}: p50 {p50:?}, p99 {p99:?}");
@@ -142,9 +148,10 @@ async fn measure_many_sessions() {
     let mut first_resident = None;
     for step in 1..=STEPS {
         let opened = sessions / STEPS * (step - 1)..sessions / STEPS * step;
-        let (before, mut opening) = (head(&store), Duration::ZERO);
+        let (before, mut registration_time) = (head(&store), Duration::ZERO);
         for first in opened.clone().step_by(500) {
-            opening += time_to_apply(&mut store, register_agents(index, first..first + BATCH_SIZE)).await;
+            registration_time +=
+                time_to_apply(&mut store, register_agents(index, first..first + BATCH_SIZE)).await;
             index += 1;
         }
         assert!(
@@ -152,18 +159,23 @@ async fn measure_many_sessions() {
             "a registration was refused"
         );
 
-        let picked = random_sessions(&store, &mut rng);
-        let (before, mut calling) = (head(&store), Duration::ZERO);
+        let sample = random_sessions(&store, &mut rng);
+        let (before, mut call_time) = (head(&store), Duration::ZERO);
         for _ in 0..ROUNDS {
-            calling += time_to_apply(&mut store, calls(index, &picked)).await;
+            call_time += time_to_apply(&mut store, calls(index, &sample)).await;
             index += 1;
         }
-        let called = picked.len() * usize::try_from(ROUNDS).unwrap();
-        let audit_entries = store.reader.entries(before + 1, called + 1).unwrap();
+        let call_count = sample.len() * usize::try_from(ROUNDS).unwrap();
+        let audit_entries = store.reader.entries(before + 1, call_count + 1).unwrap();
         let allowed = audit_entries
             .iter()
             .filter(|entry| entry.verdict == Some(Verdict::Allow));
-        assert_eq!(allowed.count(), called, "the last is {:?}", audit_entries.last());
+        assert_eq!(
+            allowed.count(),
+            call_count,
+            "the last is {:?}",
+            audit_entries.last()
+        );
 
         index = seal_all(&mut store, index, 4_096).await;
         store.archive.archive_sealed().await.unwrap();
@@ -177,8 +189,8 @@ async fn measure_many_sessions() {
             "{} sessions: {:?} per registration, {:?} per call, {} MiB resident, {} bytes per session since the \
              first step; a snapshot of {snapshot} MiB in {elapsed:?}",
             opened.end,
-            opening / u32::try_from(sessions / STEPS).unwrap(),
-            calling / u32::try_from(called).unwrap(),
+            registration_time / u32::try_from(sessions / STEPS).unwrap(),
+            call_time / u32::try_from(call_count).unwrap(),
             resident >> 10,
             grown / (opened.end - sessions / STEPS).max(1),
         );
@@ -205,8 +217,8 @@ fn random_sessions(store: &Store, rng: &mut Rng) -> BTreeSet<SessionId> {
     let head = head(store);
     let entries = std::iter::repeat_with(|| store.reader.entry(1 + rng.below(head)).unwrap().unwrap());
     let opened = entries.filter(|entry| entry.kind == Kind::SessionRegistered);
-    let picked = opened.take(usize::try_from(BATCH_SIZE).unwrap());
-    picked
+    let sample = opened.take(usize::try_from(BATCH_SIZE).unwrap());
+    sample
         .map(|entry| SessionId::parse(&entry.session_id).unwrap())
         .collect()
 }

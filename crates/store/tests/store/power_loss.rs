@@ -87,15 +87,17 @@ async fn acknowledged_writes_survive_random_power_loss() {
         expected.push(reference_hash(applied).await);
     }
     for seed in 0..150 {
-        crash_often(seed, &expected).await;
+        run_with_power_losses(seed, &expected).await;
     }
 }
 
-async fn crash_often(seed: u64, expected: &[store::StateHash]) {
+/// Performs random operations with six power losses in between. `expected` contains the state hash
+/// for each applied index.
+async fn run_with_power_losses(seed: u64, expected: &[store::StateHash]) {
     let mut rng = Rng(seed);
     let node = MemoryNode::new(1);
     let mut store = open(&node);
-    let (mut appended, mut applied, mut purged, mut term, mut snapshots) = (0, 0, 0, 0, 0);
+    let (mut appended, mut applied, mut purged, mut term, mut snapshot_index) = (0, 0, 0, 0, 0);
     let mut crashes = 0;
     while crashes < 6 {
         match rng.below(12) {
@@ -135,9 +137,9 @@ async fn crash_often(seed: u64, expected: &[store::StateHash]) {
                 }
             }
             10 => {
-                if applied > snapshots && rng.below(3) == 0 {
+                if applied > snapshot_index && rng.below(3) == 0 {
                     store.snapshots.build().await.unwrap();
-                    snapshots = applied;
+                    snapshot_index = applied;
                 }
             }
             _ => {

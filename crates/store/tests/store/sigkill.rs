@@ -1,4 +1,4 @@
-//! Kills a process that uses the store at random times.
+//! Tests crash recovery by killing a process at random times while it writes to the store.
 //!
 //! The child process prints each acknowledged operation. The parent sends it SIGKILL, opens the
 //! store and checks that none of those operations was lost.
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::fixture::{Rng, append, apply, entries, log_id, read, recover, reference_hash};
 
-const DIR: &str = "HALTGATE_STORE_KILL_DIR";
+const DATA_DIR_VARIABLE: &str = "HALTGATE_STORE_KILL_DIR";
 const KILLS: u64 = 40;
 
 #[test]
@@ -24,8 +24,8 @@ fn acknowledged_writes_survive_sigkill() {
     let mut acknowledged: BTreeMap<String, u64> = BTreeMap::new();
     for kill in 0..KILLS {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["kill::child", "--exact", "--ignored", "--nocapture"])
-            .env(DIR, dir.path())
+            .args(["sigkill::child", "--exact", "--ignored", "--nocapture"])
+            .env(DATA_DIR_VARIABLE, dir.path())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
@@ -116,7 +116,9 @@ async fn verify(dir: &TempDir, acknowledged: &BTreeMap<String, u64>, kill: u64) 
 #[test]
 #[ignore = "started by acknowledged_writes_survive_sigkill"]
 fn child() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
+    let Some(dir) = std::env::var_os(DATA_DIR_VARIABLE) else {
+        return;
+    };
     let store = Store::open(
         dir.as_ref(),
         Options {

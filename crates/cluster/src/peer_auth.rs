@@ -15,7 +15,6 @@ use tonic::Status;
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::replica::Replica;
-use crate::transport::peers::Peers;
 
 /// The timeout for asking the known members whether an unknown sender is their leader. The sender's
 /// message is not processed until they respond.
@@ -51,11 +50,12 @@ impl fmt::Debug for PeerIdentity {
 
 /// Checks that the certificate is valid and belongs to the node that the message names.
 pub(crate) fn authenticate<'a>(
-    identity: Option<&PeerIdentity>,
-    sender: Option<&'a peer::Sender>,
+    identity: &Option<PeerIdentity>,
+    sender: &'a Option<peer::Sender>,
 ) -> Result<&'a peer::Sender, Status> {
-    let sender = sender.ok_or_else(|| Status::invalid_argument("the message has no sender"))?;
-    let identity = identity.ok_or_else(missing_certificate)?;
+    let no_sender = || Status::invalid_argument("the message has no sender");
+    let sender = sender.as_ref().ok_or_else(no_sender)?;
+    let identity = identity.as_ref().ok_or_else(missing_certificate)?;
     (identity.revalidate)()?;
     if identity.name == sender.node {
         return Ok(sender);
@@ -73,7 +73,6 @@ pub(crate) fn missing_certificate() -> Status {
 /// Decides whether the sender of a request is part of this node's cluster.
 pub(crate) struct PeerAuthorizer {
     replica: Arc<Replica>,
-    peers: Peers,
     /// The names of the members listed in the configuration file.
     configured: BTreeSet<String>,
     /// The Raft ID and name of the last unknown leader that a member confirmed, and the time at
@@ -82,13 +81,12 @@ pub(crate) struct PeerAuthorizer {
 }
 
 impl PeerAuthorizer {
-    pub fn new(replica: &Arc<Replica>, peers: &Peers, configured: &[Member]) -> Arc<Self> {
-        Arc::new(Self {
+    pub fn new(replica: &Arc<Replica>, configured: &[Member]) -> Self {
+        Self {
             replica: replica.clone(),
-            peers: peers.clone(),
             configured: configured.iter().map(|member| member.name.clone()).collect(),
             confirmed_leader: tokio::sync::Mutex::default(),
-        })
+        }
     }
 
     /// Accepts only a sender whose Raft ID and name are in this node's membership.
@@ -97,8 +95,8 @@ impl PeerAuthorizer {
     /// which always has the current membership.
     pub fn check_member(
         &self,
-        identity: Option<&PeerIdentity>,
-        sender: Option<&peer::Sender>,
+        identity: &Option<PeerIdentity>,
+        sender: &Option<peer::Sender>,
     ) -> Result<(), Status> {
         let sender = self.check_destination(identity, sender)?;
         match self.replica.borrow_status().member(sender.raft_id) {
@@ -116,8 +114,8 @@ impl PeerAuthorizer {
     /// that a known member confirms.
     pub async fn check_raft_peer(
         &self,
-        identity: Option<&PeerIdentity>,
-        sender: Option<&peer::Sender>,
+        identity: &Option<PeerIdentity>,
+        sender: &Option<peer::Sender>,
     ) -> Result<(), Status> {
         let sender = self.check_destination(identity, sender)?;
         let is_allowed = match self.classify(sender) {
@@ -136,8 +134,8 @@ impl PeerAuthorizer {
     /// Authenticates the sender and checks that the message is for this cluster and this Raft ID.
     fn check_destination<'a>(
         &self,
-        identity: Option<&PeerIdentity>,
-        sender: Option<&'a peer::Sender>,
+        identity: &Option<PeerIdentity>,
+        sender: &'a Option<peer::Sender>,
     ) -> Result<&'a peer::Sender, Status> {
         let sender = authenticate(identity, sender)?;
         let (cluster_id, raft_id) = (self.replica.identity.cluster_id(), self.replica.raft_id());
@@ -185,7 +183,7 @@ impl PeerAuthorizer {
         let others = self.replica.other_members();
         let requests = others
             .iter()
-            .map(|other| self.peers.hello(&other.member, CONFIRMATION_TIMEOUT));
+            .map(|other| self.replica.peers.hello(&other.member, CONFIRMATION_TIMEOUT));
         let responses = futures::future::join_all(requests).await;
         let is_confirmed = responses.into_iter().flatten().any(|hello| {
             hello.cluster_id == sender.cluster_id
@@ -202,9 +200,11 @@ impl PeerAuthorizer {
 /// How the sender of a Raft message relates to this node's membership and configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SenderStatus {
+    /// The sender is a member, or it has the name of a member or of a configured node.
     Known,
     /// The sender uses the Raft ID of a different member.
     Conflicting,
+    /// Neither the membership nor the configuration mentions the sender.
     Unknown,
 }
 

@@ -2,7 +2,6 @@
 //!
 //! An interrupted transfer is retained, so that the sender can resume it at the next chunk.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,43 +9,34 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::data_dir::{DataDir, SnapshotWriter};
+use crate::context::StoreContext;
+use crate::data_dir::SnapshotWriter;
 use crate::error::{SnapshotError, StoreError};
 use crate::executor::Executor;
 use crate::raft::log_store::LogGrowth;
 use crate::snapshot::{self, Chunk, SnapshotData, SnapshotInfo};
-use crate::state::current::CurrentState;
 use crate::testing::fail_point;
 
 /// Builds and receives snapshots, and provides the current one for sending.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
     // Fields are dropped in order, so the databases are closed before the directory is unlocked.
-    current: Arc<CurrentState>,
     log: LogGrowth,
-    data_dir: Arc<dyn DataDir>,
+    ctx: StoreContext,
     receiving: Arc<Semaphore>,
     /// An interrupted transfer that can be resumed.
     interrupted: Arc<Mutex<Option<Transfer>>>,
     building: Arc<Semaphore>,
-    executor: Executor,
 }
 
 impl Snapshots {
-    pub(crate) fn new(
-        data_dir: Arc<dyn DataDir>,
-        current: Arc<CurrentState>,
-        log: LogGrowth,
-        executor: Executor,
-    ) -> Self {
+    pub(crate) fn new(ctx: StoreContext, log: LogGrowth) -> Self {
         Self {
-            data_dir,
-            current,
             log,
+            ctx,
             receiving: Arc::new(Semaphore::new(1)),
             interrupted: Arc::default(),
             building: Arc::new(Semaphore::new(1)),
-            executor,
         }
     }
 
@@ -58,7 +48,7 @@ impl Snapshots {
     /// Returns the age of the current snapshot, or the time since the store was opened if there is
     /// none.
     pub fn age(&self) -> Duration {
-        match self.executor {
+        match self.ctx.executor {
             Executor::Threads => self
                 .log
                 .age(self.current().and_then(|current| current.modified())),
@@ -73,8 +63,8 @@ impl Snapshots {
     /// Fails if the log database fails.
     pub async fn compact_log(&self) -> Result<(), StoreError> {
         let log = self.log.clone();
-        let result = self.executor.run(move || log.compact_purged()).await;
-        result.map_err(StoreError::io("compacting the log"))?
+        let compact = move || log.compact_purged();
+        self.ctx.executor.run("compacting the log", compact).await?
     }
 
     /// Builds a snapshot of the current state at low priority, and makes it the current snapshot.
@@ -87,17 +77,13 @@ impl Snapshots {
         let permit = permit.map_err(|_| StoreError::Busy("another snapshot build"))?;
         // A node that builds its own snapshot no longer needs a partly received one.
         drop(self.interrupted.lock().take());
-        let (current, data_dir, growth) = (
-            Arc::clone(&self.current),
-            Arc::clone(&self.data_dir),
-            self.log.bytes(),
-        );
+        let (ctx, growth) = (self.ctx.clone(), self.log.bytes());
         let building = move || {
-            let built = snapshot::build(&current, data_dir.as_ref());
+            let built = snapshot::build(&ctx.current, ctx.data_dir.as_ref());
             drop(permit);
             built
         };
-        let built = self.executor.spawn_low_priority(building).await;
+        let built = self.ctx.executor.spawn_low_priority(building).await;
         let built = built.map_err(StoreError::io("building a snapshot"))??;
         self.log.subtract(growth);
         Ok(built)
@@ -105,7 +91,7 @@ impl Snapshots {
 
     /// Returns the current snapshot, or `None` if none has been built or installed.
     pub fn current(&self) -> Option<SnapshotData> {
-        self.data_dir.snapshot()
+        self.ctx.data_dir.snapshot()
     }
 
     /// Returns the number of chunks that an interrupted transfer of this snapshot has already
@@ -122,11 +108,11 @@ impl Snapshots {
     /// Fails if the snapshot belongs to another cluster, if there is not enough disk space, or if
     /// another snapshot is being received or waiting to be installed.
     pub fn receive(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, StoreError> {
-        self.data_dir.identity().joined(&info.cluster_id)?;
+        self.ctx.data_dir.identity().with_cluster_id(&info.cluster_id)?;
         let receiving = |transfer| SnapshotReceiver {
             transfer: Some(transfer),
             interrupted: Arc::clone(&self.interrupted),
-            executor: self.executor,
+            executor: self.ctx.executor,
         };
         // An interrupted transfer of a different snapshot is dropped here, which releases its
         // permit.
@@ -137,9 +123,10 @@ impl Snapshots {
         let permit = Arc::clone(&self.receiving).try_acquire_owned();
         let permit = permit.map_err(|_| StoreError::Busy("another snapshot transfer"))?;
         // Space is needed for both the snapshot file and the new state database.
-        let fits = self.data_dir.disk_monitor().fits(info.bytes.saturating_mul(2));
+        let needed = info.bytes.saturating_mul(2);
+        let fits = self.ctx.data_dir.disk_monitor().fits(needed);
         fits.map_err(StoreError::io("receiving a snapshot"))?;
-        let writer = self.data_dir.new_snapshot()?;
+        let writer = self.ctx.data_dir.new_snapshot()?;
         Ok(receiving(Transfer {
             info,
             writer,
@@ -161,6 +148,7 @@ pub struct SnapshotReceiver {
 }
 
 /// A partly received snapshot.
+#[derive(Debug)]
 struct Transfer {
     info: SnapshotInfo,
     writer: Box<dyn SnapshotWriter>,
@@ -205,8 +193,9 @@ impl SnapshotReceiver {
     /// # Errors
     /// Fails if chunks are missing, if the hash does not match, or if the file cannot be written.
     pub async fn finish(mut self) -> Result<SnapshotData, StoreError> {
-        let missing = |transfer: &Transfer| transfer.next != transfer.info.chunks;
-        if let Some(transfer) = self.transfer.as_ref().filter(|transfer| missing(transfer)) {
+        if let Some(transfer) = &self.transfer
+            && transfer.next != transfer.info.chunks
+        {
             return Err(SnapshotError::Incomplete(transfer.next, transfer.info.chunks).into());
         }
         let transfer = self.transfer.take().ok_or(SnapshotError::Aborted)?;
@@ -235,32 +224,13 @@ impl Transfer {
     }
 
     async fn finish(self, executor: Executor) -> Result<SnapshotData, StoreError> {
-        let Self {
-            info,
-            writer,
-            hasher,
-            permit,
-            ..
-        } = self;
-        if <[u8; 32]>::from(hasher.finalize()) != info.sha256 {
+        if <[u8; 32]>::from(self.hasher.finalize()) != self.info.sha256 {
             return Err(SnapshotError::Checksum.into());
         }
-        let file = || StoreError::io("receiving a snapshot");
-        let data = executor
-            .run(move || writer.finish(info))
-            .await
-            .map_err(file())?
-            .map_err(file())?;
+        let finish = move || self.writer.finish(self.info);
+        let data = executor.run("receiving a snapshot", finish).await?;
+        let data = data.map_err(StoreError::io("receiving a snapshot"))?;
         fail_point!(SnapshotReceived);
-        Ok(data.with_permit(permit))
-    }
-}
-
-impl fmt::Debug for Transfer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transfer")
-            .field("info", &self.info)
-            .field("next", &self.next)
-            .finish_non_exhaustive()
+        Ok(data.with_permit(self.permit))
     }
 }
