@@ -24,15 +24,12 @@ pub struct ChannelConfig {
     pub to: Transport,
     /// Limits notifications to this organization and the halts that affect it. Default: all
     /// organizations.
-    #[serde(default)]
     organization: Option<String>,
     /// Limits approval notifications to tools that match these patterns, such as `["pay*"]`.
     /// Default: all tools.
-    #[serde(default)]
     tools: Option<Vec<String>>,
     /// Limits approval notifications to calls with at least this estimated cost, such as
     /// `"100.00"`. Default: all calls.
-    #[serde(default)]
     min_cost_usd: Option<String>,
     /// Notifies only if an approval request is still open after this many seconds. Default: 0
     /// (immediately).
@@ -77,7 +74,6 @@ pub struct Webhook {
     pub secrets: Vec<PathBuf>,
     /// A PEM file with the CAs that issue the receiver's certificate. Default: the system trust
     /// store.
-    #[serde(default)]
     pub ca: Option<PathBuf>,
     /// Disables SSRF protection for a receiver in a private network, and allows `http://` URLs.
     #[serde(default)]
@@ -100,7 +96,6 @@ pub struct Slack {
     pub allow_private_addresses: bool,
     /// Adds approve and reject buttons to messages. By default, a message has only a link to the
     /// console.
-    #[serde(default)]
     pub decide: Option<Decide>,
 }
 
@@ -118,10 +113,17 @@ fn default_slack_url() -> String {
     "https://slack.com/api".to_owned()
 }
 
-fn is_allowed_url(url: &str, allow_private_addresses: bool) -> bool {
-    let has_allowed_scheme =
-        url.starts_with("https://") || (allow_private_addresses && url.starts_with("http://"));
-    has_allowed_scheme && url.parse::<hyper::Uri>().is_ok()
+impl Transport {
+    /// Returns whether the URL is well-formed and has a permitted scheme. A command has no URL.
+    fn has_valid_url(&self) -> bool {
+        let (url, allow_http) = match self {
+            Self::Webhook(webhook) => (&webhook.url, webhook.allow_private_addresses),
+            Self::Slack(slack) => (&slack.url, slack.allow_private_addresses),
+            Self::Command(_) => return true,
+        };
+        let has_allowed_scheme = url.starts_with("https://") || (allow_http && url.starts_with("http://"));
+        has_allowed_scheme && url.parse::<hyper::Uri>().is_ok()
+    }
 }
 
 /// An invalid `[[channel]]` section.
@@ -152,15 +154,13 @@ impl ChannelConfig {
     ///
     /// # Errors
     /// Returns the first problem that is found.
-    pub fn check(all: &[Self]) -> Result<(), InvalidChannelError> {
+    pub fn check(channels: &[Self]) -> Result<(), InvalidChannelError> {
         let mut names = BTreeSet::new();
-        for config in all {
+        for config in channels {
             let name = config.name.as_str();
             let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            let is_cost_valid = config
-                .min_cost_usd
-                .as_ref()
-                .is_none_or(|usd| usd.parse::<NanoUsd>().is_ok());
+            let min_cost = config.min_cost_usd.as_ref();
+            let is_cost_valid = min_cost.is_none_or(|usd| usd.parse::<NanoUsd>().is_ok());
             let mut tools = config.tools.iter().flatten();
             let reason = match &config.to {
                 _ if name.is_empty() || name.len() > 64 || !name.chars().all(is_name_char) => {
@@ -174,16 +174,7 @@ impl ChannelConfig {
                 Transport::Webhook(webhook) if webhook.secrets.is_empty() => {
                     "to.webhook.secrets must list at least one file, so that the receiver can verify the HMAC signature"
                 }
-                Transport::Webhook(Webhook {
-                    url,
-                    allow_private_addresses,
-                    ..
-                })
-                | Transport::Slack(Slack {
-                    url,
-                    allow_private_addresses,
-                    ..
-                }) if !is_allowed_url(url, *allow_private_addresses) => {
+                transport if !transport.has_valid_url() => {
                     "url must have the form https://HOST/PATH; to use http://, set allow_private_addresses = true"
                 }
                 Transport::Slack(slack) if slack.decide.is_some() && !config.show_params => {
@@ -235,10 +226,13 @@ impl ChannelConfig {
         };
         let matches_organization = |organization: &String| {
             let scope = format!("org/{organization}");
-            let halted = entry.detail.split(' ').next().unwrap_or_default();
+            // The detail of a halt or a budget alert starts with its scope.
+            let halt_scope = entry.detail.split(' ').next().unwrap_or_default();
             entry.organization_id == *organization
                 || !is_about_call
-                    && (halted == "global" || halted == scope || halted.starts_with(&format!("{scope}/")))
+                    && (halt_scope == "global"
+                        || halt_scope == scope
+                        || halt_scope.starts_with(&format!("{scope}/")))
         };
         let is_in_scope = self.organization.as_ref().is_none_or(matches_organization);
         let passes_filters = match is_about_call {

@@ -28,7 +28,7 @@ pub enum ChannelError {
     /// The receiver returned a status other than 2xx.
     #[error("the receiver returned HTTP {0}")]
     Status(hyper::StatusCode),
-    /// Slack rejected the message with this error code.
+    /// Slack rejected the message. The string is Slack's error code.
     #[error("Slack rejected the message: {0}")]
     Slack(String),
     /// The command could not be started, or it timed out.

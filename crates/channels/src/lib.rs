@@ -50,14 +50,14 @@ pub struct Channel {
     config: ChannelConfig,
     /// The base URL for links to the console, or `None` if the console is disabled.
     console: Option<String>,
-    failing: Mutex<Option<Failing>>,
+    failing: Mutex<Option<DeliveryFailure>>,
     delivered: AtomicU64,
     failed: AtomicU64,
 }
 
 /// Describes a channel whose deliveries are failing.
 #[derive(Debug, Clone)]
-pub struct Failing {
+pub struct DeliveryFailure {
     /// The time of the earliest failure among the undelivered notifications.
     pub since: Instant,
     /// The most recent error message.
@@ -91,7 +91,7 @@ impl Channel {
 
     /// Returns the current delivery failure, or `None` if deliveries succeed or this node is not
     /// the leader.
-    pub fn failing(&self) -> Option<Failing> {
+    pub fn failing(&self) -> Option<DeliveryFailure> {
         self.failing.lock().clone()
     }
 
@@ -123,18 +123,15 @@ impl Channel {
 
     /// Delivers notifications from the saved cursor until this node loses leadership.
     async fn run_as_leader(&self, node: &Node, start: u64) {
+        let channel = self.name();
         let mut saved = match self.load_cursor(node, start).await {
             Ok(Some(cursor)) => cursor,
-            Ok(None) => {
-                return tracing::debug!(channel = self.name(), "cannot create the channel's cursor yet");
-            }
-            Err(error) => {
-                return tracing::debug!(channel = self.name(), %error, "cannot read the channel's cursor");
-            }
+            Ok(None) => return tracing::debug!(channel, "cannot create the channel's cursor yet"),
+            Err(error) => return tracing::debug!(channel, %error, "cannot read the channel's cursor"),
         };
         let (mut queue, mut saved_at) = (Queue::after(saved), Instant::now());
         while node.status().is_leader() {
-            let is_caught_up = self.read(node, &mut queue);
+            let is_caught_up = self.enqueue_new_entries(node, &mut queue);
             let sent = self.send_one(node, &mut queue).await;
             let cursor = queue.cursor();
             if cursor > saved
@@ -163,29 +160,19 @@ impl Channel {
 
     /// Commits the cursor through Raft, and returns whether that succeeded.
     async fn save_cursor(&self, node: &Node, to: u64) -> bool {
-        let command = AdvanceChannelCursor {
-            channel: self.config.name.clone(),
-            to,
-        };
-        let reply = node
-            .propose(
-                Command::AdvanceChannelCursor(command),
-                Priority::Urgent,
-                CURSOR_SAVE_TIMEOUT,
-            )
-            .await;
+        let channel = self.config.name.clone();
+        let command = Command::AdvanceChannelCursor(AdvanceChannelCursor { channel, to });
+        let reply = node.propose(command, Priority::Urgent, CURSOR_SAVE_TIMEOUT).await;
         matches!(reply, Ok(machine::Reply::Done(_)))
     }
 
     /// Queues the next page of audit entries. Returns true if no more can be read now.
-    fn read(&self, node: &Node, queue: &mut Queue) -> bool {
+    fn enqueue_new_entries(&self, node: &Node, queue: &mut Queue) -> bool {
         if queue.is_full() || node.progress().head_sequence <= queue.read_to() {
             return true;
         }
-        match node
-            .reader()
-            .entries(queue.read_to().saturating_add(1), PAGE_SIZE)
-        {
+        let next_sequence = queue.read_to().saturating_add(1);
+        match node.reader().entries(next_sequence, PAGE_SIZE) {
             Ok(entries) => {
                 for entry in &entries {
                     queue.read(entry, self.config.notification_delay(entry));
@@ -228,13 +215,8 @@ impl Channel {
                 (queue.failed(sequence, Instant::now()), Some(error.to_string()))
             }
         };
-        let since = queue.failing_since();
-        *self.failing.lock() = since.and_then(|since| {
-            Some(Failing {
-                since,
-                reason: reason?,
-            })
-        });
+        let failing = queue.failing_since().zip(reason);
+        *self.failing.lock() = failing.map(|(since, reason)| DeliveryFailure { since, reason });
         is_done
     }
 }

@@ -90,19 +90,15 @@ impl Message {
         let (agent, tool) = (&approval.agent, &approval.tool);
         let call = format!("{tool} by {agent} ({})", approval.organization);
         let (kind, summary) = match entry.kind {
-            Kind::ApprovalDecided => (
-                "approval.decided",
-                match entry.detail.as_str() {
-                    "" => format!(
-                        "{} decided on the call to {call}: {}",
-                        entry.operator_id, entry.reason
-                    ),
-                    note => format!(
-                        "{} decided on the call to {call}: {}. Note: {note}",
-                        entry.operator_id, entry.reason
-                    ),
-                },
-            ),
+            Kind::ApprovalDecided => {
+                let (approver, decision) = (&entry.operator_id, &entry.reason);
+                let note = match entry.detail.as_str() {
+                    "" => String::new(),
+                    note => format!(". Note: {note}"),
+                };
+                let summary = format!("{approver} decided on the call to {call}: {decision}{note}");
+                ("approval.decided", summary)
+            }
             Kind::ApprovalExpired => (
                 "approval.expired",
                 format!("The approval request for {call} has expired. The call will not run."),
@@ -150,20 +146,17 @@ impl Message {
     fn for_halt(entry: &Entry, console: Option<&str>) -> Self {
         let scope = entry.detail.split(' ').next().unwrap_or_default();
         let mode = entry.detail.split(' ').nth(1).unwrap_or_default();
-        let by = &entry.operator_id;
+        let (operator, reason) = (&entry.operator_id, &entry.reason);
         let (kind, summary) = match entry.kind {
             // The text avoids "stopped" because the entry does not record which nodes have
             // confirmed the halt.
             Kind::HaltEngaged => (
                 "halt.engaged",
-                format!(
-                    "{by} engaged the kill switch for {scope} (mode: {mode}): {}",
-                    entry.reason
-                ),
+                format!("{operator} engaged the kill switch for {scope} (mode: {mode}): {reason}"),
             ),
             Kind::HaltReleased => (
                 "halt.released",
-                format!("{by} released the kill switch for {scope}: {}", entry.reason),
+                format!("{operator} released the kill switch for {scope}: {reason}"),
             ),
             _ => (
                 "halt.expired",
@@ -205,9 +198,9 @@ impl Message {
     }
 }
 
-/// Describes the findings, model, tokens and exceeded meter of an approval request. A click on a
-/// Slack button confirms these details too, so the message must display them. A nonempty result
-/// starts with a period, because it is appended to a sentence.
+/// Describes the findings, model, tokens and exceeded meter of an approval request. The message
+/// must display these details, because approving with a Slack button also confirms them. A nonempty
+/// result starts with a period, because it is appended to a sentence.
 fn approval_details(approval: &Approval) -> String {
     let metering = &approval.metering;
     let sentences = [

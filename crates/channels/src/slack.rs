@@ -8,6 +8,7 @@ use decision::{hex, unhex};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
+use hyper::http::request::Builder;
 use outbound::HttpClient;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -82,11 +83,7 @@ impl Slack {
         Err(ChannelError::Slack(code.unwrap_or("unknown error").to_owned()))
     }
 
-    async fn post(
-        &self,
-        request: hyper::http::request::Builder,
-        body: &Value,
-    ) -> Result<Value, ChannelError> {
+    async fn post(&self, request: Builder, body: &Value) -> Result<Value, ChannelError> {
         let client = HttpClient::new(None, self.allow_private_addresses)?;
         let request = request.header(CONTENT_TYPE, "application/json; charset=utf-8");
         let response = http::send(&client, request, body.to_string()).await?;
@@ -96,12 +93,17 @@ impl Slack {
     /// Builds the `chat.postMessage` payload. Untrusted text goes into `plain_text` blocks, because
     /// in `mrkdwn` it could mention a channel or disguise a link.
     fn render(&self, message: &Message) -> Value {
-        let plain = |text: &str| json!({ "type": "section", "text": { "type": "plain_text", "text": truncate(text), "emoji": false } });
+        let text_block = |text: &str| json!({ "type": "section", "text": { "type": "plain_text", "text": truncate(text), "emoji": false } });
         let link = message.url.as_ref().map(|url| {
             json!({ "type": "section", "text": { "type": "mrkdwn", "text": format!("<{url}|Open in the console>") } })
         });
-        let params = display_params(message).as_deref().map(plain);
-        let blocks = [Some(plain(&message.summary)), params, self.buttons(message), link];
+        let params = display_params(message).as_deref().map(text_block);
+        let blocks = [
+            Some(text_block(&message.summary)),
+            params,
+            self.buttons(message),
+            link,
+        ];
         let blocks: Vec<Value> = blocks.into_iter().flatten().collect();
         json!({ "channel": self.channel, "text": escape_mrkdwn(&message.summary), "blocks": blocks, "unfurl_links": false })
     }
@@ -119,10 +121,8 @@ impl Slack {
             })
         };
         let approve = shows_all_params.then(|| button("approve", "Approve this call", "primary"));
-        let buttons: Vec<Value> = [approve, Some(button("reject", "Reject", "danger"))]
-            .into_iter()
-            .flatten()
-            .collect();
+        let reject = button("reject", "Reject", "danger");
+        let buttons: Vec<Value> = approve.into_iter().chain([reject]).collect();
         Some(json!({ "type": "actions", "elements": buttons }))
     }
 
@@ -170,13 +170,10 @@ impl Slack {
     /// Reports the result of a click in Slack. A successful decision updates the original message.
     /// A failure is shown only to the user who clicked.
     pub async fn respond(&self, action: &ButtonAction, text: &str, is_decided: bool) {
+        let text = escape_mrkdwn(text);
         let body = match is_decided {
-            true => {
-                json!({ "replace_original": true, "text": format!("{}\n{}", action.message, escape_mrkdwn(text)) })
-            }
-            false => {
-                json!({ "replace_original": false, "response_type": "ephemeral", "text": escape_mrkdwn(text) })
-            }
+            true => json!({ "replace_original": true, "text": format!("{}\n{text}", action.message) }),
+            false => json!({ "replace_original": false, "response_type": "ephemeral", "text": text }),
         };
         if let Err(error) = self.post(Request::post(&action.response_url), &body).await {
             tracing::warn!(%error, approval = action.approval, "failed to report the result of a button click to Slack");
@@ -195,8 +192,8 @@ fn display_params(message: &Message) -> Option<String> {
 }
 
 fn truncate(text: &str) -> String {
-    let more = text.chars().nth(CHARS_MAX).map(|_| '…');
-    text.chars().take(CHARS_MAX).chain(more).collect()
+    let ellipsis = text.chars().nth(CHARS_MAX).map(|_| '…');
+    text.chars().take(CHARS_MAX).chain(ellipsis).collect()
 }
 
 /// Truncates and escapes text for a field that Slack parses as `mrkdwn`.

@@ -54,10 +54,8 @@ impl Webhook {
 /// timestamp and the body. The timestamp lets the receiver enforce a replay window.
 fn signature(secret_file: &Path, id: &str, timestamp: &str, body: &str) -> Result<String, ChannelError> {
     let mac = secret::webhook_hmac(secret_file)?.chain_update(format!("{id}.{timestamp}.{body}"));
-    Ok(format!(
-        "v1,{}",
-        Base64::encode_string(&mac.finalize().into_bytes())
-    ))
+    let digest = Base64::encode_string(&mac.finalize().into_bytes());
+    Ok(format!("v1,{digest}"))
 }
 
 /// Runs a command with the notification as one line of JSON on its standard input.

@@ -6,7 +6,9 @@
 const HEARTBEAT_TIMEOUT_MS = 4500; // The server sends an event at least every 2 seconds.
 const FIELDS = "input:not([type=hidden]), textarea, select";
 
-const live = document.getElementById("live");
+// The connection indicator. It is absent on pages that do not update.
+const indicator = document.getElementById("live");
+// Screen readers speak any text that is written to this element.
 const announcer = document.getElementById("announcer");
 const region = () => document.getElementById("live-region");
 
@@ -34,7 +36,7 @@ function elementKey(element) {
 }
 
 function isEdited(field) {
-  if ("kept" in field.dataset) return true;
+  if ("submitted" in field.dataset) return true;
   if (field.type === "checkbox") return field.checked !== field.defaultChecked;
   if (field.tagName === "SELECT") return field.selectedIndex > 0;
   return field.value !== field.defaultValue;
@@ -43,20 +45,20 @@ function isEdited(field) {
 // After a failed submission, the server fills in the submitted values. Preserve them as if the user
 // had typed them.
 if (document.querySelector("main > [role=alert]") && region()) {
-  for (const field of region().querySelectorAll(FIELDS)) field.dataset.kept = "";
+  for (const field of region().querySelectorAll(FIELDS)) field.dataset.submitted = "";
 }
 
-let last = region() && stableMarkup(region());
+let lastMarkup = region() && stableMarkup(region());
 
 // Replaces the live region, and preserves typed values, expanded sections, focus and scroll
 // position.
 function replaceRegion(next) {
   const old = region();
-  const now = stableMarkup(next);
-  if (now === last) return;
-  last = now;
+  const markup = stableMarkup(next);
+  if (markup === lastMarkup) return;
+  lastMarkup = markup;
   const focused = old.contains(document.activeElement) && document.activeElement;
-  const name = focused && elementKey(focused);
+  const focusKey = focused && elementKey(focused);
   const selection = focused && focused.matches("textarea, [type=text]") && [focused.selectionStart, focused.selectionEnd];
   const edited = new Map([...old.querySelectorAll(FIELDS)].filter(isEdited).map((field) => [elementKey(field), field]));
   const open = new Map([...old.querySelectorAll("summary")].map((node) => [node.textContent, node.parentElement.open]));
@@ -71,7 +73,7 @@ function replaceRegion(next) {
   const [top, text] = [window.scrollY, announcements(old)];
   old.replaceWith(document.adoptNode(next));
   updateStopButton();
-  const refocus = name && [...next.querySelectorAll("a, button, summary, " + FIELDS)].find((node) => elementKey(node) === name);
+  const refocus = focusKey && [...next.querySelectorAll("a, button, summary, " + FIELDS)].find((node) => elementKey(node) === focusKey);
   if (refocus) {
     refocus.focus({ preventScroll: true });
     if (selection) refocus.setSelectionRange(...selection);
@@ -81,6 +83,7 @@ function replaceRegion(next) {
 }
 
 let isRefreshing = false;
+// False after a failed refresh, when the page may show outdated data.
 let isCurrent = true;
 let isRefreshQueued = false;
 
@@ -111,19 +114,20 @@ let lastEventAt = 0;
 let lastConnectAt = Date.now();
 
 function showStatus(state) {
-  live.dataset.state = state;
+  indicator.dataset.state = state;
   const text = state === "on" ? "Live" : "Disconnected, retrying";
-  if (live.textContent !== text) live.textContent = text;
+  if (indicator.textContent !== text) indicator.textContent = text;
 }
 
 function handleEvent(name) {
   lastEventAt = Date.now();
   if (isCurrent) showStatus("on");
   // Also refresh after reconnecting and after a failed refresh, because changes may have been
-  // missed.
+  // missed. `data-on` names the event that makes this page outdated.
   if (!isCurrent || name === "ready" || name === region().dataset.on) refresh();
 }
 
+// Opens the event stream. "ready" is its first event, and "beat" is a heartbeat.
 function listen(broadcast) {
   const stream = new EventSource("/console/events");
   for (const name of ["ready", "approvals", "beat"]) {
@@ -156,24 +160,25 @@ function requestStreamLock(lockOptions) {
   navigator.locks.request("console", lockOptions, holdLock).catch(() => stream && stream.close());
 }
 
-let seconds = 0;
+let elapsedSeconds = 0;
 
+// Advances the countdowns, reconnects after missed heartbeats, and refreshes pages that poll.
 function everySecond() {
-  for (const left of document.querySelectorAll("[data-left]")) {
-    const remaining = Math.max(0, left.dataset.left - 1);
-    left.dataset.left = remaining;
+  for (const countdown of document.querySelectorAll("[data-left]")) {
+    const remaining = Math.max(0, countdown.dataset.left - 1);
+    countdown.dataset.left = remaining;
     const minutes = remaining >= 60 ? Math.floor(remaining / 60) + " min " : "";
-    left.textContent = remaining ? minutes + String(remaining % 60).padStart(minutes ? 2 : 1, "0") + " s" : "expired";
+    countdown.textContent = remaining ? minutes + String(remaining % 60).padStart(minutes ? 2 : 1, "0") + " s" : "expired";
   }
-  if (!live) return;
+  if (!indicator) return;
   const now = Date.now();
   if (now - lastEventAt > HEARTBEAT_TIMEOUT_MS) {
     if (lastEventAt) showStatus("lost");
     if (now - lastConnectAt > HEARTBEAT_TIMEOUT_MS) requestStreamLock({ steal: true });
   }
-  seconds += 1;
-  const every = Number(region().dataset.every);
-  if (every && seconds % every === 0) refresh();
+  elapsedSeconds += 1;
+  const pollInterval = Number(region().dataset.every);
+  if (pollInterval && elapsedSeconds % pollInterval === 0) refresh();
 }
 
 // User input
@@ -209,5 +214,5 @@ document.addEventListener("keydown", (event) => {
 });
 
 updateStopButton();
-if (live) requestStreamLock({});
+if (indicator) requestStreamLock({});
 setInterval(everySecond, 1000);

@@ -15,7 +15,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use decision::{Digest, hex};
-use gateway::{RequestMeta, RpcClient};
+use gateway::{CallerClient, RpcClient};
 use tonic::Streaming;
 use wire::rpc::{Rpc, ServerStreaming, Unary};
 use wire::{Code, RpcError};
@@ -87,9 +87,8 @@ struct CsrfSession(Arc<AuthenticatedUser>, Arc<str>);
 /// pages and forms.
 #[derive(Debug)]
 pub struct PageContext {
-    client: RpcClient,
-    meta: RequestMeta,
-    user: Arc<AuthenticatedUser>,
+    client: CallerClient,
+    pub user: Arc<AuthenticatedUser>,
     /// The CSRF token that every form must submit. It is derived from an `HttpOnly` cookie, so
     /// pages on other origins cannot compute it.
     pub csrf_token: Arc<str>,
@@ -98,28 +97,17 @@ pub struct PageContext {
 impl PageContext {
     /// Calls a unary RPC as the current user.
     pub async fn call<M: Unary>(&self, request: M) -> Result<M::Reply, RpcError> {
-        self.client.call(&self.meta, request).await
+        self.client.call(request).await
     }
 
     /// Calls a server-streaming RPC as the current user.
     pub async fn subscribe<M: ServerStreaming>(&self, request: M) -> Result<Streaming<M::Reply>, RpcError> {
-        self.client.subscribe(&self.meta, request).await
+        self.client.subscribe(request).await
     }
 
+    /// Returns whether the user's role permits an RPC.
     pub fn can_call(&self, rpc: Rpc) -> bool {
         self.user.allowed_rpcs.contains(&rpc)
-    }
-
-    pub fn name(&self) -> &str {
-        &self.user.name
-    }
-
-    pub fn organization(&self) -> Option<&str> {
-        self.user.organization.as_deref()
-    }
-
-    pub fn login(&self) -> Login {
-        self.user.login
     }
 
     /// Fails if the user must sign in again before deciding an approval or releasing a halt.
@@ -141,8 +129,7 @@ impl FromRequestParts<RpcClient> for PageContext {
     async fn from_request_parts(parts: &mut Parts, client: &RpcClient) -> Result<Self, Infallible> {
         let CsrfSession(user, csrf_token) = parts.extensions.get().cloned().unwrap_or_else(anonymous);
         Ok(Self {
-            client: client.clone(),
-            meta: RequestMeta::from_request_parts(parts, client).await?,
+            client: CallerClient::from_request_parts(parts, client).await?,
             user,
             csrf_token,
         })
@@ -159,7 +146,7 @@ fn anonymous() -> CsrfSession {
         login: Login::Certificate,
         signed_in_ago: Duration::MAX,
     };
-    CsrfSession(Arc::new(user), random().into())
+    CsrfSession(Arc::new(user), random_token().into())
 }
 
 /// Middleware that derives the CSRF token and stores it in the request. It sets
@@ -173,49 +160,38 @@ pub async fn csrf_layer(mut request: Request, next: Next) -> Response {
         Login::Certificate => CSRF_COOKIE,
     };
     let existing = find_cookie(request.headers(), name).filter(|text| text.len() >= 32);
-    let generated = existing.is_none().then(random);
-    let text = existing.or(generated.as_deref()).unwrap_or_default();
-    let csrf_token = Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes());
+    let generated = existing.is_none().then(random_token);
+    let secret = existing.or(generated.as_deref()).unwrap_or_default();
+    let csrf_token = Digest::sha256(format!("haltgate console form v1\n{secret}").as_bytes());
     let csrf_token = csrf_token.to_string().into();
     request.extensions_mut().insert(CsrfSession(user, csrf_token));
     let mut response = next.run(request).await;
     if let Some(generated) = generated.filter(|_| name == CSRF_COOKIE) {
-        set_strict_cookie(&mut response, CSRF_COOKIE, &generated);
+        set_cookie(&mut response, CSRF_COOKIE, &generated, "SameSite=Strict");
     }
     response
 }
 
 /// Sets the session cookie.
-pub fn sign_in(response: &mut Response, secret: &str) {
-    set_strict_cookie(response, SESSION_COOKIE, secret);
+pub fn set_session_cookie(response: &mut Response, secret: &str) {
+    set_cookie(response, SESSION_COOKIE, secret, "SameSite=Strict");
 }
 
 /// Deletes the session cookie.
-pub fn sign_out(response: &mut Response) {
-    append_cookie(
-        response,
-        format!("{SESSION_COOKIE}=; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age=0"),
-    );
+pub fn delete_session_cookie(response: &mut Response) {
+    set_cookie(response, SESSION_COOKIE, "", "SameSite=Strict; Max-Age=0");
 }
 
 /// Sets the OIDC login cookie, or deletes it if `secret` is `None`. It uses `SameSite=Lax` because
 /// the browser returns from the identity provider's site.
 pub fn set_login_cookie(response: &mut Response, secret: Option<&str>) {
     let (secret, seconds) = secret.map_or(("", 0), |secret| (secret, LOGIN_TIMEOUT_SECS));
-    append_cookie(
-        response,
-        format!("{LOGIN_COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={seconds}"),
-    );
+    let attributes = format!("SameSite=Lax; Max-Age={seconds}");
+    set_cookie(response, LOGIN_COOKIE, secret, &attributes);
 }
 
-fn set_strict_cookie(response: &mut Response, name: &str, value: &str) {
-    append_cookie(
-        response,
-        format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Strict"),
-    );
-}
-
-fn append_cookie(response: &mut Response, cookie: String) {
+fn set_cookie(response: &mut Response, name: &str, value: &str, attributes: &str) {
+    let cookie = format!("{name}={value}; Path=/; Secure; HttpOnly; {attributes}");
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         response.headers_mut().append(header::SET_COOKIE, cookie);
     }
@@ -226,7 +202,7 @@ fn append_cookie(response: &mut Response, cookie: String) {
     clippy::expect_used,
     reason = "CSRF protection is not safe without a random source"
 )]
-fn random() -> String {
+fn random_token() -> String {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).expect("the operating system's random source is unavailable");
     hex(&bytes)

@@ -5,8 +5,8 @@
 
 use axum::Form;
 use axum::extract::{FromRequest, FromRequestParts as _, Query, Request};
-use axum::http::{HeaderMap, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::Response;
 use decision::NanoUsd;
 use gateway::RpcClient;
 use wire::{Code, RpcError, ValidationError};
@@ -51,7 +51,7 @@ impl CsrfForm {
     pub fn nanos(&self, name: &'static str) -> Result<i64, RpcError> {
         let text = self.text(name);
         let amount = text.trim_start_matches('$').parse::<NanoUsd>();
-        let amount = amount.map_err(|error| RpcError::from(ValidationError::new(name, error.to_string())))?;
+        let amount = amount.map_err(|error| ValidationError::new(name, error.to_string()))?;
         Ok(amount.nanos())
     }
 }
@@ -62,30 +62,26 @@ impl FromRequest<RpcClient> for CsrfForm {
     async fn from_request(request: Request, state: &RpcClient) -> Result<Self, Response> {
         let (mut parts, body) = request.into_parts();
         let Ok(ctx) = PageContext::from_request_parts(&mut parts, state).await;
-        let reject = |failure: &RpcError| {
-            let notice = Notice::failed("The request was rejected.", failure);
+        let reject = |code, message: &str| {
+            let notice = Notice::failed("The request was rejected.", &RpcError::new(code, message));
             ctx.page("Request rejected", Refresh::Never, Some(notice), Ok("".into()))
         };
         if is_cross_origin(&parts.headers) {
             let message = "CSRF check failed: the form was submitted from another site";
-            return Err(reject(&RpcError::new(Code::PermissionDenied, message)));
+            return Err(reject(Code::PermissionDenied, message));
         }
         let form = Form::<Vec<(String, String)>>::from_request(Request::from_parts(parts, body), state).await;
-        let Form(fields) = form.map_err(|rejection| {
-            let status = rejection.into_response().status();
-            let failure = match status.as_u16() {
-                413 => RpcError::new(Code::MessageTooLarge, "the form is too large"),
-                _ => RpcError::new(Code::InvalidRequest, "the request body is not a valid form"),
-            };
-            reject(&failure)
+        let Form(fields) = form.map_err(|rejection| match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => reject(Code::MessageTooLarge, "the form is too large"),
+            _ => reject(Code::InvalidRequest, "the request body is not a valid form"),
         })?;
-        let fields = Self(fields);
-        if fields.text("form") != *ctx.csrf_token {
+        // The hidden field named `form` contains the CSRF token.
+        if find_value(&fields, "form") != *ctx.csrf_token {
             let message =
                 "invalid CSRF token: the form may be from an earlier sign-in; reload the page and try again";
-            return Err(reject(&RpcError::new(Code::PermissionDenied, message)));
+            return Err(reject(Code::PermissionDenied, message));
         }
-        Ok(fields)
+        Ok(Self(fields))
     }
 }
 
@@ -95,7 +91,7 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     let absent_or_equal =
         |name: &str, expected: &str| headers.get(name).is_none_or(|value| value == expected);
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let own_origin = format!("https://{}", host.unwrap_or_default());
+    let expected_origin = format!("https://{}", host.unwrap_or_default());
     !absent_or_equal("sec-fetch-site", "same-origin")
-        || !absent_or_equal(header::ORIGIN.as_str(), &own_origin)
+        || !absent_or_equal(header::ORIGIN.as_str(), &expected_origin)
 }

@@ -20,8 +20,8 @@ const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 pub struct Html(String);
 
 impl Html {
-    pub fn push(&mut self, more: impl Into<Self>) {
-        self.0.push_str(&more.into().0);
+    pub fn push(&mut self, content: impl Into<Self>) {
+        self.0.push_str(&content.into().0);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -37,8 +37,8 @@ impl Html {
         escape_and_mark(text, |c| matches!(c, '\n' | '\t'))
     }
 
-    /// Escapes JSON for a `textarea`. Invisible characters become the equivalent JSON escapes.
-    pub fn json_to_edit(text: &str) -> Self {
+    /// Escapes JSON or TOML for a `textarea`. Invisible characters become `\uXXXX` escapes.
+    pub fn editable(text: &str) -> Self {
         let mut output = String::with_capacity(text.len());
         // Browsers drop the first line break in a `textarea`.
         output.push('\n');
@@ -50,14 +50,14 @@ impl Html {
 }
 
 /// Concatenates values that convert into [`Html`].
-macro_rules! all {
+macro_rules! html {
     ($($piece:expr),* $(,)?) => {{
-        let mut html = $crate::html::Html::default();
-        $(html.push($piece);)*
-        html
+        let mut fragment = $crate::html::Html::default();
+        $(fragment.push($piece);)*
+        fragment
     }};
 }
-pub(crate) use all;
+pub(crate) use html;
 
 impl From<&str> for Html {
     fn from(text: &str) -> Self {
@@ -86,12 +86,6 @@ impl From<u64> for Html {
 impl<T: Into<Self>> From<Option<T>> for Html {
     fn from(piece: Option<T>) -> Self {
         piece.map(Into::into).unwrap_or_default()
-    }
-}
-
-impl From<Vec<Self>> for Html {
-    fn from(pieces: Vec<Self>) -> Self {
-        Self(pieces.into_iter().map(|piece| piece.0).collect())
     }
 }
 
@@ -136,6 +130,7 @@ pub struct Tag {
     start_tag: String,
 }
 
+/// Starts an element with the given tag name.
 pub fn tag(name: &'static str) -> Tag {
     Tag {
         name,
@@ -163,6 +158,11 @@ impl Tag {
             self.start_tag.push_str(attribute);
         }
         self
+    }
+
+    /// Marks a form control as required.
+    pub fn required(self) -> Self {
+        self.bool_attr("required", true)
     }
 
     pub fn class(self, class: &'static str) -> Self {
@@ -198,23 +198,16 @@ pub fn url(path: &'static str) -> Url {
 
 impl Url {
     /// Appends a percent-encoded path segment.
-    pub fn segment(mut self, part: &str) -> Self {
-        self.0.push('/');
-        self.encode(part);
-        self
+    pub fn segment(self, segment: &str) -> Self {
+        let segment = utf8_percent_encode(segment, URL_ESCAPED);
+        Self(format!("{}/{segment}", self.0))
     }
 
     /// Appends a query parameter with a percent-encoded value.
-    pub fn query(mut self, name: &'static str, value: &str) -> Self {
-        self.0.push(if self.0.contains('?') { '&' } else { '?' });
-        self.0.push_str(name);
-        self.0.push('=');
-        self.encode(value);
-        self
-    }
-
-    fn encode(&mut self, text: &str) {
-        self.0.extend(utf8_percent_encode(text, URL_ESCAPED));
+    pub fn query(self, name: &'static str, value: &str) -> Self {
+        let separator = if self.0.contains('?') { '&' } else { '?' };
+        let value = utf8_percent_encode(value, URL_ESCAPED);
+        Self(format!("{}{separator}{name}={value}", self.0))
     }
 }
 
@@ -245,7 +238,7 @@ mod tests {
             Html::lines("a\n\u{200b}").into_string(),
             "a\n<mark>\\u200b</mark>"
         );
-        let edited = Html::json_to_edit("{\"a\":\"</textarea>\u{202e}\"}").into_string();
+        let edited = Html::editable("{\"a\":\"</textarea>\u{202e}\"}").into_string();
         assert_eq!(edited, "\n{&quot;a&quot;:&quot;&lt;/textarea&gt;\\u202e&quot;}");
     }
 

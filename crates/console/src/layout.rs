@@ -1,49 +1,40 @@
-//! The parts that all pages share: security headers, the page layout, notices and form widgets.
+//! The parts that all pages share: the security headers, the page layout and notices.
 
 use axum::extract::Request;
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use decision::NanoUsd;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::{Login, PageContext};
-use crate::html::{Html, Tag, Url, all, tag, url};
+use crate::html::{Html, Tag, Url, html, tag, url};
+use crate::widgets::{button, hidden, list_items, styled_link};
 use crate::{ICON, SCRIPT, STYLE};
 
 /// The security headers. The Content Security Policy (CSP) forbids inline and third-party resources
 /// as a second defense against XSS. The headers also prevent framing (clickjacking), MIME sniffing
 /// and caching.
-const SECURITY_HEADERS: [(HeaderName, &str); 7] = [
-    (
-        header::CONTENT_SECURITY_POLICY,
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; \
-         frame-ancestors 'none'; base-uri 'none'",
-    ),
-    (header::CACHE_CONTROL, "no-store"),
-    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    (header::X_FRAME_OPTIONS, "DENY"),
+const SECURITY_HEADERS: [(&str, &str); 7] = [
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
+    ("cache-control", "no-store"),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
     // With "no-referrer", browsers would send `Origin: null` and forms would fail the CSRF check.
-    (header::REFERRER_POLICY, "same-origin"),
-    (
-        HeaderName::from_static("cross-origin-opener-policy"),
-        "same-origin",
-    ),
-    (
-        HeaderName::from_static("cross-origin-resource-policy"),
-        "same-origin",
-    ),
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
 ];
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
 /// Middleware that adds the CSP and the other security headers. It must wrap every console
 /// response, including authentication errors.
 pub async fn security_headers(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
+    let headers = response.headers_mut();
     for (name, value) in SECURITY_HEADERS {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
+        headers.insert(name, HeaderValue::from_static(value));
     }
     response
 }
@@ -85,6 +76,14 @@ impl Notice {
         }
     }
 
+    /// Reports the result of a change. `failure_summary` introduces the error if the change failed.
+    pub fn for_change(result: Result<impl Into<Html>, RpcError>, failure_summary: &'static str) -> Self {
+        match result {
+            Ok(message) => Self::success(message),
+            Err(failure) => Self::change_failed(failure_summary, &failure),
+        }
+    }
+
     /// Creates a notice for a failed change. If the cluster was unavailable, the change may still
     /// be committed, so the notice reports an unknown result.
     pub fn change_failed(summary: &'static str, failure: &RpcError) -> Self {
@@ -103,7 +102,7 @@ impl Notice {
         let code = format!(" ({})", failure.code.as_str());
         let field =
             Some(&failure.field).filter(|field| !field.is_empty() && !failure.message.starts_with(*field));
-        let message = all![
+        let message = html![
             tag("strong").children(summary),
             " ",
             field.map(|field| format!("{field}: ")),
@@ -135,23 +134,20 @@ impl PageContext {
     pub fn page(
         &self,
         title: &'static str,
-        live: Refresh,
+        refresh: Refresh,
         notice: Option<Notice>,
         body: Result<Html, RpcError>,
     ) -> Response {
-        let (status, notice, body) = match (notice, body) {
-            (notice, Ok(body)) => (
-                notice.as_ref().map_or(StatusCode::OK, |notice| notice.status),
-                notice,
-                body,
-            ),
+        let (notice, body) = match (notice, body) {
+            (notice, Ok(body)) => (notice, body),
             // The result of an action is more important than an error in loading the page.
-            (Some(notice), Err(_)) => (notice.status, Some(notice), Html::default()),
+            (Some(notice), Err(_)) => (Some(notice), Html::default()),
             (None, Err(failure)) => {
                 let notice = Notice::failed("This page could not be loaded.", &failure);
-                (notice.status, Some(notice), Html::default())
+                (Some(notice), Html::default())
             }
         };
+        let status = notice.as_ref().map_or(StatusCode::OK, |notice| notice.status);
         let banner = notice.map(|notice| {
             let (role, class) = if notice.is_success {
                 ("status", "notice good")
@@ -160,7 +156,7 @@ impl PageContext {
             };
             tag("p").attr("role", role).class(class).children(notice.message)
         });
-        let (event, every) = match live {
+        let (event, interval_secs) = match refresh {
             Refresh::OnApprovalChange => ("approvals", 0),
             Refresh::Every(seconds) => ("", seconds),
             Refresh::Never => ("", 0),
@@ -168,52 +164,36 @@ impl PageContext {
         let region = tag("div")
             .attr("id", "live-region")
             .attr("data-on", event)
-            .attr("data-every", every.to_string())
+            .attr("data-every", interval_secs.to_string())
             .children(body);
         let main = tag("main")
             .attr("id", "main")
             .attr("tabindex", "-1")
-            .children(all![banner, region]);
-        let is_live = !matches!(live, Refresh::Never);
-        document(status, title, all![self.page_header(title, is_live), main])
+            .children(html![banner, region]);
+        let is_live = !matches!(refresh, Refresh::Never);
+        document(status, title, html![self.page_header(title, is_live), main])
     }
 
     fn page_header(&self, title: &str, is_live: bool) -> Html {
-        let link = |name: &'static str, target: &'static str| {
-            let link = tag("a").to(&url(target));
-            let link = if name == title {
-                link.attr("aria-current", "page")
-            } else {
-                link
-            };
-            tag("li").children(link.children(name))
+        let nav_link = |link: Tag, name: &str, path| match name == title {
+            true => link.to(&url(path)).attr("aria-current", "page").children(name),
+            false => link.to(&url(path)).children(name),
         };
-        let pages = NAV_LINKS.iter().filter(|(.., rpc)| self.can_call(*rpc));
-        let links: Html = pages.map(|(name, target, _)| link(name, target)).collect();
-        let stop = tag("a").class("to-stop").to(&url("/console/stop"));
-        let stop = if title == STOP_TITLE {
-            stop.attr("aria-current", "page")
-        } else {
-            stop
-        };
-        let sign_out = (self.login() == Login::Browser).then(|| {
-            let button = tag("button").class("plain").children("Sign out");
-            self.form(&url("/console/sign-out"), button)
-        });
-        tag("header").children(all![
-            tag("a")
-                .class("skip")
-                .attr("href", "#main")
-                .children("Skip to main content"),
-            tag("div").class("bar").children(all![
+        let pages = NAV_LINKS.into_iter().filter(|(.., rpc)| self.can_call(*rpc));
+        let links = list_items(pages.map(|(name, path, _)| nav_link(tag("a"), name, path)));
+        let sign_out = (self.user.login == Login::Browser)
+            .then(|| self.form(&url("/console/sign-out"), button("plain", "Sign out")));
+        tag("header").children(html![
+            styled_link("skip", &url("#main"), "Skip to main content"),
+            tag("div").class("bar").children(html![
                 tag("span").class("brand").children("Haltgate"),
                 tag("nav")
                     .attr("aria-label", "Pages")
                     .children(tag("ul").children(links)),
-                stop.children(STOP_TITLE),
+                nav_link(tag("a").class("to-stop"), STOP_TITLE, "/console/stop"),
             ]),
-            tag("div").class("user").children(all![
-                tag("span").children(self.name()),
+            tag("div").class("user").children(html![
+                tag("span").children(&self.user.name),
                 sign_out,
                 is_live.then(|| tag("span")
                     .attr("id", "live")
@@ -230,9 +210,9 @@ impl PageContext {
 
     /// Renders a POST form with the CSRF token and an idempotency key, so that submitting it twice
     /// has the effect only once.
-    pub fn form(&self, to: &Url, content: impl Into<Html>) -> Html {
-        let form = tag("form").attr("method", "post").to(to);
-        form.children(all![
+    pub fn form(&self, action: &Url, content: impl Into<Html>) -> Html {
+        let form = tag("form").attr("method", "post").to(action);
+        form.children(html![
             hidden("form", &self.csrf_token),
             hidden("request_id", uuid::Uuid::new_v4().simple().to_string()),
             content.into(),
@@ -245,16 +225,11 @@ pub const STOP_TITLE: &str = "Stop agents";
 
 /// Wraps a body in an HTML document.
 pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
-    let head = all![
+    let meta = |name, content| tag("meta").attr("name", name).attr("content", content).void();
+    let head = html![
         tag("meta").attr("charset", "utf-8").void(),
-        tag("meta")
-            .attr("name", "viewport")
-            .attr("content", "width=device-width, initial-scale=1")
-            .void(),
-        tag("meta")
-            .attr("name", "color-scheme")
-            .attr("content", "light dark")
-            .void(),
+        meta("viewport", "width=device-width, initial-scale=1"),
+        meta("color-scheme", "light dark"),
         tag("title").children(format!("{title} · Haltgate")),
         tag("link").attr("rel", "stylesheet").to(&url(STYLE)).void(),
         tag("link").attr("rel", "icon").to(&url(ICON)).void(),
@@ -263,100 +238,11 @@ pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
             .bool_attr("defer", true)
             .children(""),
     ];
-    let html = tag("html")
+    let root = tag("html")
         .attr("lang", "en")
-        .children(all![tag("head").children(head), tag("body").children(body)]);
-    let page = format!("<!doctype html>{}", html.into_string());
-    let kind = HeaderValue::from_static("text/html; charset=utf-8");
-    (status, [(header::CONTENT_TYPE, kind)], page).into_response()
-}
-
-/// Renders labeled values as a description list. Empty values are omitted.
-pub fn property_list<N: Into<Html>>(pairs: impl IntoIterator<Item = (N, Html)>) -> Html {
-    let pairs = pairs.into_iter().filter(|(_, value)| !value.is_empty());
-    let pair = |(name, value): (N, Html)| {
-        tag("div").children(all![tag("dt").children(name), tag("dd").children(value)])
-    };
-    tag("dl")
-        .class("facts")
-        .children(pairs.map(pair).collect::<Html>())
-}
-
-/// Renders a list of items, or `empty_text` if there are none.
-pub fn rows(items: Vec<Html>, empty_text: &'static str) -> Html {
-    if items.is_empty() {
-        return tag("p").class("none").children(empty_text);
-    }
-    let items: Html = items.into_iter().map(|item| tag("li").children(item)).collect();
-    tag("ul").class("rows").children(items)
-}
-
-/// Renders a link to the next page of a list, if there is one.
-pub fn next_page_link(target: Url, token: &str) -> Option<Html> {
-    let link = |token| {
-        tag("a")
-            .class("next")
-            .to(&target.query("after", token))
-            .children("Next page")
-    };
-    (!token.is_empty()).then(|| link(token))
-}
-
-/// Renders an input with its label.
-pub fn field(label: &'static str, input: Tag) -> Html {
-    tag("label").children(all![tag("span").children(label), input.void()])
-}
-
-/// Renders a hidden input.
-pub fn hidden(name: &'static str, value: impl AsRef<str>) -> Html {
-    tag("input")
-        .attr("type", "hidden")
-        .attr("name", name)
-        .attr("value", value)
-        .void()
-}
-
-/// Starts a submit button that sets the form's `act` field.
-pub fn action_button(action: &'static str) -> Tag {
-    tag("button").attr("name", "act").attr("value", action)
-}
-
-/// Starts a text input.
-pub fn text(name: &'static str) -> Tag {
-    tag("input")
-        .attr("type", "text")
-        .attr("name", name)
-        .attr("autocomplete", "off")
-}
-
-/// Renders a required input for the reason or justification that the audit log records.
-pub fn reason_field(label: &'static str, name: &'static str) -> Html {
-    field(
-        label,
-        text(name).attr("maxlength", "1024").bool_attr("required", true),
-    )
-}
-
-pub fn button(class: &'static str, label: impl Into<Html>) -> Html {
-    tag("button").class(class).children(label)
-}
-
-/// Renders a collapsed section, which keeps pages with many forms compact.
-pub fn collapsible(summary: impl Into<Html>, content: impl Into<Html>) -> Html {
-    tag("details").children(all![tag("summary").children(summary), content.into()])
-}
-
-pub fn dollars(nanos: i64) -> Html {
-    format!("${}", NanoUsd::new(nanos)).into()
-}
-
-/// Renders a UTC time with a precision of one second.
-pub fn time(nanos: i64) -> Html {
-    let element = gateway::time(nanos).map(|at| {
-        let message = at.replace('T', " ").replace('Z', " UTC");
-        tag("time").attr("datetime", at).children(message)
-    });
-    element.into()
+        .children(html![tag("head").children(head), tag("body").children(body)]);
+    let page = format!("<!doctype html>{}", root.into_string());
+    (status, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], page).into_response()
 }
 
 /// Returns the error for an RPC response that lacks a required field.

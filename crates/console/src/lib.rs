@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   request  ─► authentication (server) ─► CSRF token (auth) ─► CSRF check (form) ─► handler (pages)
-//!                                                                                     │ RpcClient
+//!                                                                                     │ RPCs
 //!   response ◄─ CSP and other headers ◄─ page layout (layout) ◄─ XSS escaping (html) ◄┘
 //! ```
 //!
@@ -20,6 +20,7 @@ mod html;
 mod layout;
 mod pages;
 mod params_view;
+mod widgets;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
@@ -28,6 +29,9 @@ use axum::middleware::from_fn;
 use axum::response::Redirect;
 use axum::routing::{get, post};
 use gateway::RpcClient;
+
+use crate::pages::{api_keys, approval_detail, approvals, audit, budgets, cluster};
+use crate::pages::{guards, kill_switch, sessions, sign_in};
 
 pub use auth::{AuthenticatedUser, Login, login_cookie, session_cookie, set_login_cookie};
 pub use layout::security_headers;
@@ -49,61 +53,40 @@ pub fn is_public(path: &str) -> bool {
 
 /// Returns the console's router. The caller must add an [`AuthenticatedUser`] to each request and
 /// apply [`security_headers`].
-pub fn router(cluster: RpcClient) -> Router {
-    let asset =
-        |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
-    let pages = Router::new()
+pub fn router(client: RpcClient) -> Router {
+    let asset = |content_type: &'static str, text: &'static str| {
+        get(move || async move { ([(CONTENT_TYPE, content_type)], text) })
+    };
+    let style = include_str!("../assets/style.css");
+    let script = include_str!("../assets/script.js");
+    Router::new()
         .route("/console", get(|| async { Redirect::to("/console/approvals") }))
-        .route(SIGN_IN_PATH, get(pages::sign_in::open_link))
-        .route("/console/sign-out", post(pages::sign_in::sign_out_user))
+        .route(SIGN_IN_PATH, get(sign_in::open_link))
+        .route("/console/sign-out", post(sign_in::sign_out))
         .route("/console/events", get(events::stream))
-        .route("/console/approvals", get(pages::approvals::list))
+        .route("/console/approvals", get(approvals::list))
         .route(
             "/console/approvals/{id}",
-            get(pages::approval_detail::show).post(pages::approval_detail::decide),
+            get(approval_detail::show).post(approval_detail::decide),
         )
-        .route(
-            "/console/stop",
-            get(pages::kill_switch::show).post(pages::kill_switch::submit),
-        )
-        .route("/console/sessions", get(pages::sessions::list))
+        .route("/console/stop", get(kill_switch::show).post(kill_switch::submit))
+        .route("/console/sessions", get(sessions::list))
         .route(
             "/console/sessions/{id}",
-            get(pages::sessions::show).post(pages::sessions::submit),
+            get(sessions::show).post(sessions::submit),
         )
-        .route(
-            "/console/budgets",
-            get(pages::budgets::list).post(pages::budgets::change),
-        )
-        .route(
-            "/console/guards",
-            get(pages::guards::list).post(pages::guards::submit),
-        )
-        .route(
-            "/console/audit",
-            get(pages::audit::list).post(pages::audit::verify),
-        )
-        .route("/console/audit/{sequence}", get(pages::audit::show))
-        .route("/console/cluster", get(pages::cluster::show))
-        .route(
-            "/console/keys",
-            get(pages::api_keys::list).post(pages::api_keys::submit),
-        )
-        .route("/console/{*unknown}", get(pages::sign_in::not_found))
+        .route("/console/budgets", get(budgets::list).post(budgets::change))
+        .route("/console/guards", get(guards::list).post(guards::submit))
+        .route("/console/audit", get(audit::list).post(audit::verify))
+        .route("/console/audit/{sequence}", get(audit::show))
+        .route("/console/cluster", get(cluster::show))
+        .route("/console/keys", get(api_keys::list).post(api_keys::submit))
+        .route("/console/{*unknown}", get(sign_in::not_found))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
-        .layer(from_fn(auth::csrf_layer));
-    pages
-        .route(
-            STYLE,
-            asset("text/css; charset=utf-8", include_str!("../assets/style.css")),
-        )
-        .route(
-            SCRIPT,
-            asset(
-                "text/javascript; charset=utf-8",
-                include_str!("../assets/script.js"),
-            ),
-        )
+        .layer(from_fn(auth::csrf_layer))
+        // A layer applies only to the routes above it, so the assets have no CSRF middleware.
+        .route(STYLE, asset("text/css; charset=utf-8", style))
+        .route(SCRIPT, asset("text/javascript; charset=utf-8", script))
         .route(ICON, asset("image/svg+xml", include_str!("../assets/icon.svg")))
-        .with_state(cluster)
+        .with_state(client)
 }

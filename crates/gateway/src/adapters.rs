@@ -22,16 +22,15 @@ use futures::FutureExt as _;
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
-use crate::extract::RequestMeta;
 use crate::routes::calls::{self, Decision};
 use crate::routes::sessions;
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::{CallerClient, RpcClient};
 
 /// The path of the Claude Code hook. Claude Code runs the tool if its hook fails, so every error on
 /// this path must become a denial.
 const HOOK_PATH: &str = "/v1/hooks/claude-code";
 /// The path of the AuthZEN discovery document.
-pub const AUTHZEN: &str = "/.well-known/authzen-configuration";
+pub const AUTHZEN_DISCOVERY_PATH: &str = "/.well-known/authzen-configuration";
 /// The number of hexadecimal digits in a derived ID (160 bits).
 const ID_DIGITS: usize = 40;
 
@@ -41,7 +40,7 @@ pub fn routes() -> Router<RpcClient> {
         .route("/beta/litellm_basic_guardrail_api", post(litellm::guardrail))
         .route("/access/v1/evaluation", post(authzen::evaluation))
         .route("/access/v1/evaluations", post(authzen::evaluations))
-        .route(AUTHZEN, get(authzen::configuration))
+        .route(AUTHZEN_DISCOVERY_PATH, get(authzen::configuration))
 }
 
 /// Middleware that converts any error or panic on the Claude Code hook path into a denial. It also
@@ -62,20 +61,19 @@ pub async fn fail_closed(request: Request, next: Next) -> Response {
     if path != HOOK_PATH || request.method() != Method::POST {
         return next.run(request).await;
     }
-    match AssertUnwindSafe(next.run(request)).catch_unwind().await {
-        Ok(response) if response.status() == StatusCode::OK => response,
-        Ok(response) => claude_code::deny_on_error(response).await.into_response(),
-        Err(_panic) => claude_code::deny_on_error(StatusCode::INTERNAL_SERVER_ERROR.into_response())
-            .await
-            .into_response(),
-    }
+    let error = match AssertUnwindSafe(next.run(request)).catch_unwind().await {
+        Ok(response) if response.status() == StatusCode::OK => return response,
+        Ok(response) => response,
+        Err(_panic) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    };
+    claude_code::deny_on_error(error).await.into_response()
 }
 
 /// Selects the session for a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Run {
+enum SessionChoice {
     /// The client identifies its run, and each run has its own session.
-    Named(String),
+    PerRun(String),
     /// The client does not identify runs. Calls with this prefix use one shared session per UTC
     /// day, in which repeated calls are not treated as a loop.
     Shared(&'static str),
@@ -84,7 +82,7 @@ enum Run {
 /// A tool call in a form that is independent of the client's protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ToolCall {
-    run: Run,
+    session: SessionChoice,
     /// The agent ID. It is usually empty, because the API key identifies the agent.
     agent: String,
     framework: &'static str,
@@ -95,30 +93,24 @@ struct ToolCall {
 
 /// Decides a call and records the verdict in the adapter metrics.
 async fn decide_and_count(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    client: &CallerClient,
     wait: Duration,
     tool_call: ToolCall,
 ) -> Result<Decision, RpcError> {
     let adapter = tool_call.framework;
-    let response = decide(cluster, meta, wait, tool_call).await;
+    let response = decide(client, wait, tool_call).await;
     let verdict = response.as_ref().map_or("none", |response| response.verdict);
-    cluster.metrics.record_verdict(adapter, verdict);
+    client.node.metrics.record_verdict(adapter, verdict);
     response
 }
 
 /// Decides a call in the same way as `POST /v1/calls`. It sets `follow_approval` because these
 /// clients cannot retry a call with its original request ID.
-async fn decide(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
-    wait: Duration,
-    tool_call: ToolCall,
-) -> Result<Decision, RpcError> {
-    let shared_session = matches!(tool_call.run, Run::Shared(_));
-    let session_key = match tool_call.run {
-        Run::Named(name) => name,
-        Run::Shared(prefix) => {
+async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> Result<Decision, RpcError> {
+    let shared_session = matches!(tool_call.session, SessionChoice::Shared(_));
+    let session_key = match tool_call.session {
+        SessionChoice::PerRun(name) => name,
+        SessionChoice::Shared(prefix) => {
             let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
             // The first ten characters are the date.
             format!("{prefix}:{now:.10}")
@@ -132,25 +124,21 @@ async fn decide(
         ..sessions::Run::default()
     };
     let request = proto::PreExecRequest {
-        session_id: sessions::find(cluster, meta, run).await?,
+        session_id: sessions::find_or_open(client, run).await?,
         request_id: tool_call.request_id,
         tool_name: tool_call.tool,
         params_json: tool_call.params,
         follow_approval: true,
         ..proto::PreExecRequest::default()
     };
-    calls::decide(cluster, meta, wait, request).await
+    calls::decide(client, wait, request).await
 }
 
 /// Returns a message for the model if the session is halted or terminated.
 ///
 /// An adapter that responds to several calls at once checks this last, because a halt may have been
 /// engaged after the first call was allowed.
-async fn halt_message(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
-    session: &str,
-) -> Result<Option<String>, RpcError> {
+async fn halt_message(client: &CallerClient, session: &str) -> Result<Option<String>, RpcError> {
     let probe = proto::PreExecRequest {
         session_id: session.to_owned(),
         request_id: derive_id("look", &[session]),
@@ -159,7 +147,7 @@ async fn halt_message(
         dry_run: true,
         ..proto::PreExecRequest::default()
     };
-    let reason = cluster.call(meta, probe).await?.reason;
+    let reason = client.call(probe).await?.reason;
     let has_reason = |expected| {
         reason
             .strip_prefix("dry_run:")
@@ -168,31 +156,6 @@ async fn halt_message(
     Ok(["run_halted", "session_terminated"].into_iter().any(has_reason).then(|| {
         format!("Haltgate stopped this run ({reason}), so none of these calls will run. Do not retry them. Tell the user what happened.")
     }))
-}
-
-/// How to settle an allowed call when the client never reports an outcome.
-#[derive(Debug, Clone, Copy)]
-enum Settlement {
-    /// Charge the amount of the hold.
-    AtHoldAmount,
-    /// Charge nothing, because another call in the same model response was not allowed.
-    NotRun,
-}
-
-async fn settle(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
-    call: &Decision,
-    end: Settlement,
-) -> Result<(), RpcError> {
-    let report = proto::PostExecNotification {
-        session_id: call.session.clone(),
-        call_request_id: call.request_id.clone(),
-        success: matches!(end, Settlement::AtHoldAmount),
-        actual_cost_nanos: matches!(end, Settlement::NotRun).then_some(0),
-        ..proto::PostExecNotification::default()
-    };
-    cluster.call(meta, report).await.map(drop)
 }
 
 /// Returns the message for the model when an error prevented a verdict.

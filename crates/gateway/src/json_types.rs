@@ -103,9 +103,7 @@ impl<'de> Deserialize<'de> for Count {
             }
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Count, E> {
-                let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-                let number = text.parse().ok().filter(|_| digits);
-                number
+                parse_digits(text)
                     .map(Count)
                     .ok_or_else(|| E::invalid_value(de::Unexpected::Str(text), &self))
             }
@@ -113,6 +111,13 @@ impl<'de> Deserialize<'de> for Count {
 
         deserializer.deserialize_any(CountVisitor)
     }
+}
+
+/// Parses a number that consists only of decimal digits. Unlike `str::parse`, it rejects a `+`
+/// sign.
+pub fn parse_digits(text: &str) -> Option<u64> {
+    let has_only_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    text.parse().ok().filter(|_| has_only_digits)
 }
 
 /// Deserializes a map of strings, and rejects duplicate keys.

@@ -1,7 +1,7 @@
 //! The HTTP and JSON API for agents (docs/reference/http.md).
 //!
 //! ```text
-//!   HTTP request ─► extractors ─► handler ─► RpcClient (in-process gRPC) ─► JSON or problem details
+//!   HTTP request ─► extractors ─► handler ─► CallerClient (in-process gRPC) ─► JSON or problem details
 //! ```
 //!
 //! This crate only translates between HTTP and gRPC. The server that mounts the router
@@ -26,12 +26,11 @@ use axum::middleware::from_fn;
 use axum::routing::get;
 
 pub use adapters::fail_closed;
-pub use extract::RequestMeta;
 pub use json_types::time;
 pub use openapi::openapi_document;
 pub use problem::{Problem, status};
 pub use routes::approvals::status_name as approval_status_name;
-pub use rpc_client::{AdapterMetrics, RpcClient, Rpcs};
+pub use rpc_client::{AdapterMetrics, CallerClient, RpcClient, Rpcs};
 
 /// The size limit of a request body. Arguments that fit here but not in a PreExec request are
 /// replaced by their digest.
@@ -41,15 +40,15 @@ const OPENAPI_PATH: &str = "/v1/openapi.json";
 
 /// Returns whether a path is served without authentication.
 pub fn is_public(path: &str) -> bool {
-    path == OPENAPI_PATH || path == adapters::AUTHZEN || path.starts_with("/problems/")
+    path == OPENAPI_PATH || path == adapters::AUTHZEN_DISCOVERY_PATH || path.starts_with("/problems/")
 }
 
 /// Returns the router for the agent API and the adapters.
-pub fn router(cluster: RpcClient) -> Router {
-    let (paths, _) = openapi::documented_routes().split_for_parts();
+pub fn router(client: RpcClient) -> Router {
+    let (routes, _) = openapi::documented_routes().split_for_parts();
     // The document is serialized once, so that unauthenticated requests for it are cheap.
     let document = Bytes::from(openapi_document().to_string());
-    paths
+    routes
         .route(
             OPENAPI_PATH,
             get(async move || ([(CONTENT_TYPE, "application/json")], document.clone())),
@@ -59,5 +58,5 @@ pub fn router(cluster: RpcClient) -> Router {
         .fallback(problem::not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn(extract::json::check_encoding))
-        .with_state(cluster)
+        .with_state(client)
 }

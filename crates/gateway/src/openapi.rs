@@ -1,6 +1,11 @@
 //! Generates the OpenAPI 3.1 document from the handlers and their types, and adds the constraints
 //! that the types cannot express.
 
+#![expect(
+    clippy::indexing_slicing,
+    reason = "indexing a JSON object inserts missing keys, and the golden file test runs this code"
+)]
+
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi as _;
 use utoipa_axum::router::OpenApiRouter;
@@ -45,7 +50,7 @@ struct BodyVariant {
     body: &'static str,
     schema_name: &'static str,
     /// Fields that are removed because the URL path provides them.
-    without: &'static [&'static str],
+    removed_fields: &'static [&'static str],
     /// Fields that are required only for this path.
     required: &'static [&'static str],
 }
@@ -63,37 +68,33 @@ const BODY_VARIANTS: [BodyVariant; 4] = [
         path: "/v1/calls",
         body: "Call",
         schema_name: "CallOfRun",
-        without: &[],
+        removed_fields: &[],
         required: &["session_key"],
     },
     BodyVariant {
         path: "/v1/sessions/{session}/calls",
         body: "Call",
         schema_name: "Call",
-        without: SESSION_FIELDS,
+        removed_fields: SESSION_FIELDS,
         required: &[],
     },
     BodyVariant {
         path: "/v1/calls/outcome",
         body: "Outcome",
         schema_name: "OutcomeOfRun",
-        without: &[],
+        removed_fields: &[],
         required: &["session_key", "call"],
     },
     BodyVariant {
         path: "/v1/sessions/{session}/calls/{call}/outcome",
         body: "Outcome",
         schema_name: "Outcome",
-        without: &["session_key", "agent", "call"],
+        removed_fields: &["session_key", "agent", "call"],
         required: &[],
     },
 ];
 
 /// Returns the OpenAPI document that is served at `/v1/openapi.json`.
-#[expect(
-    clippy::indexing_slicing,
-    reason = "indexing a JSON object inserts missing keys, and the golden file test runs this code"
-)]
 pub fn openapi_document() -> Value {
     let mut document = serde_json::to_value(documented_routes().into_openapi()).unwrap_or_default();
     document["security"] = json!([{ "key": [] }]);
@@ -132,13 +133,9 @@ pub fn openapi_document() -> Value {
 }
 
 impl BodyVariant {
-    #[expect(
-        clippy::indexing_slicing,
-        reason = "indexing a JSON object inserts missing keys"
-    )]
     fn derive_schema(&self, mut body: Value) -> Value {
         if let Some(properties) = body["properties"].as_object_mut() {
-            properties.retain(|name, _| !self.without.contains(&name.as_str()));
+            properties.retain(|name, _| !self.removed_fields.contains(&name.as_str()));
         }
         if let Some(required) = body["required"].as_array_mut() {
             required.extend(self.required.iter().map(|name| json!(name)));
@@ -148,10 +145,6 @@ impl BodyVariant {
 }
 
 /// Adds string patterns and map size limits to a request schema.
-#[expect(
-    clippy::indexing_slicing,
-    reason = "indexing a JSON object inserts missing keys"
-)]
 fn add_constraints(body: &mut Value) {
     let required = body["required"].clone();
     let is_required = |name| {

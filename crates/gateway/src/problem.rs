@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
-use wire::{Code, RpcError, ValidationError};
+use wire::{Code, RpcError};
 
 /// An RPC error that is rendered as an HTTP problem details response.
 #[derive(Debug)]
@@ -105,35 +105,23 @@ pub const fn status(code: Code) -> StatusCode {
     describe(code).0
 }
 
-impl From<RpcError> for Problem {
-    fn from(failure: RpcError) -> Self {
-        Self(failure)
-    }
-}
-
-impl From<ValidationError> for Problem {
-    fn from(invalid: ValidationError) -> Self {
-        Self(invalid.into())
+impl<E: Into<RpcError>> From<E> for Problem {
+    fn from(error: E) -> Self {
+        Self(error.into())
     }
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let RpcError {
-            code,
-            message,
-            field,
-            retry_after_ms,
-            ..
-        } = self.0;
+        let (code, retry_after_ms) = (self.0.code, self.0.retry_after_ms);
         let (status, title, _) = describe(code);
         let details = ProblemDetails {
             kind: format!("/problems/{}", code.as_str()),
             title,
             status: status.as_u16(),
-            detail: message,
+            detail: self.0.message,
             code: code.as_str(),
-            field,
+            field: self.0.field,
             retry_after_ms,
         };
         let mut response = (status, axum::Json(details)).into_response();
@@ -151,35 +139,25 @@ impl IntoResponse for Problem {
 }
 
 /// Handles `GET /problems/{code}`, which explains an error code in plain text.
-pub async fn explain(Path(word): Path<String>) -> Result<String, Problem> {
-    let matching = Code::ALL.into_iter().filter(|code| code.as_str() == word);
+pub async fn explain(Path(name): Path<String>) -> Result<String, Problem> {
+    let matching = Code::ALL.into_iter().filter(|code| code.as_str() == name);
     let pages: Vec<String> = matching
         .map(|code| {
             let (status, title, help) = describe(code);
-            format!("{word} ({})\n\n{title}. {help}\n", status.as_u16())
+            format!("{name} ({})\n\n{title}. {help}\n", status.as_u16())
         })
         .collect();
     match pages.is_empty() {
-        true => Err(RpcError::new(Code::NotFound, format!("unknown error code {word}")).into()),
+        true => Err(RpcError::new(Code::NotFound, format!("unknown error code {name}")).into()),
         false => Ok(pages.join("\n")),
     }
 }
 
 pub async fn not_found(uri: Uri) -> Problem {
-    RpcError::new(
-        Code::NotFound,
-        format!(
-            "unknown path {}; see /v1/openapi.json for the available paths",
-            uri.path()
-        ),
-    )
-    .into()
+    let path = uri.path();
+    let message = format!("unknown path {path}; see /v1/openapi.json for the available paths");
+    RpcError::new(Code::NotFound, message).into()
 }
-
-#[expect(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes the field by reference"
-)]
 const fn is_zero(number: &u64) -> bool {
     *number == 0
 }

@@ -5,17 +5,22 @@ use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
-use axum::http::{Request, Response};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Request, Response};
+use decision::RequestId;
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::util::BoxCloneSyncService;
-use wire::RpcError;
-use wire::rpc::{Rpc, ServerStreaming, Unary};
+use wire::rpc::{ServerStreaming, Unary};
+use wire::{RpcError, ValidationError};
 
-use crate::extract::RequestMeta;
+const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
+/// The W3C Trace Context header.
+const TRACEPARENT: &str = "traceparent";
 
 /// A node's gRPC services, including their middleware.
 pub type Rpcs = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
@@ -26,7 +31,8 @@ pub trait AdapterMetrics: fmt::Debug + Send + Sync {
     fn record_verdict(&self, adapter: &str, verdict: &str);
 }
 
-/// Calls a node's gRPC services without using the network.
+/// A handle to a node's gRPC services that does not use the network. It is the state of the HTTP
+/// routers. Handlers call RPCs through a [`CallerClient`].
 #[derive(Debug, Clone)]
 pub struct RpcClient {
     rpcs: Rpcs,
@@ -44,47 +50,95 @@ impl RpcClient {
             metrics,
         }
     }
+}
 
-    /// Calls a unary RPC on behalf of the HTTP caller.
-    ///
-    /// # Errors
-    /// Returns the RPC's error.
-    pub async fn call<M: Unary>(&self, meta: &RequestMeta, message: M) -> Result<M::Reply, RpcError> {
-        let mut grpc = self.ready().await?;
-        let codec = ProstCodec::<M, M::Reply>::default();
-        let response = grpc.unary(meta.request(message), path(M::RPC), codec).await;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| RpcError::from_status(&status))
-    }
+/// Calls RPCs on behalf of the caller of one HTTP request. Handlers receive it as an Axum
+/// extractor.
+#[derive(Debug)]
+pub struct CallerClient {
+    pub(crate) node: RpcClient,
+    /// The request's extensions, which contain the caller's authenticated identity.
+    extensions: Extensions,
+    pub(crate) headers: HeaderMap,
+}
 
-    /// Calls a server-streaming RPC on behalf of the HTTP caller.
-    ///
-    /// # Errors
-    /// Returns the RPC's error if it fails before the stream starts.
-    pub async fn subscribe<M: ServerStreaming>(
-        &self,
-        meta: &RequestMeta,
-        message: M,
-    ) -> Result<Streaming<M::Reply>, RpcError> {
-        let mut grpc = self.ready().await?;
-        let codec = ProstCodec::<M, M::Reply>::default();
-        let response = grpc
-            .server_streaming(meta.request(message), path(M::RPC), codec)
-            .await;
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| RpcError::from_status(&status))
-    }
+impl FromRequestParts<RpcClient> for CallerClient {
+    type Rejection = Infallible;
 
-    async fn ready(&self) -> Result<Grpc<Rpcs>, RpcError> {
-        let mut grpc = Grpc::new(self.rpcs.clone());
-        let ready = grpc.ready().await;
-        ready.map_err(|never| RpcError::from_status(&Status::unavailable(never.to_string())))?;
-        Ok(grpc)
+    async fn from_request_parts(parts: &mut Parts, node: &RpcClient) -> Result<Self, Infallible> {
+        Ok(Self {
+            node: node.clone(),
+            extensions: parts.extensions.clone(),
+            headers: parts.headers.clone(),
+        })
     }
 }
 
-fn path(rpc: Rpc) -> PathAndQuery {
-    PathAndQuery::from_static(rpc.route())
+impl CallerClient {
+    /// Calls a unary RPC.
+    ///
+    /// # Errors
+    /// Returns the RPC's error.
+    pub async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RpcError> {
+        let mut grpc = self.ready().await;
+        let path = PathAndQuery::from_static(M::RPC.route());
+        let codec = ProstCodec::<M, M::Reply>::default();
+        into_message(grpc.unary(self.request(message), path, codec).await)
+    }
+
+    /// Calls a server-streaming RPC.
+    ///
+    /// # Errors
+    /// Returns the RPC's error if it fails before the stream starts.
+    pub async fn subscribe<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, RpcError> {
+        let mut grpc = self.ready().await;
+        let path = PathAndQuery::from_static(M::RPC.route());
+        let codec = ProstCodec::<M, M::Reply>::default();
+        into_message(grpc.server_streaming(self.request(message), path, codec).await)
+    }
+
+    /// Returns the request's idempotency key, or an empty string if the header is absent.
+    pub(crate) fn request_id(&self) -> Result<String, ValidationError> {
+        let Some(value) = self.headers.get(IDEMPOTENCY_KEY) else {
+            return Ok(String::new());
+        };
+        // The IETF draft specifies a quoted string, but many clients omit the quotes.
+        let text = value.to_str().unwrap_or_default();
+        let unquoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
+        RequestId::parse(unquoted.unwrap_or(text))
+            .map(|id| id.as_str().to_owned())
+            .map_err(|error| ValidationError::new(IDEMPOTENCY_KEY, format!("must be {}", error.rule)))
+    }
+
+    /// Returns the idempotency key for an operation that is not safe to retry without one.
+    pub(crate) fn required_request_id(&self) -> Result<String, ValidationError> {
+        let id = self.request_id()?;
+        if id.is_empty() {
+            let reason = "is required: use a new key for each request, and the same key when you retry it";
+            return Err(ValidationError::new(IDEMPOTENCY_KEY, reason));
+        }
+        Ok(id)
+    }
+
+    async fn ready(&self) -> Grpc<Rpcs> {
+        let mut grpc = Grpc::new(self.node.rpcs.clone());
+        let Ok(()) = grpc.ready().await;
+        grpc
+    }
+
+    /// Builds a gRPC request that carries the caller's identity and trace context.
+    fn request<M>(&self, message: M) -> tonic::Request<M> {
+        let mut request = tonic::Request::new(message);
+        self.extensions.clone_into(request.extensions_mut());
+        let trace_parent = self.headers.get(TRACEPARENT).map(HeaderValue::to_str);
+        if let Some(trace_parent) = trace_parent.and_then(|text| text.ok()?.parse().ok()) {
+            request.metadata_mut().insert(TRACEPARENT, trace_parent);
+        }
+        request
+    }
+}
+
+fn into_message<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, RpcError> {
+    let response = result.map_err(|status| RpcError::from_status(&status))?;
+    Ok(response.into_inner())
 }

@@ -1,8 +1,9 @@
 //! Conversion of `haltgate.admin.v1` requests and responses.
 //!
 //! Most functions in this module validate one request and return its state machine command. Their
-//! `by` parameter is the authenticated caller. They do not check that the caller is authorized.
-//! Each fails with a [`ValidationError`] that names the first invalid field.
+//! `caller` parameter is the authenticated identity that sent the request. They do not check that
+//! the caller is authorized. Each fails with a [`ValidationError`] that names the first invalid
+//! field.
 
 pub mod approval;
 pub mod bundle;
@@ -13,28 +14,26 @@ pub mod signed_command;
 
 use std::str::FromStr;
 
-use decision::{
-    CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, OrganizationId, SessionId, Timestamp,
-};
+use decision::{CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Timestamp};
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, EndConsole, Engage, GrantBudget,
     IssueCredential, Limit, MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey,
     ReturnAllocation, RevokeCredential, SessionAction, SetBudget, SetMeter, SetRevocation,
 };
-use machine::query::{AccountFilter, CredentialCursor, SessionFilter};
+use machine::query::{AccountFilter, SessionFilter};
 use machine::row::{Account, Credential, Halt, HaltMode, REVOCATION_KEY_BYTES_MAX, Revoked};
 use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 
-use crate::agent::labels;
-use crate::agent::nanoseconds;
+use crate::agent::{labels, nanoseconds, session_id};
 use crate::enum_map::read_session_status;
 use crate::guard_config::{guard, guard_config};
 use crate::money;
-use crate::pagination::{self, Page, page};
+use crate::pagination::page;
 use crate::proto::haltgate::admin::v1 as proto;
+use crate::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
 use crate::proto::shackle::v1::GuardConfig;
-use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::{ValidationError, bounded, id, parse_enum, visible_name};
+use crate::request_fingerprint::Fingerprint;
+use crate::validate::{ValidationError, bounded, id, parse_enum, reject, visible_name};
 
 /// The maximum length of a reason, justification or note, in bytes.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -45,32 +44,28 @@ pub const INCIDENT_ID_BYTES_MAX: usize = 256;
 
 /// Parses a `Halts.Engage` request. An unspecified mode means the strongest one, so that an attempt
 /// to stop agents never fails because the mode was omitted.
-pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Engage, ValidationError> {
-    let scope = scope("scope", &message.scope)?;
+pub fn engage(message: &proto::HaltsEngageRequest, caller: Principal) -> Result<Engage, ValidationError> {
+    let scope: Scope = parse_scope(&message.scope)?;
     let mode = match parse_enum("mode", message.mode)? {
         proto::HaltMode::Unspecified | proto::HaltMode::Halt => HaltMode::Halt,
         proto::HaltMode::Pause => HaltMode::Pause,
         proto::HaltMode::Drain => HaltMode::Drain,
     };
     if message.ttl_seconds > 0 && mode != HaltMode::Drain {
-        return Err(ValidationError::new(
-            "ttl_seconds",
-            "is valid only for the mode drain",
-        ));
+        return reject("ttl_seconds", "is valid only for the mode drain");
     }
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     visible_name("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("engage")
-            .text(&scope.to_string())
-            .text(&message.reason)
-            .text(&message.incident_id)
-            .number(u64::from(i32::from(halt_mode(mode)).unsigned_abs()))
-            .number(u64::from(message.ttl_seconds))
-            .flag(message.two_person)
-    })?;
+    let request = Fingerprint::new("engage")
+        .text(&scope.to_string())
+        .text(&message.reason)
+        .text(&message.incident_id)
+        .number(u64::from(i32::from(halt_mode(mode)).unsigned_abs()))
+        .number(u64::from(message.ttl_seconds))
+        .flag(message.two_person)
+        .finish(&message.request_id)?;
     Ok(Engage {
-        by,
+        by: caller,
         scope,
         reason: message.reason.clone(),
         incident_id: message.incident_id.clone(),
@@ -82,18 +77,17 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
 }
 
 /// Parses a `Halts.Release` request.
-pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Release, ValidationError> {
-    let scope = scope("scope", &message.scope)?;
+pub fn release(message: &proto::HaltsReleaseRequest, caller: Principal) -> Result<Release, ValidationError> {
+    let scope: Scope = parse_scope(&message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     visible_name("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("release")
-            .text(&scope.to_string())
-            .text(&message.justification)
-            .text(&message.incident_id)
-    })?;
+    let request = Fingerprint::new("release")
+        .text(&scope.to_string())
+        .text(&message.justification)
+        .text(&message.incident_id)
+        .finish(&message.request_id)?;
     Ok(Release {
-        by,
+        by: caller,
         scope,
         justification: message.justification.clone(),
         request,
@@ -103,6 +97,12 @@ pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Re
 
 /// Converts an engaged halt to a message.
 pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
+    // `halt.epoch` changes each time the halt is engaged again. The message reports the epoch at
+    // which it was first engaged, so look that up in the history.
+    let history = halt.history.iter();
+    let engagements = history.filter(|change| change.engaged && change.at == halt.at);
+    let first_epoch = engagements.map(|change| change.epoch).min();
+    let pending_release = halt.release_requested.as_ref();
     proto::Halt {
         scope: scope.to_string(),
         mode: halt_mode(halt.mode).into(),
@@ -110,15 +110,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
         incident_id: halt.incident_id.clone(),
         engaged_by: halt.by.clone(),
         engaged_at_ns: nanoseconds(halt.at),
-        // `halt.epoch` changes each time the halt is engaged again. The message reports the epoch
-        // at which it was first engaged, so look that up in the history.
-        epoch: halt
-            .history
-            .iter()
-            .filter(|change| change.engaged && change.at == halt.at)
-            .map(|change| change.epoch)
-            .min()
-            .unwrap_or(halt.epoch),
+        epoch: first_epoch.unwrap_or(halt.epoch),
         history: halt
             .history
             .iter()
@@ -133,10 +125,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
             .collect(),
         until_ns: halt.until.map_or(0, nanoseconds),
         two_person: halt.two_person,
-        release_requested_by: halt
-            .release_requested
-            .as_ref()
-            .map_or(String::new(), |pending| pending.by.clone()),
+        release_requested_by: pending_release.map_or(String::new(), |pending| pending.by.clone()),
     }
 }
 
@@ -152,58 +141,52 @@ fn halt_mode(mode: HaltMode) -> proto::HaltMode {
 
 /// Parses a `Budgets.Set` request that changes the account's limit. A limit of 0 is rejected,
 /// because it could mean either `unlimited` or `suspended`.
-pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<SetBudget, ValidationError> {
-    let account = account_id("scope", &message.scope)?;
-    let limit = limit(message.limit.as_ref())?;
-    bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        let fingerprint = Fingerprint::new("set_budget")
-            .text(&account.to_string())
-            .text(&message.justification);
-        match limit {
-            Limit::Amount(amount) => fingerprint.text("amount").amount(Some(amount)),
-            Limit::Unlimited => fingerprint.text("unlimited"),
-            Limit::Suspended => fingerprint.text("suspended"),
+pub fn set_budget(
+    message: &proto::BudgetsSetRequest,
+    caller: Principal,
+) -> Result<SetBudget, ValidationError> {
+    let account: AccountId = parse_scope(&message.scope)?;
+    let limit = match message.limit {
+        Some(NewLimit::AmountNanos(nanos)) => Limit::Amount(above_zero("amount_nanos", nanos)?),
+        Some(NewLimit::Unlimited(())) => Limit::Unlimited,
+        Some(NewLimit::Suspended(())) => Limit::Suspended,
+        Some(NewLimit::Meter(_) | NewLimit::RemoveMeter(_)) | None => {
+            return reject("limit", "must be one of amount_nanos, unlimited and suspended");
         }
-    })?;
+    };
+    bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
+    let fingerprint = Fingerprint::new("set_budget")
+        .text(&account.to_string())
+        .text(&message.justification);
+    let fingerprint = match limit {
+        Limit::Amount(amount) => fingerprint.text("amount").amount(Some(amount)),
+        Limit::Unlimited => fingerprint.text("unlimited"),
+        Limit::Suspended => fingerprint.text("suspended"),
+    };
     Ok(SetBudget {
-        by,
+        by: caller,
         account,
         limit,
-        request,
+        request: fingerprint.finish(&message.request_id)?,
         justification: message.justification.clone(),
     })
-}
-
-fn limit(input: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, ValidationError> {
-    use proto::budgets_set_request::Limit as ProtoLimit;
-    match input {
-        Some(ProtoLimit::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
-        Some(ProtoLimit::Unlimited(())) => Ok(Limit::Unlimited),
-        Some(ProtoLimit::Suspended(())) => Ok(Limit::Suspended),
-        Some(ProtoLimit::Meter(_) | ProtoLimit::RemoveMeter(_)) | None => Err(ValidationError::new(
-            "limit",
-            "must be one of amount_nanos, unlimited and suspended",
-        )),
-    }
 }
 
 /// Parses a `Budgets.Grant` request.
 pub fn grant_budget(
     message: &proto::BudgetsGrantRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<GrantBudget, ValidationError> {
-    let account = account_id("scope", &message.scope)?;
+    let account: AccountId = parse_scope(&message.scope)?;
     let amount = above_zero("amount_nanos", message.amount_nanos)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("grant_budget")
-            .text(&account.to_string())
-            .amount(Some(amount))
-            .text(&message.justification)
-    })?;
+    let request = Fingerprint::new("grant_budget")
+        .text(&account.to_string())
+        .amount(Some(amount))
+        .text(&message.justification)
+        .finish(&message.request_id)?;
     Ok(GrantBudget {
-        by,
+        by: caller,
         account,
         amount,
         request,
@@ -214,23 +197,22 @@ pub fn grant_budget(
 /// Parses a `Budgets.Adjust` request.
 pub fn adjust_budget(
     message: &proto::BudgetsAdjustRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<AdjustSpend, ValidationError> {
-    let account = account_id("scope", &message.scope)?;
+    let account: AccountId = parse_scope(&message.scope)?;
     let size = money::exact("amount_nanos", message.amount_nanos.saturating_abs())
         .map_err(|_| ValidationError::new("amount_nanos", "must be between -9.2e9 and 9.2e9 USD"))?;
     if size == NanoUsd::ZERO {
-        return Err(ValidationError::new("amount_nanos", "must not be 0"));
+        return reject("amount_nanos", "must not be 0");
     }
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("adjust_budget")
-            .text(&account.to_string())
-            .text(&message.amount_nanos.to_string())
-            .text(&message.justification)
-    })?;
+    let request = Fingerprint::new("adjust_budget")
+        .text(&account.to_string())
+        .text(&message.amount_nanos.to_string())
+        .text(&message.justification)
+        .finish(&message.request_id)?;
     Ok(AdjustSpend {
-        by,
+        by: caller,
         account,
         amount: NanoUsd::new(message.amount_nanos),
         request,
@@ -242,98 +224,77 @@ pub fn adjust_budget(
 /// period. Returns `None` for other requests, which [`set_budget`] handles.
 pub fn set_meter(
     message: &proto::BudgetsSetRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<Option<SetMeter>, ValidationError> {
-    use proto::budgets_set_request::Limit as ProtoLimit;
     let change = match &message.limit {
-        Some(ProtoLimit::Meter(input)) => {
+        Some(NewLimit::Meter(input)) => {
             MeterChange::Put(meter::read(input).map_err(|error| error.nested_in("meter"))?)
         }
-        Some(ProtoLimit::RemoveMeter(name)) => {
-            MeterChange::Remove(id("remove_meter", MeterName::parse(name))?)
-        }
-        Some(ProtoLimit::AmountNanos(_) | ProtoLimit::Unlimited(()) | ProtoLimit::Suspended(())) | None => {
-            return Ok(None);
-        }
+        Some(NewLimit::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
+        _ => return Ok(None),
     };
-    let (account, justification, fingerprint) =
-        account_request("set_meter", &message.scope, &message.justification)?;
-    let request = required_request(&message.request_id, || {
-        fingerprint.bytes(&machine::row::bytes(&change))
-    })?;
+    let (account, fingerprint) = account_request("set_meter", &message.scope, &message.justification)?;
+    let fingerprint = fingerprint.bytes(&machine::row::bytes(&change));
     Ok(Some(SetMeter {
-        by,
+        by: caller,
         account,
         change,
-        request,
-        justification,
+        request: fingerprint.finish(&message.request_id)?,
+        justification: message.justification.clone(),
     }))
 }
 
 /// Parses a `Budgets.Allocate` request.
 pub fn allocate(
     message: &proto::BudgetsAllocateRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<AllocateBudget, ValidationError> {
-    let (account, justification, fingerprint) =
-        account_request("allocate", &message.scope, &message.justification)?;
+    let (account, fingerprint) = account_request("allocate", &message.scope, &message.justification)?;
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
         .map_err(|_| ValidationError::new("amount_nanos", "must be above 0 and at most 9.2e9 USD"))?;
-    let request = required_request(&message.request_id, || {
-        fingerprint.text(guard.as_str()).amount(Some(amount))
-    })?;
+    let fingerprint = fingerprint.text(guard.as_str()).amount(Some(amount));
     Ok(AllocateBudget {
-        by,
+        by: caller,
         account,
         guard,
         amount,
-        request,
-        justification,
+        request: fingerprint.finish(&message.request_id)?,
+        justification: message.justification.clone(),
     })
 }
 
 /// Parses a `Budgets.Return` request.
 pub fn return_allocation(
     message: &proto::BudgetsReturnRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<ReturnAllocation, ValidationError> {
-    let (account, justification, fingerprint) =
-        account_request("return", &message.scope, &message.justification)?;
-    let request = required_request(&message.request_id, || fingerprint)?;
+    let (account, fingerprint) = account_request("return", &message.scope, &message.justification)?;
     Ok(ReturnAllocation {
-        by,
+        by: caller,
         account,
-        request,
-        justification,
+        request: fingerprint.finish(&message.request_id)?,
+        justification: message.justification.clone(),
     })
 }
 
-/// Parses the scope and justification of a budget request. It also returns a request fingerprint
-/// that covers both, to which the caller adds the remaining fields.
+/// Validates the scope and justification of a budget request. Returns the account and a request
+/// fingerprint that covers both fields, to which the caller adds the remaining ones.
 fn account_request(
     rpc: &str,
     scope: &str,
     justification: &str,
-) -> Result<(AccountId, String, Fingerprint), ValidationError> {
+) -> Result<(AccountId, Fingerprint), ValidationError> {
     bounded("justification", justification, 0, REASON_BYTES_MAX)?;
-    Ok((
-        account_id("scope", scope)?,
-        justification.to_owned(),
-        Fingerprint::new(rpc).text(scope).text(justification),
-    ))
-}
-
-/// Parses the scope of an account.
-pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, ValidationError> {
-    parsed(field, text)
+    let fingerprint = Fingerprint::new(rpc).text(scope).text(justification);
+    Ok((parse_scope(scope)?, fingerprint))
 }
 
 /// Parses a `Budgets.List` request.
 pub fn account_filter(message: &proto::BudgetsListRequest) -> Result<AccountFilter, ValidationError> {
     let below = match message.scope.as_str() {
         "" => None,
-        text => Some(account_id("scope", text)?),
+        text => Some(parse_scope(text)?),
     };
     let page = page(message.page_size, &message.page_token)?;
     Ok(AccountFilter { below, page })
@@ -342,6 +303,8 @@ pub fn account_filter(message: &proto::BudgetsListRequest) -> Result<AccountFilt
 /// Converts an account to a message, with the usage of its meters at the time `now`.
 pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestamp) -> proto::Account {
     use proto::account::Limit as ProtoLimit;
+    let meters = account.meters().iter().map(|state| meter::state(state, now));
+    let allocation = account.allocation.as_ref();
     proto::Account {
         scope: id.to_string(),
         limit: Some(match account.limit {
@@ -357,26 +320,19 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestam
         },
         overdraft_nanos: account.overdraft().nanos(),
         open_holds,
-        meters: account
-            .meters()
-            .iter()
-            .map(|state| meter::state(state, now))
-            .collect(),
+        meters: meters.collect(),
         estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
         allocated_nanos: account.allocated.map_or(0, NanoUsd::nanos),
-        allocated_from: account
-            .allocation
-            .as_ref()
-            .map_or(String::new(), |allocation| allocation.source.to_string()),
+        allocated_from: allocation.map_or(String::new(), |allocation| allocation.source.to_string()),
     }
 }
 
 fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationError> {
     match money::exact(field, nanos)? {
-        NanoUsd::ZERO => Err(ValidationError::new(
+        NanoUsd::ZERO => reject(
             field,
             "must be above 0; to set no limit use unlimited, and to block spending use suspended",
-        )),
+        ),
         amount => Ok(amount),
     }
 }
@@ -385,17 +341,16 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationErro
 
 /// Parses an unsigned `Guards.Put` request. The server converts a signed one with
 /// [`bundle::from_single_put`] instead, so this function ignores `signature`.
-pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, ValidationError> {
+pub fn put_guard(message: &proto::GuardsPutRequest, caller: Principal) -> Result<PutGuard, ValidationError> {
     let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("put_guard")
-            .text(&scope.to_string())
-            .bytes(guard.digest().as_bytes())
-            .text(&message.justification)
-    })?;
+    let request = Fingerprint::new("put_guard")
+        .text(&scope.to_string())
+        .bytes(guard.digest().as_bytes())
+        .text(&message.justification)
+        .finish(&message.request_id)?;
     Ok(PutGuard {
-        by,
+        by: caller,
         scope,
         guard,
         request,
@@ -407,17 +362,10 @@ pub(crate) fn scoped_guard(
     scope: &str,
     config: Option<&GuardConfig>,
 ) -> Result<(GuardScope, Guard), ValidationError> {
-    let scope = guard_scope("scope", scope)?;
+    let scope = parse_scope(scope)?;
     let config = config.ok_or_else(|| ValidationError::new("config", "is required"))?;
-    Ok((
-        scope,
-        guard(config).map_err(|invalid| invalid.nested_in("config"))?,
-    ))
-}
-
-/// Parses the scope of a guard.
-pub fn guard_scope(field: &'static str, text: &str) -> Result<GuardScope, ValidationError> {
-    parsed(field, text)
+    let guard = guard(config).map_err(|invalid| invalid.nested_in("config"))?;
+    Ok((scope, guard))
 }
 
 /// Converts a stored guard to a message.
@@ -434,29 +382,20 @@ pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
 
 /// Parses a `Sessions.List` request.
 pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFilter, ValidationError> {
-    let filter_scope = match message.scope.as_str() {
+    let scope = match message.scope.as_str() {
         "" => None,
-        text => match scope("scope", text)? {
-            filter_scope @ (Scope::Organization(_) | Scope::Agent(..)) => Some(filter_scope),
-            Scope::Global | Scope::Session(_) | Scope::Guard(..) => {
-                return Err(ValidationError::new(
-                    "scope",
-                    "must be org/ORG, org/ORG/agent/AGENT, or empty",
-                ));
-            }
-        },
+        text => Some(parse_scope(text)?),
     };
-    let statuses = message
-        .statuses
-        .iter()
-        .map(|status| read_session_status("statuses", *status))
-        .collect::<Result<_, _>>()?;
-    let page = page(message.page_size, &message.page_token)?;
+    if !matches!(scope, None | Some(Scope::Organization(_) | Scope::Agent(..))) {
+        return reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty");
+    }
+    let statuses = message.statuses.iter();
+    let statuses = statuses.map(|status| read_session_status("statuses", *status));
     Ok(SessionFilter {
-        scope: filter_scope,
-        statuses,
+        scope,
+        statuses: statuses.collect::<Result<_, _>>()?,
         tripped: message.tripped,
-        page,
+        page: page(message.page_size, &message.page_token)?,
     })
 }
 
@@ -477,51 +416,42 @@ pub struct SessionCommand<'a> {
 /// Parses a command for one session. Only resetting the circuit breaker requires a justification.
 pub fn session_command(
     command: SessionCommand<'_>,
-    by: Principal,
+    caller: Principal,
 ) -> Result<ControlSession, ValidationError> {
-    let session = id("session_id", SessionId::parse(command.session_id))?;
+    let session = session_id(command.session_id)?;
     let (name, min_length) = match command.action {
         SessionAction::ResetCircuit => ("reset_circuit", 1),
         SessionAction::Pause => ("pause", 0),
         SessionAction::Resume => ("resume", 0),
         SessionAction::Terminate => ("terminate", 0),
     };
-    bounded(
-        "justification",
-        command.justification,
-        min_length,
-        REASON_BYTES_MAX,
-    )?;
-    let request = required_request(command.request_id, || {
-        Fingerprint::new(name)
-            .text(session.as_str())
-            .text(command.justification)
-    })?;
+    let justification = command.justification;
+    bounded("justification", justification, min_length, REASON_BYTES_MAX)?;
+    let fingerprint = Fingerprint::new(name).text(session.as_str()).text(justification);
     Ok(ControlSession {
-        by,
+        by: caller,
         session,
         action: command.action,
-        justification: command.justification.to_owned(),
-        request,
+        justification: justification.to_owned(),
+        request: fingerprint.finish(command.request_id)?,
     })
 }
 
 /// Parses a `Sessions.ClearLabels` request.
 pub fn clear_labels(
     message: &proto::SessionsClearLabelsRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<ClearLabels, ValidationError> {
-    let session = id("session_id", SessionId::parse(&message.session_id))?;
+    let session = session_id(&message.session_id)?;
     let labels = labels::parse_labels(&message.labels)?;
     justification(&message.justification)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("clear_labels")
-            .text(session.as_str())
-            .text(&message.labels.join(" "))
-            .text(&message.justification)
-    })?;
+    let request = Fingerprint::new("clear_labels")
+        .text(session.as_str())
+        .text(&message.labels.join(" "))
+        .text(&message.justification)
+        .finish(&message.request_id)?;
     Ok(ClearLabels {
-        by,
+        by: caller,
         session,
         labels,
         justification: message.justification.clone(),
@@ -534,23 +464,19 @@ pub fn clear_labels(
 /// is reset.
 pub fn reset_latch(
     message: &proto::SessionsResetCircuitRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<ResetLatch, ValidationError> {
     if !message.session_id.is_empty() {
-        return Err(ValidationError::new(
-            "scope",
-            "must be empty if session_id is set",
-        ));
+        return reject("scope", "must be empty if session_id is set");
     }
-    let scope = account_id("scope", &message.scope)?;
+    let scope: AccountId = parse_scope(&message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("reset_latch")
-            .text(&scope.to_string())
-            .text(&message.justification)
-    })?;
+    let request = Fingerprint::new("reset_latch")
+        .text(&scope.to_string())
+        .text(&message.justification)
+        .finish(&message.request_id)?;
     Ok(ResetLatch {
-        by,
+        by: caller,
         scope,
         justification: message.justification.clone(),
         request,
@@ -562,7 +488,7 @@ pub fn reset_latch(
 /// Parses an `Identities.Revoke` request.
 pub fn revoke(
     message: &proto::IdentitiesRevokeRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     set_revocation(
@@ -571,14 +497,14 @@ pub fn revoke(
         &message.reason,
         true,
         message.two_person,
-        by,
+        caller,
     )
 }
 
 /// Parses an `Identities.Reinstate` request.
 pub fn reinstate(
     message: &proto::IdentitiesReinstateRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     set_revocation(
@@ -587,28 +513,27 @@ pub fn reinstate(
         &message.justification,
         false,
         false,
-        by,
+        caller,
     )
 }
 
 fn set_revocation(
-    id: &str,
+    request_id: &str,
     revocation_key: &str,
     reason: &str,
     revoke: bool,
     two_person: bool,
-    by: Principal,
+    caller: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     visible_name("identity", revocation_key, 1, REVOCATION_KEY_BYTES_MAX)?;
-    let request = required_request(id, || {
-        Fingerprint::new("identities")
-            .text(revocation_key)
-            .flag(revoke)
-            .text(reason)
-            .flag(two_person)
-    })?;
+    let request = Fingerprint::new("identities")
+        .text(revocation_key)
+        .flag(revoke)
+        .text(reason)
+        .flag(two_person)
+        .finish(request_id)?;
     Ok(SetRevocation {
-        by,
+        by: caller,
         revocation_key: normalize_revocation_key(revocation_key),
         revoke,
         reason: reason.to_owned(),
@@ -623,28 +548,25 @@ fn set_revocation(
 /// the form that is derived from certificates, such as `serial/a1b`.
 fn normalize_revocation_key(revocation_key: &str) -> String {
     let lowercase = |digits: &str| digits.replace(':', "").to_ascii_lowercase();
-    match (
-        revocation_key.strip_prefix("serial/"),
-        revocation_key.strip_prefix("spki/"),
-    ) {
-        (Some(digits), _) => format!("serial/{}", lowercase(digits).trim_start_matches('0')),
-        (_, Some(digits)) => format!("spki/{}", lowercase(digits)),
-        (None, None) => revocation_key.to_owned(),
+    if let Some(digits) = revocation_key.strip_prefix("serial/") {
+        format!("serial/{}", lowercase(digits).trim_start_matches('0'))
+    } else if let Some(digits) = revocation_key.strip_prefix("spki/") {
+        format!("spki/{}", lowercase(digits))
+    } else {
+        revocation_key.to_owned()
     }
 }
 
 /// Converts a revocation to a message.
 pub fn revoked(revocation_key: &str, revoked: &Revoked) -> proto::RevokedIdentity {
+    let pending_reinstatement = revoked.reinstate_requested.as_ref();
     proto::RevokedIdentity {
         identity: revocation_key.to_owned(),
         revoked_by: revoked.by.clone(),
         revoked_at_ns: nanoseconds(revoked.at),
         reason: revoked.reason.clone(),
         two_person: revoked.two_person,
-        reinstate_requested_by: revoked
-            .reinstate_requested
-            .as_ref()
-            .map_or(String::new(), |pending| pending.by.clone()),
+        reinstate_requested_by: pending_reinstatement.map_or(String::new(), |pending| pending.by.clone()),
     }
 }
 
@@ -654,44 +576,38 @@ pub fn revoked(revocation_key: &str, revoked: &Revoked) -> proto::RevokedIdentit
 /// and generate the key's ID and the hash of its secret.
 pub fn issue_credential(
     message: &proto::CredentialsIssueRequest,
-    by: Principal,
+    caller: Principal,
     holder: Principal,
     (id, secret): (CredentialId, Digest),
 ) -> Result<IssueCredential, ValidationError> {
-    let request = required_request(&message.request_id, || {
-        message
-            .agents
-            .iter()
-            .fold(
-                Fingerprint::new("issue_credential").text(&message.identity),
-                |fingerprint, agent| fingerprint.text(agent),
-            )
-            .number(u64::from(message.ttl_seconds))
-    })?;
+    let mut fingerprint = Fingerprint::new("issue_credential").text(&message.identity);
+    for agent in &message.agents {
+        fingerprint = fingerprint.text(agent);
+    }
+    let fingerprint = fingerprint.number(u64::from(message.ttl_seconds));
     Ok(IssueCredential {
-        by,
+        by: caller,
         id,
         holder,
         secret,
         valid_for: DurationNs::from_secs(u64::from(message.ttl_seconds)),
-        request,
+        request: fingerprint.finish(&message.request_id)?,
     })
 }
 
 /// Parses a `Credentials.Revoke` request.
 pub fn revoke_credential(
     message: &proto::CredentialsRevokeRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<RevokeCredential, ValidationError> {
     let key_id = id("key_id", CredentialId::parse(&message.key_id))?;
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("revoke_credential")
-            .text(&message.key_id)
-            .text(&message.reason)
-    })?;
+    let request = Fingerprint::new("revoke_credential")
+        .text(&message.key_id)
+        .text(&message.reason)
+        .finish(&message.request_id)?;
     Ok(RevokeCredential {
-        by,
+        by: caller,
         id: key_id,
         reason: message.reason.clone(),
         request,
@@ -702,44 +618,27 @@ pub fn revoke_credential(
 /// must parse `user` from the request's `identity` field.
 pub fn end_console(
     message: &proto::CredentialsEndConsoleRequest,
-    by: Principal,
+    caller: Principal,
     user: Principal,
 ) -> Result<EndConsole, ValidationError> {
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     Ok(EndConsole {
-        by,
+        by: caller,
         user,
         only: None,
         reason: message.reason.clone(),
     })
 }
 
-/// Parses the page size and token of a `Credentials.List` request.
-pub fn credentials_page(
-    message: &proto::CredentialsListRequest,
-) -> Result<Page<CredentialCursor>, ValidationError> {
-    pagination::parse(message.page_size, &message.page_token, |token| {
-        let (organization, id) = token.split_once('/')?;
-        Some((
-            OrganizationId::parse(organization).ok()?,
-            CredentialId::parse(id).ok()?,
-        ))
-    })
-}
-
 /// Converts an API key to a message, without its secret.
 pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credential {
     let holder = &credential.holder;
-    let is_sidecar = holder.name.contains("/sidecar/");
+    // Only a sidecar's key acts for a list of agents.
+    let agents = holder.agents.iter().filter(|_| holder.name.contains("/sidecar/"));
     proto::Credential {
         key_id: id.as_str().to_owned(),
         identity: holder.name.clone(),
-        agents: holder
-            .agents
-            .iter()
-            .filter(|_| is_sidecar)
-            .map(ToString::to_string)
-            .collect(),
+        agents: agents.map(ToString::to_string).collect(),
         issued_by: credential.issued_by.clone(),
         issued_at_ns: nanoseconds(credential.issued_at),
         expires_at_ns: nanoseconds(credential.expires_at),
@@ -751,17 +650,16 @@ pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credenti
 /// Parses a `Cluster.RetireKey` request.
 pub fn retire_key(
     message: &proto::ClusterRetireKeyRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<RetireKey, ValidationError> {
     visible_name("key_id", &message.key_id, 1, INCIDENT_ID_BYTES_MAX)?;
     justification(&message.justification)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("retire_key")
-            .text(&message.key_id)
-            .text(&message.justification)
-    })?;
+    let request = Fingerprint::new("retire_key")
+        .text(&message.key_id)
+        .text(&message.justification)
+        .finish(&message.request_id)?;
     Ok(RetireKey {
-        by,
+        by: caller,
         key_id: message.key_id.clone(),
         justification: message.justification.clone(),
         request,
@@ -773,11 +671,7 @@ pub fn justification(text: &str) -> Result<(), ValidationError> {
     bounded("justification", text, 1, REASON_BYTES_MAX)
 }
 
-fn scope(field: &'static str, text: &str) -> Result<Scope, ValidationError> {
-    parsed(field, text)
-}
-
-fn parsed<T: FromStr<Err = InvalidScope>>(field: &'static str, text: &str) -> Result<T, ValidationError> {
-    text.parse()
-        .map_err(|error: InvalidScope| ValidationError::new(field, error.to_string()))
+/// Parses the `scope` field of a request as a halt scope, a guard scope or an account ID.
+pub fn parse_scope<T: FromStr<Err = InvalidScope>>(text: &str) -> Result<T, ValidationError> {
+    T::from_str(text).map_err(|error| ValidationError::new("scope", error.to_string()))
 }

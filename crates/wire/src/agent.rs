@@ -28,8 +28,10 @@ use crate::error::RpcError;
 use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::request_fingerprint::{Fingerprint, request, request_id};
-use crate::validate::{ValidationError, bounded, bounded_pairs, id, is_visible, optional, visible_name};
+use crate::request_fingerprint::{Fingerprint, optional_request, request_id};
+use crate::validate::{
+    ValidationError, bounded, bounded_pairs, id, is_visible, optional, reject, visible_name,
+};
 use crate::version::{Version, negotiate};
 
 /// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
@@ -43,20 +45,23 @@ const LABEL_BYTES_MAX: usize = 256;
 
 /// Parses a Register request and negotiates the protocol version.
 ///
-/// An empty `organization_id` or `agent_id` is taken from the caller's identity, `by`. This
+/// An empty `organization_id` or `agent_id` is taken from the caller's identity. This
 /// function does not check that the caller may act as the agent.
 ///
 /// # Errors
 /// Fails with INVALID_REQUEST if a field is invalid, and with PROTOCOL_VERSION_MISMATCH if the
 /// protocol version is not supported.
-pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Register, Version), RpcError> {
+pub fn register(
+    message: &proto::RegisterRequest,
+    caller: Principal,
+) -> Result<(Register, Version), RpcError> {
     let version = negotiate(&message.protocol_version)?;
-    let organization = match (message.organization_id.as_str(), by.organization.as_ref()) {
-        ("", Some(own)) => own.clone(),
+    let organization = match (message.organization_id.as_str(), caller.organization.as_ref()) {
+        ("", Some(caller_organization)) => caller_organization.clone(),
         (text, _) => id("organization_id", OrganizationId::parse(text))?,
     };
-    let agent = match (message.agent_id.as_str(), by.agents.as_slice()) {
-        ("", [AgentPattern::Exact(own)]) => own.clone(),
+    let agent = match (message.agent_id.as_str(), caller.agents.as_slice()) {
+        ("", [AgentPattern::Exact(caller_agent)]) => caller_agent.clone(),
         (text, _) => id("agent_id", AgentId::parse(text))?,
     };
     let resume = optional("session_id", &message.session_id, SessionId::parse)?;
@@ -68,10 +73,10 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
         return Err(ValidationError::new("shared_session", "must be false if session_id is set").into());
     }
     let software = software(message)?;
-    bounded_pairs("metadata", message.metadata.iter())?;
+    bounded_pairs("metadata", &message.metadata)?;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
-    let request = request(&message.request_id, || {
-        let fingerprint = Fingerprint::new("register")
+    let request = optional_request(&message.request_id, || {
+        let mut fingerprint = Fingerprint::new("register")
             .text(organization.as_str())
             .text(agent.as_str())
             .text(&message.session_id)
@@ -80,37 +85,29 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
             .text(&message.framework)
             .text(&message.runtime)
             .text(&version.to_string())
-            .pairs(message.metadata.iter());
+            .pairs(&message.metadata);
         // The remaining fields are part of the fingerprint only if they are set.
-        let fingerprint = match &session_key {
-            Some(key) => fingerprint.text(key.as_str()),
-            None => fingerprint,
-        };
-        match message.shared_session {
-            true => fingerprint.flag(true),
-            false => fingerprint,
+        if let Some(key) = &session_key {
+            fingerprint = fingerprint.text(key.as_str());
         }
+        if message.shared_session {
+            fingerprint = fingerprint.flag(true);
+        }
+        fingerprint
     })?;
-    let metadata = message
-        .metadata
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
-    Ok((
-        Register {
-            by,
-            organization,
-            agent,
-            resume,
-            request,
-            metadata,
-            guard,
-            session_key,
-            shared_session: message.shared_session,
-            software,
-        },
-        version,
-    ))
+    let command = Register {
+        by: caller,
+        organization,
+        agent,
+        resume,
+        request,
+        metadata: message.metadata.clone().into_iter().collect(),
+        guard,
+        session_key,
+        shared_session: message.shared_session,
+        software,
+    };
+    Ok((command, version))
 }
 
 fn software(message: &proto::RegisterRequest) -> Result<Option<Software>, ValidationError> {
@@ -148,13 +145,13 @@ pub struct RuleInput<'m> {
 ///
 /// # Errors
 /// Fails if a field is invalid. Parameters that cannot be canonicalized, or that do not match their
-/// digest, are not an error. The state machine denies such a call instead (built-in rule R1), so
-/// that the audit log records it.
+/// digest, are not an error. The state machine denies such a call instead, so that the audit log
+/// records it.
 pub fn pre_exec(
     message: &proto::PreExecRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<ParsedPreExec<'_>, ValidationError> {
-    let session = id("session_id", SessionId::parse(&message.session_id))?;
+    let session = session_id(&message.session_id)?;
     // An agent may omit the call number and the nonce, and let the cluster assign them. It must
     // then send a request ID, so that a retry can be recognized.
     if message.request_id.is_empty() {
@@ -168,28 +165,23 @@ pub fn pre_exec(
         "estimated_cost_nanos",
         message.estimated_cost_nanos,
     )?;
-    bounded_pairs("tags", message.tags.iter())?;
-    let Inspected {
-        digest,
-        params,
-        numbers,
-        value,
-    } = inspect(&message.tool_params_hash, &message.params_json)?;
+    bounded_pairs("tags", &message.tags)?;
+    let inspected = inspect(&message.tool_params_hash, &message.params_json)?;
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
-    let request = request(&message.request_id, || {
+    let request = optional_request(&message.request_id, || {
         let fingerprint = Fingerprint::new("pre_exec")
             .number(message.call_number)
             .text(tool.as_str())
             .amount(estimate)
             .text(&message.parent_guard_id)
             .number(message.nonce)
-            .pairs(message.tags.iter())
+            .pairs(&message.tags)
             .flag(message.dry_run)
             .number(message.estimated_tokens)
-            .flag(params == Params::HashOnly)
+            .flag(inspected.params == Params::HashOnly)
             .optional_text("model", &message.model);
-        match &digest {
+        match &inspected.digest {
             Some(digest) => fingerprint.bytes(digest.as_bytes()),
             // Malformed parameters have no canonical digest, so their raw bytes distinguish one
             // such call from another.
@@ -199,18 +191,18 @@ pub fn pre_exec(
         }
     })?;
     let call = PreExec {
-        by,
+        by: caller,
         session,
         call_number: message.call_number,
         tool,
-        digest,
-        params,
+        digest: inspected.digest,
+        params: inspected.params,
         estimate,
         nonce: message.nonce,
         request,
         parent_guard,
         approval,
-        numbers,
+        numbers: inspected.numbers,
         rules: None,
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,
@@ -221,7 +213,7 @@ pub fn pre_exec(
         dry_run: message.dry_run,
         rule_input: RuleInput {
             tags: &message.tags,
-            params: value,
+            params: inspected.value,
         },
     })
 }
@@ -242,19 +234,17 @@ struct Inspected<'m> {
 
 /// Inspects the parameters and compares them with the digest that the agent sent, if there is one.
 fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, ValidationError> {
-    let claimed_digest = match claimed_digest {
-        [] => None,
-        bytes => Some(Digest::from_slice(bytes).ok_or_else(|| {
-            ValidationError::new("tool_params_hash", "must be a SHA-256 digest of 32 bytes")
-        })?),
+    let claimed_digest = match Digest::from_slice(claimed_digest) {
+        None if !claimed_digest.is_empty() => {
+            return reject("tool_params_hash", "must be a SHA-256 digest of 32 bytes");
+        }
+        digest => digest,
     };
     if params_json.len() > PARAMS_BYTES_MAX {
-        return Err(ValidationError::new(
-            "params_json",
-            format!(
-                "must be at most {PARAMS_BYTES_MAX} bytes; for larger parameters, send only tool_params_hash"
-            ),
-        ));
+        let reason = format!(
+            "must be at most {PARAMS_BYTES_MAX} bytes; for larger parameters, send only tool_params_hash"
+        );
+        return reject("params_json", reason);
     }
     let without_value = |digest, params| Inspected {
         digest,
@@ -279,7 +269,7 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
         params: if inspected.opaque {
             Params::Opaque
         } else {
-            Params::Clear
+            Params::Inspectable
         },
         numbers: inspected.numbers(),
         value: inspected.value,
@@ -291,18 +281,16 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
 ///
 /// # Errors
 /// Fails if a field is invalid, or if a partial report has no request ID.
-pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result<PostExec, ValidationError> {
-    let session = id("session_id", SessionId::parse(&message.session_id))?;
+pub fn post_exec(
+    message: &proto::PostExecNotification,
+    caller: Principal,
+) -> Result<PostExec, ValidationError> {
+    let session = session_id(&message.session_id)?;
     let call = optional("call_request_id", &message.call_request_id, RequestId::parse)?;
-    match call {
-        Some(_) if message.call_number > 0 => {
-            return Err(ValidationError::new(
-                "call_request_id",
-                "must be empty if call_number is set",
-            ));
-        }
-        Some(_) => {}
-        None => above_zero("call_number", message.call_number)?,
+    if call.is_none() {
+        above_zero("call_number", message.call_number)?;
+    } else if message.call_number > 0 {
+        return reject("call_request_id", "must be empty if call_number is set");
     }
     let reported = money::amount(
         "actual_cost_usd",
@@ -319,31 +307,25 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         Some(true) => (Some(reported.unwrap_or(NanoUsd::ZERO)), None),
         None => (reported, Some(message.model_used.clone())),
     };
-    bounded(
-        "error_message",
-        &message.error_message,
-        0,
-        ERROR_MESSAGE_BYTES_MAX,
-    )?;
+    let error_message = &message.error_message;
+    bounded("error_message", error_message, 0, ERROR_MESSAGE_BYTES_MAX)?;
     let usage = usage(message)?;
-    let result = match message.result_hash.as_slice() {
-        [] => None,
-        bytes => Some(Digest::from_slice(bytes).ok_or_else(|| {
-            ValidationError::new("result_hash", "must be a SHA-256 digest of 32 bytes, or empty")
-        })?),
-    };
-    let error_signal = has_error_signal(&message.error_message);
-    let request = request(&message.request_id, || {
+    let result = Digest::from_slice(&message.result_hash);
+    if result.is_none() && !message.result_hash.is_empty() {
+        return reject("result_hash", "must be a SHA-256 digest of 32 bytes, or empty");
+    }
+    let error_signal = has_error_signal(error_message);
+    let request = optional_request(&message.request_id, || {
         report_fingerprint(message, actual, error_signal, call.as_ref())
     })?;
     if message.partial && request.is_none() {
-        return Err(ValidationError::new(
+        return reject(
             "request_id",
             "is required for a partial report, so that a retry is not charged twice",
-        ));
+        );
     }
     Ok(PostExec {
-        by,
+        by: caller,
         session,
         call_number: message.call_number,
         actual,
@@ -363,7 +345,7 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
 
 fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, ValidationError> {
     if message.tokens_cached > message.tokens_in {
-        return Err(ValidationError::new("tokens_cached", "must not exceed tokens_in"));
+        return reject("tokens_cached", "must not exceed tokens_in");
     }
     let usage = Usage {
         tokens_cached: message.tokens_cached,
@@ -381,7 +363,7 @@ fn report_fingerprint(
     error_signal: bool,
     call: Option<&RequestId>,
 ) -> Fingerprint {
-    let fingerprint = Fingerprint::new("post_exec")
+    let mut fingerprint = Fingerprint::new("post_exec")
         .number(message.call_number)
         .amount(actual)
         .flag(message.success)
@@ -392,19 +374,15 @@ fn report_fingerprint(
         .text(&message.model_used)
         .bytes(&message.result_hash)
         .optional_text("labels", &message.labels.join(" "));
-    let fingerprint = match message.tokens_cached {
-        0 => fingerprint,
-        cached => fingerprint.text("tokens_cached").number(cached),
-    };
+    if message.tokens_cached > 0 {
+        fingerprint = fingerprint.text("tokens_cached").number(message.tokens_cached);
+    }
     // `actual` is `None` in two cases: the cost must be computed from the token counts, or the
     // agent declared the cost unknown. The two are charged differently, so their fingerprints must
     // differ.
-    let unpriced = message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0);
-    let fingerprint = if unpriced {
-        fingerprint.text("unpriced")
-    } else {
-        fingerprint
-    };
+    if message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0) {
+        fingerprint = fingerprint.text("unpriced");
+    }
     match call {
         Some(call) => fingerprint.text(call.as_str()),
         None => fingerprint,
@@ -444,7 +422,7 @@ pub(crate) fn tool_name(text: &str) -> Result<ToolName, ValidationError> {
     } else {
         return Ok(name);
     };
-    Err(ValidationError::new(FIELD, reason))
+    reject(FIELD, reason)
 }
 
 /// Returns whether the text contains invisible marks or fillers, which the Unicode confusable
@@ -472,7 +450,7 @@ fn mixes_look_alikes(word: &str) -> bool {
 /// Fails if the session ID or the amount is invalid.
 pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, ValidationError> {
     Ok(ParsedHeartbeat {
-        session: id("session_id", SessionId::parse(&message.session_id))?,
+        session: session_id(&message.session_id)?,
         reported_remaining: money::signed("local_budget_remaining", message.local_budget_remaining)?,
     })
 }
@@ -482,14 +460,15 @@ pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, Validati
 ///
 /// # Errors
 /// Fails if the session ID or the optional request ID is malformed.
-pub fn end_session(message: &proto::EndSessionRequest, by: Principal) -> Result<EndSession, ValidationError> {
+pub fn end_session(
+    message: &proto::EndSessionRequest,
+    caller: Principal,
+) -> Result<EndSession, ValidationError> {
     if !message.request_id.is_empty() {
         request_id(&message.request_id)?;
     }
-    Ok(EndSession {
-        by,
-        session: id("session_id", SessionId::parse(&message.session_id))?,
-    })
+    let session = session_id(&message.session_id)?;
+    Ok(EndSession { by: caller, session })
 }
 
 /// Parses a `session_id` field.
@@ -520,20 +499,20 @@ pub fn register_response(
 /// The agent receives only the first reason, as filtered by `reason_for_agent`. The caller must
 /// fill in `authorization`, `request_id` and `approval_expires_at_ns`.
 pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
-    let visible = reason_for_agent(&reply.reason);
+    let agent_reason = reason_for_agent(&reply.reason);
     // If the reason was replaced with `budget_exhausted`, report a balance of zero to match it.
-    let remaining = if visible == reply.reason {
+    let remaining = if agent_reason == reply.reason {
         reply.remaining
     } else {
         Some(NanoUsd::ZERO)
     };
-    let reason = visible.code().into_owned();
+    let reason = agent_reason.code().into_owned();
     proto::PreExecResponse {
         session_id: reply.session.as_str().to_owned(),
         call_number: reply.call_number,
         verdict: verdict(reply.verdict).into(),
         deny_reason: match reply.verdict {
-            Verdict::Deny => enum_map::deny_reason(visible.deny_reason()),
+            Verdict::Deny => enum_map::deny_reason(agent_reason.deny_reason()),
             Verdict::Allow | Verdict::Hitl => proto::DenyReason::Unspecified,
         }
         .into(),
@@ -541,8 +520,8 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
             Some(meter) if meter.contains('#') => {
                 format!("This call would exceed the limit of the meter {meter}.")
             }
-            _ if let Some(because) = &reply.findings => format!("{} {because}", visible.explanation()),
-            Some(_) | None => visible.explanation().to_owned(),
+            _ if let Some(findings) = &reply.findings => format!("{} {findings}", agent_reason.explanation()),
+            Some(_) | None => agent_reason.explanation().to_owned(),
         },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(reply.repeats).unwrap_or(i32::MAX),
@@ -550,11 +529,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         probabilistic_deny: false,
         all_reasons: vec![reason.clone()],
         reason,
-        approval_id: reply
-            .approval_id
-            .as_ref()
-            .map(|id| id.as_str().to_owned())
-            .unwrap_or_default(),
+        approval_id: text_or_empty(reply.approval_id.as_ref()),
         authorization: Vec::new(),
         warnings: reply
             .warnings
@@ -566,7 +541,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         halt_epoch: reply.position.halt_epoch,
         budget_remaining_nanos: remaining.map(NanoUsd::nanos),
         blocked_by_scope: reply.blocked_by.clone().unwrap_or_default(),
-        retry_after_ms: reply.retry_after.map_or(0, DurationNs::millis_up),
+        retry_after_ms: reply.retry_after.map_or(0, DurationNs::millis_rounded_up),
         audit_sequence: reply.position.sequence,
         request_id: String::new(),
         approval_expires_at_ns: 0,
@@ -617,10 +592,19 @@ pub fn nanoseconds(time: Timestamp) -> i64 {
     i64::try_from(time.nanos()).unwrap_or(i64::MAX)
 }
 
+/// Converts an optional value to a string field, in which the empty string means that it is absent.
+pub(crate) fn text_or_empty(value: Option<impl ToString>) -> String {
+    value.map_or(String::new(), |value| value.to_string())
+}
+
+/// Converts an optional digest to a bytes field, which is empty if the digest is absent.
+pub(crate) fn digest_bytes(digest: Option<Digest>) -> Vec<u8> {
+    digest.map_or(Vec::new(), |digest| digest.as_bytes().to_vec())
+}
+
 fn above_zero(field: &'static str, value: u64) -> Result<(), ValidationError> {
-    if value > 0 {
-        Ok(())
-    } else {
-        Err(ValidationError::new(field, "must be 1 or more"))
+    match value {
+        0 => reject(field, "must be 1 or more"),
+        _ => Ok(()),
     }
 }

@@ -12,7 +12,7 @@ use crate::enum_map;
 use crate::money;
 use crate::proto::haltgate::audit::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
-use crate::validate::{ValidationError, parse_enum};
+use crate::validate::{ValidationError, parse_enum, reject};
 
 /// The range of audit entries that a client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,17 +34,12 @@ pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationErr
     let to = match message.to_sequence {
         0 => None,
         _ if message.follow => {
-            return Err(ValidationError::new(
+            return reject(
                 "to_sequence",
                 "cannot be combined with follow; set only one of them",
-            ));
+            );
         }
-        to if to < from => {
-            return Err(ValidationError::new(
-                "to_sequence",
-                "must not be less than from_sequence",
-            ));
-        }
+        to if to < from => return reject("to_sequence", "must not be less than from_sequence"),
         to => Some(to),
     };
     Ok(Range {
@@ -156,11 +151,7 @@ pub fn seal_message(seal: &Seal) -> proto::Seal {
         from: seal.from,
         to: seal.to,
         key_id: seal.key_id.clone(),
-        signatures: seal
-            .signatures
-            .iter()
-            .map(|signature| signature.to_vec())
-            .collect(),
+        signatures: seal.signatures.iter().map(Vec::from).collect(),
         chain_signature: seal.chain_signature.to_vec(),
     }
 }
@@ -205,7 +196,7 @@ pub fn key_message(key: &PublicKey) -> proto::PublicKey {
 pub fn key(message: &proto::PublicKey) -> Result<PublicKey, ValidationError> {
     let public = fixed_bytes("public_key", &message.public_key)?;
     if audit::crypto::signer::key_id(&public) != message.key_id {
-        return Err(ValidationError::new("key_id", "does not match public_key"));
+        return reject("key_id", "does not match public_key");
     }
     Ok(PublicKey {
         key_id: message.key_id.clone(),
@@ -246,7 +237,7 @@ fn fixed_bytes<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8;
 fn digest_or_empty(field: &'static str, bytes: &[u8]) -> Result<Vec<u8>, ValidationError> {
     match bytes.len() {
         0 | 32 => Ok(bytes.to_vec()),
-        _ => Err(ValidationError::new(field, "must be 32 bytes or empty")),
+        _ => reject(field, "must be 32 bytes or empty"),
     }
 }
 

@@ -13,11 +13,14 @@ use machine::Refusal;
 use crate::proto::haltgate::error::v1 as proto;
 use crate::validate::ValidationError;
 
+/// The current Raft leader, according to the node that returned an error.
+pub type Leader = proto::LeaderHint;
+
 /// The key of the trailing metadata that contains the encoded `haltgate.error.v1.Error`.
 pub const METADATA_KEY: &str = "haltgate-error-bin";
 
-/// The cause of a failed RPC (specification section 17). An error is not a verdict, and a client
-/// must never treat one as an ALLOW.
+/// The cause of a failed RPC (docs/internals/specification.md, section 17). An error is not a
+/// verdict, and a client must never treat one as an ALLOW.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
     /// The client and the server have no protocol version in common.
@@ -103,17 +106,6 @@ impl Code {
     }
 }
 
-/// The current Raft leader, according to the node that returned an error.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Leader {
-    /// The leader's configured node ID.
-    pub node_id: u64,
-    /// The leader's gRPC address for clients, as `host:port`.
-    pub grpc_addr: String,
-    /// The Raft term in which the node was known to be the leader.
-    pub term: u64,
-}
-
 /// A failed RPC, as a server returns it or a client receives it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {message}", code.as_str())]
@@ -143,6 +135,16 @@ impl RpcError {
         }
     }
 
+    /// Creates an error with the code [`Code::DaemonUnavailable`].
+    pub fn unavailable(message: impl ToString) -> Self {
+        Self::new(Code::DaemonUnavailable, message.to_string())
+    }
+
+    /// Creates an error with the code [`Code::Internal`].
+    pub fn internal(message: impl ToString) -> Self {
+        Self::new(Code::Internal, message.to_string())
+    }
+
     /// Sets the leader hint.
     #[must_use]
     pub fn with_leader(self, leader: Option<Leader>) -> Self {
@@ -151,11 +153,9 @@ impl RpcError {
 
     /// Sets the time after which a retry may succeed, in milliseconds.
     #[must_use]
-    pub fn retry_after_ms(self, retry_after_ms: u64) -> Self {
-        Self {
-            retry_after_ms,
-            ..self
-        }
+    pub fn retry_after_ms(mut self, retry_after_ms: u64) -> Self {
+        self.retry_after_ms = retry_after_ms;
+        self
     }
 
     /// Converts the error to a gRPC status that has the details in its metadata.
@@ -172,11 +172,7 @@ impl RpcError {
         proto::Error {
             code: self.code.as_str().to_owned(),
             message: self.message.clone(),
-            leader: self.leader.as_ref().map(|leader| proto::LeaderHint {
-                node_id: leader.node_id,
-                grpc_addr: leader.grpc_addr.clone(),
-                term: leader.term,
-            }),
+            leader: self.leader.clone(),
             retry_after_ms: self.retry_after_ms,
             field: self.field.clone(),
         }
@@ -198,11 +194,7 @@ impl RpcError {
             code: Code::from_parts(&detail.code, status.code()).unwrap_or(code_from_grpc(status.code())),
             message: detail.message,
             field: detail.field,
-            leader: detail.leader.map(|leader| Leader {
-                node_id: leader.node_id,
-                grpc_addr: leader.grpc_addr,
-                term: leader.term,
-            }),
+            leader: detail.leader,
             retry_after_ms: detail.retry_after_ms,
         }
     }

@@ -24,7 +24,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 
 use crate::proto::DESCRIPTORS;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::ValidationError;
+use crate::validate::{ValidationError, max_items};
 use setting::Setting;
 
 /// Returns the built-in default guard, which supplies the keys that a guard file omits.
@@ -133,9 +133,9 @@ pub fn keys() -> BTreeMap<String, bool> {
         .flat_map(|message| &message.field)
         .filter(|field| !TENANT_ONLY_KEYS.contains(&field.name()))
         .map(|field| {
-            let text =
+            let is_string =
                 matches!(field.r#type(), Type::Enum | Type::String) && field.label() != Label::Repeated;
-            (field.name().to_owned(), text)
+            (field.name().to_owned(), is_string)
         })
         .collect()
 }
@@ -176,16 +176,12 @@ fn parse_list<T, U>(
     rows.iter().enumerate().map(row).collect()
 }
 
+/// Checks that a list in a guard has at most [`LIST_MAX`] items.
 fn check_length(field: &'static str, length: usize) -> Result<(), ValidationError> {
-    if length > LIST_MAX {
-        return Err(ValidationError::new(
-            field,
-            format!("must have at most {LIST_MAX} items"),
-        ));
-    }
-    Ok(())
+    max_items(field, length, LIST_MAX)
 }
 
+/// Returns `None` for 0, which disables a limit.
 fn above_zero(value: u32) -> Option<u32> {
     (value > 0).then_some(value)
 }

@@ -3,11 +3,11 @@
 //!
 //! SP/1.0 represents amounts and ratios as doubles. Replicas must compute identical results, so the
 //! rest of Haltgate uses only integers: nano-USD for amounts and parts per billion for ratios
-//! (specification section 5).
+//! (docs/internals/specification.md, section 5).
 
 use decision::{NanoUsd, PerBillion};
 
-use crate::validate::ValidationError;
+use crate::validate::{ValidationError, reject};
 
 /// The largest accepted amount in USD. It is slightly below the range of an `i64` in nano-USD.
 const DOLLARS_MAX: f64 = 9.2e9;
@@ -30,10 +30,10 @@ pub fn amount(
     let rounded = dollars(usd_field, usd)?;
     let exact = nanos.map(|nanos| exact(nanos_field, nanos)).transpose()?;
     match exact {
-        Some(exact) if rounded != NanoUsd::ZERO && rounded != exact => Err(ValidationError::new(
+        Some(exact) if rounded != NanoUsd::ZERO && rounded != exact => reject(
             nanos_field,
             format!("differs from {usd_field}; set only one of the two fields"),
-        )),
+        ),
         Some(exact) => Ok(Some(exact)),
         None => Ok((rounded != NanoUsd::ZERO).then_some(rounded)),
     }
@@ -44,14 +44,10 @@ pub fn amount(
 /// # Errors
 /// Fails if the amount is negative or above 9.2e9 USD.
 pub fn exact(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationError> {
-    if (0..=NANOS_MAX).contains(&nanos) {
-        Ok(NanoUsd::new(nanos))
-    } else {
-        Err(ValidationError::new(
-            field,
-            format!("must be 0 to {NANOS_MAX} nano-USD"),
-        ))
+    if !(0..=NANOS_MAX).contains(&nanos) {
+        return reject(field, format!("must be 0 to {NANOS_MAX} nano-USD"));
     }
+    Ok(NanoUsd::new(nanos))
 }
 
 /// Parses a balance in USD, which may be negative.
@@ -60,10 +56,9 @@ pub fn exact(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationError
 /// Fails if [`dollars`] rejects its absolute value.
 pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError> {
     let amount = dollars(field, usd.abs())?;
-    Ok(if usd < 0.0 {
-        NanoUsd::ZERO.saturating_sub(amount)
-    } else {
-        amount
+    Ok(match usd < 0.0 {
+        true => NanoUsd::ZERO.saturating_sub(amount),
+        false => amount,
     })
 }
 
@@ -74,29 +69,26 @@ pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError>
 /// rounds to 0.
 pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError> {
     if !(0.0..=DOLLARS_MAX).contains(&usd) {
-        return Err(ValidationError::new(
-            field,
-            "must be a finite amount from 0 to 9.2e9 USD",
-        ));
+        return reject(field, "must be a finite amount from 0 to 9.2e9 USD");
     }
     // Splitting a double into its integer and fractional parts is exact. Scaling them separately
     // keeps the rounding error of large amounts as small as that of small ones.
-    let fraction = integer((usd.fract() * NANOS_PER_DOLLAR).round());
-    let nanos = integer(usd.trunc())
-        .saturating_mul(integer(NANOS_PER_DOLLAR))
+    let fraction = to_i64((usd.fract() * NANOS_PER_DOLLAR).round());
+    let nanos = to_i64(usd.trunc())
+        .saturating_mul(to_i64(NANOS_PER_DOLLAR))
         .saturating_add(fraction);
     if nanos == 0 && usd != 0.0 {
-        return Err(ValidationError::new(
+        return reject(
             field,
             "is too small and would round to 0; use 0 or at least 1e-9 USD",
-        ));
+        );
     }
     Ok(NanoUsd::new(nanos))
 }
 
 /// Converts an amount to USD, rounded to the nearest double.
 pub fn to_dollars(amount: NanoUsd) -> f64 {
-    double(amount.nanos()) / NANOS_PER_DOLLAR
+    to_f64(amount.nanos()) / NANOS_PER_DOLLAR
 }
 
 /// Parses a ratio from 0.0 to 1.0 and rounds it to parts per billion.
@@ -105,14 +97,11 @@ pub fn to_dollars(amount: NanoUsd) -> f64 {
 /// Fails if the ratio is NaN or out of range, or if it is nonzero and rounds to 0.
 pub fn ratio(field: &'static str, value: f64) -> Result<PerBillion, ValidationError> {
     if !(0.0..=1.0).contains(&value) {
-        return Err(ValidationError::new(field, "must be a ratio from 0.0 to 1.0"));
+        return reject(field, "must be a ratio from 0.0 to 1.0");
     }
-    let parts = u32::try_from(integer((value * PARTS_PER_WHOLE).round())).unwrap_or(u32::MAX);
+    let parts = u32::try_from(to_i64((value * PARTS_PER_WHOLE).round())).unwrap_or(u32::MAX);
     if parts == 0 && value != 0.0 {
-        return Err(ValidationError::new(
-            field,
-            "is too small and would round to 0; use 0 or at least 1e-9",
-        ));
+        return reject(field, "is too small and would round to 0; use 0 or at least 1e-9");
     }
     PerBillion::new(parts).ok_or_else(|| ValidationError::new(field, "must be a ratio from 0.0 to 1.0"))
 }
@@ -126,7 +115,7 @@ pub fn to_ratio(ratio: PerBillion) -> f64 {
     clippy::as_conversions,
     reason = "`i64` has no `TryFrom<f64>`, and callers pass whole numbers within ±9.2e18"
 )]
-fn integer(value: f64) -> i64 {
+fn to_i64(value: f64) -> i64 {
     value as i64
 }
 
@@ -134,6 +123,6 @@ fn integer(value: f64) -> i64 {
     clippy::as_conversions,
     reason = "`f64` has no `From<i64>`, and rounding is acceptable because the result is only displayed"
 )]
-fn double(value: i64) -> f64 {
+fn to_f64(value: i64) -> f64 {
     value as f64
 }

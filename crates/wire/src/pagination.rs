@@ -2,7 +2,9 @@
 
 use std::str::FromStr;
 
-use crate::validate::ValidationError;
+use decision::{IdError, OrganizationId};
+
+use crate::validate::{ValidationError, reject};
 
 pub use machine::query::Page;
 
@@ -19,8 +21,22 @@ pub fn page<T: FromStr>(size: u32, token: &str) -> Result<Page<T>, ValidationErr
     parse(size, token, |token| token.parse().ok())
 }
 
-/// Parses a page size and token like [`page`], using `parse_token` to decode the token.
-pub(crate) fn parse<T>(
+/// Parses a page size and a token of the form `ORGANIZATION/ID`, using `parse_id` to decode the ID.
+///
+/// # Errors
+/// Fails if the size exceeds [`PAGE_MAX`] or the token is malformed.
+pub fn organization_page<T>(
+    size: u32,
+    token: &str,
+    parse_id: fn(&str) -> Result<T, IdError>,
+) -> Result<Page<(OrganizationId, T)>, ValidationError> {
+    parse(size, token, |token| {
+        let (organization, id) = token.split_once('/')?;
+        Some((OrganizationId::parse(organization).ok()?, parse_id(id).ok()?))
+    })
+}
+
+fn parse<T>(
     size: u32,
     token: &str,
     parse_token: impl FnOnce(&str) -> Option<T>,
@@ -28,12 +44,7 @@ pub(crate) fn parse<T>(
     let limit = match size {
         0 => PAGE_DEFAULT,
         1..=PAGE_MAX => size,
-        _ => {
-            return Err(ValidationError::new(
-                "page_size",
-                format!("must be at most {PAGE_MAX}"),
-            ));
-        }
+        _ => return reject("page_size", format!("must be at most {PAGE_MAX}")),
     };
     let after = match token {
         "" => None,

@@ -27,6 +27,7 @@ pub mod haltgate {
             tonic::include_proto!("haltgate.admin.v1");
         }
     }
+
     /// The API for reading the audit log.
     pub mod audit {
         /// Version 1 of the audit API.
@@ -34,6 +35,7 @@ pub mod haltgate {
             tonic::include_proto!("haltgate.audit.v1");
         }
     }
+
     /// The error details that accompany a gRPC status.
     pub mod error {
         /// Version 1 of the error details.
@@ -41,6 +43,7 @@ pub mod haltgate {
             tonic::include_proto!("haltgate.error.v1");
         }
     }
+
     /// The internal protocol between nodes.
     pub mod peer {
         /// Version 1 of the peer protocol.

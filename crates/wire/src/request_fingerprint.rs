@@ -5,6 +5,8 @@
 //! digest covers the parsed values and not the protobuf bytes, so equivalent encodings of a request
 //! have the same fingerprint.
 
+use std::collections::{BTreeMap, HashMap};
+
 use decision::{Digest, NanoUsd, RequestId};
 use machine::command::Request;
 
@@ -14,7 +16,7 @@ use crate::validate::{ValidationError, id};
 ///
 /// Fingerprints are stored in the replicated state. If a release changes how they are computed, a
 /// retry that spans the upgrade is rejected as a conflict.
-const LABEL: &[u8] = b"haltgate request payload v1\n";
+const DOMAIN_SEPARATOR: &[u8] = b"haltgate request payload v1\n";
 
 /// A builder for the bytes to hash, which are the length-prefixed fields of one request in a fixed
 /// order. The `request_id` itself and PreExec's `approval_id` are not included.
@@ -23,7 +25,7 @@ pub(crate) struct Fingerprint(Vec<u8>);
 impl Fingerprint {
     /// Starts a fingerprint for the given kind of request.
     pub fn new(rpc: &str) -> Self {
-        Self(LABEL.to_vec()).text(rpc)
+        Self(DOMAIN_SEPARATOR.to_vec()).text(rpc)
     }
 
     pub fn text(self, text: &str) -> Self {
@@ -63,42 +65,32 @@ impl Fingerprint {
     }
 
     /// Appends the entries of a map, sorted by key so that the iteration order has no effect.
-    pub fn pairs<'a>(self, pairs: impl Iterator<Item = (&'a String, &'a String)>) -> Self {
-        let mut sorted: Vec<_> = pairs.collect();
-        sorted.sort_unstable();
-        let count = u64::try_from(sorted.len()).unwrap_or(u64::MAX);
-        sorted
-            .into_iter()
-            .fold(self.number(count), |fingerprint, (key, value)| {
-                fingerprint.text(key).text(value)
-            })
+    pub fn pairs(self, pairs: &HashMap<String, String>) -> Self {
+        let mut fingerprint = self.number(u64::try_from(pairs.len()).unwrap_or(u64::MAX));
+        for (key, value) in BTreeMap::from_iter(pairs) {
+            fingerprint = fingerprint.text(key).text(value);
+        }
+        fingerprint
     }
 
-    fn digest(&self) -> Digest {
-        Digest::sha256(&self.0)
+    /// Validates the idempotency key, and combines it with the digest of the fields.
+    pub fn finish(self, idempotency_key: &str) -> Result<Request, ValidationError> {
+        Ok(Request {
+            id: request_id(idempotency_key)?,
+            payload: Digest::sha256(&self.0),
+        })
     }
 }
 
 /// Parses an optional idempotency key. The fingerprint is computed only if there is a key.
-pub(crate) fn request(
-    text: &str,
+pub(crate) fn optional_request(
+    idempotency_key: &str,
     fingerprint: impl FnOnce() -> Fingerprint,
 ) -> Result<Option<Request>, ValidationError> {
-    if text.is_empty() {
-        return Ok(None);
+    match idempotency_key {
+        "" => Ok(None),
+        key => fingerprint().finish(key).map(Some),
     }
-    required_request(text, fingerprint).map(Some)
-}
-
-/// Parses a required idempotency key and computes the request's fingerprint.
-pub(crate) fn required_request(
-    text: &str,
-    fingerprint: impl FnOnce() -> Fingerprint,
-) -> Result<Request, ValidationError> {
-    Ok(Request {
-        id: request_id(text)?,
-        payload: fingerprint().digest(),
-    })
 }
 
 /// Validates an idempotency key. RPCs that do not record their responses need no fingerprint.

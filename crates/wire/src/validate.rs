@@ -1,6 +1,9 @@
 //! Checks on message fields, and the error that reports an invalid field.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
+
+use decision::IdError;
 
 /// An invalid field in a message. The request fails with INVALID_REQUEST and changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +35,19 @@ impl ValidationError {
     }
 }
 
+/// Fails with a [`ValidationError`] for `field`.
+pub(crate) fn reject<T>(field: &'static str, reason: impl Into<String>) -> Result<T, ValidationError> {
+    Err(ValidationError::new(field, reason))
+}
+
+/// Checks that a list has at most `max` items.
+pub(crate) fn max_items(field: &'static str, count: usize, max: usize) -> Result<(), ValidationError> {
+    if count > max {
+        return reject(field, format!("must have at most {max} items"));
+    }
+    Ok(())
+}
+
 /// Checks that a string has `min` to `max` bytes.
 pub(crate) fn bounded(
     field: &'static str,
@@ -39,14 +55,10 @@ pub(crate) fn bounded(
     min: usize,
     max: usize,
 ) -> Result<(), ValidationError> {
-    if (min..=max).contains(&text.len()) {
-        Ok(())
-    } else {
-        Err(ValidationError::new(
-            field,
-            format!("must be {min} to {max} bytes"),
-        ))
+    if !(min..=max).contains(&text.len()) {
+        return reject(field, format!("must be {min} to {max} bytes"));
     }
+    Ok(())
 }
 
 /// Checks that a name has `min` to `max` bytes and contains only visible characters.
@@ -60,31 +72,23 @@ pub(crate) fn visible_name(
     max: usize,
 ) -> Result<(), ValidationError> {
     bounded(field, text, min, max)?;
-    if text.chars().all(is_visible) {
-        Ok(())
-    } else {
-        Err(ValidationError::new(
-            field,
-            "must not contain control, format or separator characters",
-        ))
+    if !text.chars().all(is_visible) {
+        return reject(field, "must not contain control, format or separator characters");
     }
+    Ok(())
 }
 
 /// Returns whether a character is safe to display, meaning that it does not affect a terminal or
 /// the surrounding text. Control, format and separator characters are unsafe, except for the space.
 pub fn is_visible(c: char) -> bool {
     use unicode_properties::{GeneralCategory as Category, UnicodeGeneralCategory as _};
-    let hidden = |category| {
-        matches!(
-            category,
-            Category::Control
-                | Category::Format
-                | Category::SpaceSeparator
-                | Category::LineSeparator
-                | Category::ParagraphSeparator
-        )
-    };
-    c == ' ' || !hidden(c.general_category())
+    match c.general_category() {
+        Category::Control | Category::Format | Category::LineSeparator | Category::ParagraphSeparator => {
+            false
+        }
+        Category::SpaceSeparator => c == ' ',
+        _ => true,
+    }
 }
 
 /// Escapes a character as in JSON, with one `\uXXXX` sequence for each UTF-16 code unit.
@@ -103,23 +107,18 @@ pub const PAIR_KEY_BYTES_MAX: usize = 64;
 pub const PAIR_VALUE_BYTES_MAX: usize = 256;
 
 /// Checks the number of entries, the keys and the value lengths of a map of tags or metadata.
-pub(crate) fn bounded_pairs<'a>(
+pub(crate) fn bounded_pairs(
     field: &'static str,
-    pairs: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
+    pairs: &HashMap<String, String>,
 ) -> Result<(), ValidationError> {
     if pairs.len() > PAIRS_MAX {
-        return Err(ValidationError::new(
-            field,
-            format!("must have at most {PAIRS_MAX} entries"),
-        ));
+        return reject(field, format!("must have at most {PAIRS_MAX} entries"));
     }
     for (key, value) in pairs {
         visible_name(field, key, 1, PAIR_KEY_BYTES_MAX)?;
         if value.len() > PAIR_VALUE_BYTES_MAX {
-            return Err(ValidationError::new(
-                field,
-                format!("must have values of at most {PAIR_VALUE_BYTES_MAX} bytes"),
-            ));
+            let reason = format!("must have values of at most {PAIR_VALUE_BYTES_MAX} bytes");
+            return reject(field, reason);
         }
     }
     Ok(())
@@ -134,7 +133,7 @@ pub(crate) fn parse_enum<E: TryFrom<i32>>(field: &'static str, value: i32) -> Re
 pub(crate) fn optional<T>(
     field: &'static str,
     text: &str,
-    parse: impl FnOnce(&str) -> Result<T, decision::IdError>,
+    parse: impl FnOnce(&str) -> Result<T, IdError>,
 ) -> Result<Option<T>, ValidationError> {
     match text {
         "" => Ok(None),
@@ -143,6 +142,6 @@ pub(crate) fn optional<T>(
 }
 
 /// Converts the error from parsing an ID into a [`ValidationError`] for `field`.
-pub(crate) fn id<T>(field: &'static str, parsed: Result<T, decision::IdError>) -> Result<T, ValidationError> {
+pub(crate) fn id<T>(field: &'static str, parsed: Result<T, IdError>) -> Result<T, ValidationError> {
     parsed.map_err(|error| ValidationError::new(field, format!("must be {}", error.rule)))
 }

@@ -26,7 +26,8 @@ const DEFAULT_VERSION: Version = Version {
     patch: 0,
 };
 
-/// Returns the lower of the client's and the server's versions (specification section 6).
+/// Returns the lower of the client's and the server's versions (docs/internals/specification.md,
+/// section 6).
 ///
 /// # Errors
 /// Fails with INVALID_REQUEST if the version is malformed, and with PROTOCOL_VERSION_MISMATCH if
@@ -38,33 +39,26 @@ pub fn negotiate(offered: &str) -> Result<Version, RpcError> {
     let offered = parse(offered).ok_or_else(|| {
         ValidationError::new("protocol_version", "must be empty or a version such as 1.0.0")
     })?;
-    if offered.major == SERVER_VERSION.major {
-        Ok(offered.min(SERVER_VERSION))
-    } else {
-        Err(RpcError::new(
-            Code::ProtocolVersionMismatch,
-            format!(
-                "protocol version {offered} is not supported; this server implements SP/{SERVER_VERSION} and requires major version 1"
-            ),
-        ))
+    if offered.major != SERVER_VERSION.major {
+        let message = format!(
+            "protocol version {offered} is not supported; this server implements SP/{SERVER_VERSION} and requires major version 1"
+        );
+        return Err(RpcError::new(Code::ProtocolVersionMismatch, message));
     }
+    Ok(offered.min(SERVER_VERSION))
 }
 
 fn parse(text: &str) -> Option<Version> {
-    let mut parts = text.split('.');
-    let mut number = || {
-        let digits = parts.next()?;
-        digits
-            .bytes()
-            .all(|byte| byte.is_ascii_digit())
-            .then(|| digits.parse().ok())?
-    };
-    let version = Version {
-        major: number()?,
-        minor: number()?,
-        patch: number()?,
-    };
-    parts.next().is_none().then_some(version)
+    // `str::parse` would also accept a `+` sign.
+    if text.contains('+') {
+        return None;
+    }
+    let mut numbers = text.split('.').map(|digits| digits.parse().ok());
+    let (major, minor, patch) = (numbers.next()??, numbers.next()??, numbers.next()??);
+    numbers
+        .next()
+        .is_none()
+        .then_some(Version { major, minor, patch })
 }
 
 impl fmt::Display for Version {

@@ -1,5 +1,5 @@
-//! Tests the conversion of amounts and ratios, with one table row per edge case (specification
-//! section 5).
+//! Tests the conversion of amounts and ratios from protobuf fields, with one table row per edge
+//! case (docs/internals/specification.md, section 5).
 
 use decision::{NanoUsd, PerBillion};
 use proptest::prelude::{prop_assert_eq, proptest};
@@ -38,8 +38,8 @@ fn dollars_are_rounded_to_nano_usd_or_rejected() {
         (-f64::NAN, None),
     ];
     for (usd, expected) in rows {
-        let read = money::dollars("usd", usd).ok().map(NanoUsd::nanos);
-        assert_eq!(read, expected, "{usd:e}");
+        let parsed = money::dollars("usd", usd).ok().map(NanoUsd::nanos);
+        assert_eq!(parsed, expected, "{usd:e}");
     }
 }
 
@@ -66,10 +66,10 @@ fn usd_and_nanos_fields_must_agree() {
         (1e-10, Some(0), Err("usd")),
     ];
     for (usd, nanos, expected) in rows {
-        let read = money::amount("usd", usd, "nanos", nanos)
+        let parsed = money::amount("usd", usd, "nanos", nanos)
             .map(|amount| amount.map(NanoUsd::nanos))
             .map_err(|invalid| invalid.field.into_owned());
-        assert_eq!(read, expected.map_err(str::to_owned), "{usd:e} {nanos:?}");
+        assert_eq!(parsed, expected.map_err(str::to_owned), "{usd:e} {nanos:?}");
     }
 }
 

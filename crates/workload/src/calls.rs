@@ -4,7 +4,6 @@
 //! sessions and must be allowed. The rest go to sessions in which they must be denied.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -76,14 +75,16 @@ pub struct Call {
 /// The call counters of the sessions that all connections share.
 #[derive(Debug)]
 pub struct SharedCounters {
-    next: [[AtomicU64; 100]; 3],
+    /// One counter for each session in the exhausted, tripped and replay pools.
+    by_pool: [[AtomicU64; 100]; 3],
+    /// The counter of the session that receives all healthy calls in the contention benchmark.
     hot: AtomicU64,
 }
 
 impl Default for SharedCounters {
     fn default() -> Self {
         Self {
-            next: std::array::from_fn(|_| std::array::from_fn(|_| AtomicU64::new(0))),
+            by_pool: std::array::from_fn(|_| std::array::from_fn(|_| AtomicU64::new(0))),
             hot: AtomicU64::new(0),
         }
     }
@@ -92,12 +93,12 @@ impl Default for SharedCounters {
 /// The generator for one connection's calls.
 #[derive(Debug, Clone)]
 pub struct Calls {
-    state: u64,
+    rng_state: u64,
     connection: u64,
     connections: u64,
     run_id: u64,
     sequence: u64,
-    base: u64,
+    first_call_number: u64,
     /// The number of calls made in each healthy session that this connection owns.
     owned_counters: BTreeMap<u64, u64>,
     /// Whether all healthy calls use the first session, to measure contention.
@@ -115,18 +116,18 @@ impl Calls {
         hot: bool,
         shared: Arc<SharedCounters>,
     ) -> Self {
-        let state = repeat.wrapping_mul(0x9E37_79B9_7F4A_7C15)
+        let rng_state = repeat.wrapping_mul(0x9E37_79B9_7F4A_7C15)
             ^ connection.wrapping_add(1).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        let seconds = since.unwrap_or_default().as_secs();
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+        let seconds = since_epoch.unwrap_or_default().as_secs();
         Self {
-            state,
+            rng_state,
             connection,
             connections,
             // The run ID keeps nonces distinct from those of the previous run. It is never 0.
             run_id: (seconds.wrapping_mul(5).wrapping_add(repeat) & 0x7fff).max(1),
             sequence: 0,
-            base: CALLS_PER_REPEAT.saturating_mul(repeat.saturating_sub(1)),
+            first_call_number: CALLS_PER_REPEAT.saturating_mul(repeat.saturating_sub(1)),
             owned_counters: BTreeMap::new(),
             hot,
             shared,
@@ -135,8 +136,8 @@ impl Calls {
 
     /// Returns the next value of the SplitMix64 generator.
     fn next_random(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.state;
+        self.rng_state = self.rng_state.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         z ^ (z >> 31)
@@ -148,9 +149,9 @@ impl Calls {
         reason = "the sequence is infinite, so an Option would always be Some"
     )]
     pub fn next(&mut self) -> Call {
-        let (x, y) = (self.next_random(), self.next_random());
+        let (session_random, call_random) = (self.next_random(), self.next_random());
         self.sequence = self.sequence.wrapping_add(1);
-        let pool = match x % 100 {
+        let pool = match session_random % 100 {
             0..=94 => Pool::Healthy,
             95..=96 => Pool::Exhausted,
             97..=98 => Pool::Tripped,
@@ -160,17 +161,17 @@ impl Calls {
             Pool::Replay => 1,
             _ => self.run_id << 48 | self.connection << 36 | self.sequence,
         };
-        let other = (x >> 16) % OTHER_SESSIONS;
+        let shared_session = (session_random >> 16) % OTHER_SESSIONS;
         let stride = (HEALTHY_SESSIONS / self.connections).max(1);
-        let owned = ((x >> 16) % stride) * self.connections + self.connection;
+        let owned_session = ((session_random >> 16) % stride) * self.connections + self.connection;
         let (session, shared) = match pool {
             Pool::Healthy if self.hot => (0, Some(&self.shared.hot)),
-            Pool::Healthy => (owned % HEALTHY_SESSIONS, None),
-            Pool::Exhausted => (other, self.shared.counter(0, other)),
-            Pool::Tripped => (other, self.shared.counter(1, other)),
-            Pool::Replay => (other, self.shared.counter(2, other)),
+            Pool::Healthy => (owned_session % HEALTHY_SESSIONS, None),
+            Pool::Exhausted => (shared_session, self.shared.counter(0, shared_session)),
+            Pool::Tripped => (shared_session, self.shared.counter(1, shared_session)),
+            Pool::Replay => (shared_session, self.shared.counter(2, shared_session)),
         };
-        let before = match shared {
+        let previous_calls = match shared {
             Some(counter) => counter.fetch_add(1, Ordering::Relaxed),
             None => {
                 let calls = self.owned_counters.entry(session).or_insert(0);
@@ -178,34 +179,33 @@ impl Calls {
                 calls.saturating_sub(1)
             }
         };
-        let tool = TOOLS.get(usize::try_from((y >> 32) % 8).unwrap_or_default());
+        let tool = TOOLS.get(usize::try_from((call_random >> 32) % 8).unwrap_or_default());
         Call {
             pool,
             session,
-            number: self.base.saturating_add(SETUP_CALLS + before + 1),
+            number: self
+                .first_call_number
+                .saturating_add(SETUP_CALLS + previous_calls + 1),
             nonce,
             tool: tool.copied().unwrap_or("web_search"),
-            params: params(y, nonce),
+            params: params(call_random, nonce),
         }
     }
 }
 
 impl SharedCounters {
     fn counter(&self, pool: usize, session: u64) -> Option<&AtomicU64> {
-        self.next.get(pool)?.get(usize::try_from(session).ok()?)
+        self.by_pool.get(pool)?.get(usize::try_from(session).ok()?)
     }
 }
 
-fn params(y: u64, unique: u64) -> String {
-    let object = (unique & 0xffff_ffff) ^ ((unique >> 36) & 0xffff_ffff);
-    let mut text = String::with_capacity(112);
-    // Writing to a `String` cannot fail.
-    let _written = write!(
-        text,
-        "{{\"limit\":50,\"path\":\"/data/tenant-{:04}/object-{object:08x}.json\",\"query\":\"{unique:016x}\",\"source\":\"authorize-v1\"}}",
-        y % 10_000
-    );
-    text
+/// Builds the parameters of a call, which always have the same length and differ for each nonce.
+fn params(random: u64, nonce: u64) -> String {
+    let tenant = random % 10_000;
+    let object = (nonce & 0xffff_ffff) ^ ((nonce >> 36) & 0xffff_ffff);
+    format!(
+        r#"{{"limit":50,"path":"/data/tenant-{tenant:04}/object-{object:08x}.json","query":"{nonce:016x}","source":"authorize-v1"}}"#
+    )
 }
 
 #[cfg(test)]
@@ -216,8 +216,8 @@ mod tests {
 
     #[test]
     fn parameters_are_111_bytes_and_canonical() {
-        for (y, unique) in [(0, 1), (9_999, u64::MAX), (12_345, 1 << 48 | 3 << 36 | 7)] {
-            let text = params(y, unique);
+        for (random, nonce) in [(0, 1), (9_999, u64::MAX), (12_345, 1 << 48 | 3 << 36 | 7)] {
+            let text = params(random, nonce);
             assert_eq!(text.len(), 111, "{text}");
             let facts = decision::params::inspect(text.as_bytes());
             assert_eq!(

@@ -7,12 +7,12 @@
 #![deny(missing_docs)]
 
 mod calls;
-mod measured;
+mod measurements;
 
 use std::time::{Duration, Instant};
 
 pub use calls::{Call, Calls, Pool, SharedCounters};
-pub use measured::Measurements;
+pub use measurements::Measurements;
 
 /// A connection to the system under test.
 pub trait Decider: Send {
@@ -40,17 +40,17 @@ pub async fn run_closed_loop(
     start: Instant,
     end: Instant,
 ) -> Measurements {
-    let mut measured = Measurements::default();
+    let mut measurements = Measurements::default();
     loop {
-        let (call, due) = (calls.next(), Instant::now());
-        if due >= end {
-            return measured;
+        let (call, sent_at) = (calls.next(), Instant::now());
+        if sent_at >= end {
+            return measurements;
         }
         let pool = call.pool;
         match decider.decide(call).await {
-            Ok(verdict) => measured.record(pool, verdict, due, start),
+            Ok(verdict) => measurements.record(pool, verdict, sent_at, start),
             Err(error) => {
-                measured.record_error(error);
+                measurements.record_error(error);
                 // Avoid a busy loop if calls fail immediately.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }

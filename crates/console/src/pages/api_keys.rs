@@ -7,10 +7,10 @@ use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, all, tag, url};
-use crate::layout::{
-    Notice, Refresh, button, collapsible, field, hidden, next_page_link, property_list, reason_field, rows,
-    text, time,
+use crate::html::{Html, html, tag, url};
+use crate::layout::{Notice, Refresh};
+use crate::widgets::{
+    button, collapsible, field, hidden, next_page_link, property_list, reason_input, rows, text_input, time,
 };
 
 const PAGE_SIZE: u32 = 50;
@@ -22,26 +22,13 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
 
 pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     let notice = match fields.has("key") {
-        true => revoke(&ctx, &fields).await,
-        false => issue(&ctx, &fields).await,
+        true => Notice::for_change(revoke(&ctx, &fields).await, "Could not revoke the key."),
+        false => Notice::for_change(issue(&ctx, &fields).await, "Could not issue the key."),
     };
     page(&ctx, String::new(), Some(notice)).await
 }
 
-async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Notice {
-    match issue_key(ctx, fields).await {
-        Ok(issued) => Notice::success(all![
-            "Copy this key now. It will not be shown again: ",
-            tag("code").children(&issued.key),
-        ]),
-        Err(failure) => Notice::change_failed("Could not issue the key.", &failure),
-    }
-}
-
-async fn issue_key(
-    ctx: &PageContext,
-    fields: &CsrfForm,
-) -> Result<admin::CredentialsIssueResponse, RpcError> {
+async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
     let days: u32 = fields
         .text("days")
         .parse()
@@ -54,19 +41,18 @@ async fn issue_key(
         agents: agents.map(str::to_owned).collect(),
         ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
     };
-    ctx.call(request).await
+    let key = tag("code").children(ctx.call(request).await?.key);
+    Ok(html!["Copy this key now. It will not be shown again: ", key])
 }
 
-async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Notice {
+async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, RpcError> {
     let request = admin::CredentialsRevokeRequest {
         request_id: fields.request_id(),
         key_id: fields.text("key"),
         reason: fields.text("reason"),
     };
-    match ctx.call(request).await {
-        Ok(_) => Notice::success("The key was revoked and can no longer be used."),
-        Err(failure) => Notice::change_failed("Could not revoke the key.", &failure),
-    }
+    ctx.call(request).await?;
+    Ok("The key was revoked and can no longer be used.")
 }
 
 async fn page(ctx: &PageContext, page_token: String, notice: Option<Notice>) -> Response {
@@ -75,12 +61,10 @@ async fn page(ctx: &PageContext, page_token: String, notice: Option<Notice>) -> 
         page_token,
     };
     let body = ctx.call(request).await.map(|response| {
-        all![
+        let keys = response.credentials.iter().map(|key| row(ctx, key));
+        html![
             tag("h1").children("API keys"),
-            rows(
-                response.credentials.iter().map(|key| row(ctx, key)).collect(),
-                "No API keys have been issued."
-            ),
+            rows(keys, "No API keys have been issued."),
             next_page_link(url("/console/keys"), &response.next_page_token),
             ctx.can_call(Rpc::CredentialsIssue)
                 .then(|| collapsible("Issue a key…", issue_form(ctx))),
@@ -90,48 +74,35 @@ async fn page(ctx: &PageContext, page_token: String, notice: Option<Notice>) -> 
 }
 
 fn row(ctx: &PageContext, key: &admin::Credential) -> Html {
-    let revoke = || {
-        let content = all![
+    let label = format!("Revoke {}", key.key_id);
+    let revoke_form = || {
+        let content = html![
             hidden("key", &key.key_id),
-            reason_field("Reason", "reason"),
-            button("bad", format!("Revoke {}", key.key_id))
+            field("Reason", reason_input("reason")),
+            button("bad", &label)
         ];
-        collapsible(
-            format!("Revoke {}…", key.key_id),
-            ctx.form(&url("/console/keys"), content),
-        )
+        collapsible(format!("{label}…"), ctx.form(&url("/console/keys"), content))
     };
-    all![
+    html![
         tag("span").class("name").children(&key.identity),
-        property_list([
-            ("Key ID", (&key.key_id).into()),
-            ("Agents", key.agents.join(", ").into()),
-            ("Expires", time(key.expires_at_ns)),
-            ("Issued by", (&key.issued_by).into()),
-        ]),
-        ctx.can_call(Rpc::CredentialsRevoke).then(revoke),
+        property_list()
+            .row("Key ID", &key.key_id)
+            .row("Agents", key.agents.join(", "))
+            .row("Expires", time(key.expires_at_ns))
+            .row("Issued by", &key.issued_by),
+        ctx.can_call(Rpc::CredentialsRevoke).then(revoke_form),
     ]
 }
 
 fn issue_form(ctx: &PageContext) -> Html {
-    ctx.form(
-        &url("/console/keys"),
-        all![
-            field(
-                "Identity",
-                text("identity")
-                    .attr("placeholder", "org/acme/agent/bot-1")
-                    .bool_attr("required", true)
-            ),
-            field("Agents (for a sidecar key, separated by commas)", text("agents")),
-            field(
-                "Validity in days",
-                text("days")
-                    .attr("value", "30")
-                    .attr("inputmode", "numeric")
-                    .bool_attr("required", true)
-            ),
-            button("good", "Issue this key"),
-        ],
-    )
+    let identity = text_input("identity").attr("placeholder", "org/acme/agent/bot-1");
+    let agents = text_input("agents");
+    let days = text_input("days").attr("value", "30");
+    let content = html![
+        field("Identity", identity.required()),
+        field("Agents (for a sidecar key, separated by commas)", agents),
+        field("Validity in days", days.attr("inputmode", "numeric").required()),
+        button("good", "Issue this key"),
+    ];
+    ctx.form(&url("/console/keys"), content)
 }

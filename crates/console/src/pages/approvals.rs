@@ -7,11 +7,12 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::auth::PageContext;
 use crate::form::{QueryParams, query_param};
-use crate::html::{Html, all, tag, url};
-use crate::layout::{Refresh, dollars, property_list, rows};
+use crate::html::{Html, html, tag, url};
+use crate::layout::Refresh;
+use crate::widgets::{checkbox, dollars, input, live_summary, paragraph, property_list, rows, search_form};
 
-/// The maximum number of requests that are loaded. There is no pagination, because a longer queue
-/// indicates that the guard needs changing.
+/// The maximum number of requests that are loaded. There is no pagination, because a queue of this
+/// length means that the guards require approval for too many calls.
 const PAGE_SIZE: u32 = 1_000;
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
@@ -44,101 +45,68 @@ async fn body(ctx: &PageContext, filter: &str, include_closed: bool) -> Result<H
     let summary = match waiting {
         0 => "No calls are waiting for a decision.".to_owned(),
         1 => "1 call is waiting for a decision.".to_owned(),
-        more => format!("{more} calls are waiting for a decision."),
+        count => format!("{count} calls are waiting for a decision."),
     };
-    let more = (!response.next_page_token.is_empty()).then(|| {
-        let message =
-            format!("Only the first {PAGE_SIZE} requests are shown. Decide some of them to see the rest.");
-        tag("p").class("none").children(message)
+    let truncation_note = (!response.next_page_token.is_empty()).then(|| {
+        format!("Only the first {PAGE_SIZE} requests are shown. Decide some of them to see the rest.")
     });
-    Ok(all![
+    let empty_text = "No approval requests. New requests appear automatically.";
+    Ok(html![
         tag("h1").children("Approvals"),
-        tag("p")
-            .attr("data-announce", &summary)
-            .class("summary")
-            .children(&summary),
-        search(filter, include_closed),
-        rows(
-            approvals.iter().map(row).collect(),
-            "No approval requests. New requests appear automatically."
-        ),
-        more,
+        live_summary("summary", &summary),
+        filter_form(filter, include_closed),
+        rows(approvals.iter().map(row), empty_text),
+        truncation_note.map(|note| paragraph("none", note)),
     ])
 }
 
-fn search(filter: &str, include_closed: bool) -> Html {
-    let field = tag("input")
-        .attr("type", "search")
-        .attr("name", "filter")
-        .attr("value", filter);
-    let field = field
+fn filter_form(filter: &str, include_closed: bool) -> Html {
+    let filter = input("search", "filter")
+        .attr("value", filter)
         .attr("aria-label", "Tool, agent, organization or reason")
         .attr("placeholder", "Tool, agent, reason");
-    let all = tag("input")
-        .attr("type", "checkbox")
-        .attr("name", "all")
-        .attr("value", "yes")
-        .bool_attr("checked", include_closed);
-    tag("form")
-        .attr("role", "search")
-        .class("search")
-        .to(&url("/console/approvals"))
-        .children(all![
-            field.void(),
-            tag("label")
-                .class("checkbox")
-                .children(all![all.void(), " Include requests closed in the last hour"]),
-            tag("button").children("Filter"),
-        ])
+    let closed = checkbox("all", include_closed, "Include requests closed in the last hour");
+    search_form("/console/approvals", html![filter.void(), closed])
 }
 
 fn row(approval: &admin::Approval) -> Html {
     let link = tag("a").class("name").attr("data-row", &approval.approval_id);
     let link = link.to(&url("/console/approvals").segment(&approval.approval_id));
-    let left = match is_open(approval) {
-        true => time_left(approval.expires_at_ns),
-        false => Html::default(),
-    };
-    all![
+    let agent = format!("{} ({})", approval.agent_id, approval.organization_id);
+    let countdown = is_open(approval).then(|| time_left(approval.expires_at_ns));
+    html![
         link.children(&approval.tool_name),
-        property_list([
-            (
-                "Agent",
-                format!("{} ({})", approval.agent_id, approval.organization_id).into()
-            ),
-            ("Estimated cost", dollars(approval.estimate_nanos)),
-            ("Reason", reason_text(&approval.reason)),
-            ("Status", status(approval)),
-            ("Time left", left),
-        ]),
+        property_list()
+            .row("Agent", agent)
+            .row("Estimated cost", dollars(approval.estimate_nanos))
+            .row("Reason", reason_text(&approval.reason))
+            .row("Status", status(approval))
+            .row("Time left", countdown),
     ]
 }
 
+/// Returns whether a request is still waiting for a decision.
 pub fn is_open(approval: &admin::Approval) -> bool {
-    matches!(status_name(approval), "pending" | "deferred" | "escalated")
+    matches!(status(approval), "pending" | "deferred" | "escalated")
 }
 
-pub fn status_name(approval: &admin::Approval) -> &'static str {
-    gateway::approval_status_name(approval.status()).unwrap_or("unknown")
-}
-
-pub fn status(approval: &admin::Approval) -> Html {
-    let message = match status_name(approval) {
+/// Describes the status of a request.
+pub fn status(approval: &admin::Approval) -> &'static str {
+    match gateway::approval_status_name(approval.status()).unwrap_or("unknown") {
         "approved" => "approved, waiting for the agent",
         "modified" => "edited, waiting for the agent",
         "consumed" => "approved and used",
         "expired" => "expired without running",
         "cancelled" => "canceled without running",
-        word => word,
-    };
-    message.into()
+        name => name,
+    }
 }
 
 /// Renders the reason for a verdict. It shows the name of a policy rule, or the explanation that
 /// agents also receive.
 pub fn reason_text(reason: &str) -> Html {
     match (reason.strip_prefix("policy:"), Reason::parse(reason)) {
-        (Some(rule), _) => all!["Rule ", tag("b").children(rule)],
+        (Some(rule), _) => html!["Rule ", tag("b").children(rule)],
         (None, Some(known)) => known.explanation().into(),
         (None, None) => reason.into(),
     }
@@ -146,8 +114,8 @@ pub fn reason_text(reason: &str) -> Html {
 
 /// Renders the time until a request expires. The script turns it into a countdown.
 pub fn time_left(expires_at_ns: i64) -> Html {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let now = i64::try_from(since.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
+    let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let now = i64::try_from(since_epoch.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
     let seconds = expires_at_ns.saturating_sub(now).max(0) / 1_000_000_000;
     let message = match (seconds / 60, seconds % 60) {
         (0, 0) => "expired".to_owned(),

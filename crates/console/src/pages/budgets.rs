@@ -9,30 +9,25 @@ use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, all, tag, url};
-use crate::layout::{
-    Notice, Refresh, action_button, collapsible, dollars, field, next_page_link, property_list, reason_field,
-    rows, text, time,
+use crate::html::{Html, html, tag, url};
+use crate::layout::{Notice, Refresh};
+use crate::widgets::{
+    action_button, collapsible, dollars, field, next_page_link, property_list, reason_input, rows,
+    search_form, text_input, time,
 };
 
 const PAGE_SIZE: u32 = 50;
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
-    page(
-        &ctx,
-        &query_param(&query, "scope"),
-        query_param(&query, "after"),
-        None,
-    )
-    .await
+    let scope = query_param(&query, "scope");
+    page(&ctx, &scope, query_param(&query, "after"), None).await
 }
 
 pub async fn change(ctx: PageContext, fields: CsrfForm) -> Response {
     let scope = fields.text("scope");
-    let notice = match apply_change(&ctx, &fields).await {
-        Ok(message) => Notice::success(format!("{scope}: {message}.")),
-        Err(failure) => Notice::change_failed("Could not change the budget.", &failure),
-    };
+    let result = apply_change(&ctx, &fields).await;
+    let result = result.map(|message| format!("{scope}: {message}."));
+    let notice = Notice::for_change(result, "Could not change the budget.");
     page(&ctx, &scope, String::new(), Some(notice)).await
 }
 
@@ -41,22 +36,20 @@ async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static s
     let justification = fields.text("justification");
     match fields.text("act").as_str() {
         "grant" => {
-            let amount_nanos = fields.nanos("amount")?;
             let request = admin::BudgetsGrantRequest {
                 request_id,
                 scope,
-                amount_nanos,
+                amount_nanos: fields.nanos("amount")?,
                 justification,
             };
             ctx.call(request).await?;
             Ok("the limit was increased")
         }
         "adjust" => {
-            let amount_nanos = fields.nanos("amount")?;
             let request = admin::BudgetsAdjustRequest {
                 request_id,
                 scope,
-                amount_nanos,
+                amount_nanos: fields.nanos("amount")?,
                 justification,
             };
             ctx.call(request).await?;
@@ -88,33 +81,19 @@ async fn page(ctx: &PageContext, scope: &str, page_token: String, notice: Option
         page_token,
     };
     let body = ctx.call(request).await.map(|response| {
-        let search = tag("form")
-            .attr("role", "search")
-            .class("search")
-            .to(&url("/console/budgets"))
-            .children(all![
-                field(
-                    "Scope",
-                    text("scope").attr("value", scope).attr("placeholder", "org/acme")
-                ),
-                tag("button").children("Filter"),
-            ]);
+        let scope_input = text_input("scope").attr("value", scope);
+        let scope_field = field("Scope", scope_input.attr("placeholder", "org/acme"));
         let can_edit = ctx.can_call(Rpc::BudgetsSet);
-        all![
+        let accounts = response
+            .accounts
+            .iter()
+            .map(|account| row(ctx, account, can_edit));
+        let list_url = url("/console/budgets").query("scope", scope);
+        html![
             tag("h1").children("Budgets"),
-            search,
-            rows(
-                response
-                    .accounts
-                    .iter()
-                    .map(|account| row(ctx, account, can_edit))
-                    .collect(),
-                "No budget accounts found."
-            ),
-            next_page_link(
-                url("/console/budgets").query("scope", scope),
-                &response.next_page_token
-            ),
+            search_form("/console/budgets", scope_field),
+            rows(accounts, "No budget accounts found."),
+            next_page_link(list_url, &response.next_page_token),
             can_edit.then(|| collapsible("Set the limit of another scope…", form(ctx, scope))),
         ]
     });
@@ -122,69 +101,57 @@ async fn page(ctx: &PageContext, scope: &str, page_token: String, notice: Option
 }
 
 fn row(ctx: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
-    let if_positive = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
+    let if_positive = |nanos: i64| (nanos > 0).then(|| dollars(nanos));
     let limit = match account.limit {
         Some(AccountLimit::AmountNanos(amount)) => dollars(amount),
         Some(AccountLimit::Unlimited(())) => "unlimited".into(),
         Some(AccountLimit::Suspended(())) => "suspended (all calls are denied)".into(),
         None => "none".into(),
     };
-    all![
+    html![
         tag("span").class("name").children(&account.scope),
-        property_list([
-            ("Limit", limit),
-            ("Spent", dollars(account.spent_nanos)),
-            ("Spent (estimated portion)", if_positive(account.estimated_nanos)),
-            ("On hold", dollars(account.held_nanos)),
-            ("On hold for allocations", if_positive(account.allocated_nanos)),
-            ("Allocated from", (&account.allocated_from).into()),
-            ("Available", account.available_nanos.map(dollars).into()),
-            ("Overdrawn", if_positive(account.overdraft_nanos)),
-        ]),
+        property_list()
+            .row("Limit", limit)
+            .row("Spent", dollars(account.spent_nanos))
+            .row("Spent (estimated portion)", if_positive(account.estimated_nanos))
+            .row("On hold", dollars(account.held_nanos))
+            .row("On hold for allocations", if_positive(account.allocated_nanos))
+            .row("Allocated from", &account.allocated_from)
+            .row("Available", account.available_nanos.map(dollars))
+            .row("Overdrawn", if_positive(account.overdraft_nanos)),
         meters(account),
         can_edit.then(|| collapsible(format!("Change {}…", account.scope), form(ctx, &account.scope))),
     ]
 }
 
+/// Renders the account's meters, which limit its usage per calendar period.
 fn meters(account: &admin::Account) -> Html {
-    let lines = wire::admin::meter::account_meters(account).map(|(meter, state)| {
-        let format_amount = |amount| Html::from(meter.unit.format(amount));
-        property_list([
-            ("Meter", format!("{}: {meter}", meter.name).into()),
-            ("Spent", format_amount(state.spent)),
-            ("On hold", format_amount(state.held)),
-            ("Available", format_amount(state.available)),
-            (
-                "Resets at",
-                (state.period_end_ns > 0)
-                    .then(|| time(state.period_end_ns))
-                    .into(),
-            ),
-        ])
-    });
-    lines.collect()
+    let mut meters = Html::default();
+    for (meter, state) in wire::admin::meter::account_meters(account) {
+        let properties = property_list()
+            .row("Meter", format!("{}: {meter}", meter.name))
+            .row("Spent", meter.unit.format(state.spent))
+            .row("On hold", meter.unit.format(state.held))
+            .row("Available", meter.unit.format(state.available))
+            .row("Resets at", time(state.period_end_ns));
+        meters.push(properties);
+    }
+    meters
 }
 
 fn form(ctx: &PageContext, scope: &str) -> Html {
-    ctx.form(
-        &url("/console/budgets"),
-        all![
-            field(
-                "Scope",
-                text("scope").attr("value", scope).bool_attr("required", true)
-            ),
-            field(
-                "Amount in USD (when setting the limit, also unlimited or suspended)",
-                text("amount")
-                    .attr("inputmode", "decimal")
-                    .bool_attr("required", true)
-            ),
-            reason_field("Justification", "justification"),
-            tag("div").class("buttons").children(all![
-                action_button("grant").children("Add to the limit"),
-                action_button("set").children("Set the limit"),
-                action_button("adjust").children("Add to the spent amount"),
-            ]),
-        ],
-    )
+    let content = html![
+        field("Scope", text_input("scope").attr("value", scope).required()),
+        field(
+            "Amount in USD (when setting the limit, also unlimited or suspended)",
+            text_input("amount").attr("inputmode", "decimal").required()
+        ),
+        field("Justification", reason_input("justification")),
+        tag("div").class("buttons").children(html![
+            action_button("grant").children("Add to the limit"),
+            action_button("set").children("Set the limit"),
+            action_button("adjust").children("Add to the spent amount"),
+        ]),
+    ];
+    ctx.form(&url("/console/budgets"), content)
 }

@@ -5,8 +5,9 @@ use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::auth::PageContext;
-use crate::html::{Html, all, tag};
-use crate::layout::{Refresh, property_list, rows};
+use crate::html::{Html, html, tag};
+use crate::layout::Refresh;
+use crate::widgets::{list_items, live_summary, property_list, rows};
 
 pub async fn show(ctx: PageContext) -> Response {
     let body = body(&ctx).await;
@@ -25,70 +26,53 @@ async fn body(ctx: &PageContext) -> Result<Html, RpcError> {
         "{reachable} of {} nodes are reachable. {leader_warning}",
         members.members.len()
     );
-    let row = |node: &admin::Member| {
-        let role = match (node.raft_id == members.leader_id, node.voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "learner",
-        };
-        all![
-            tag("span")
-                .class("name")
-                .children(format!("node {}", node.node_id)),
-            property_list([
-                ("Role", role.into()),
-                (
-                    "State",
-                    (if node.reachable {
-                        "reachable"
-                    } else {
-                        "unreachable"
-                    })
-                    .into()
-                ),
-                ("Address", (&node.grpc_addr).into()),
-                (
-                    "Missing entries",
-                    (node.missing_entries > 0).then_some(node.missing_entries).into()
-                ),
-            ]),
-        ]
-    };
-    let failures = status.not_ready.iter().map(|message| tag("li").children(message));
-    let failures: Vec<Html> = failures.collect();
+    let nodes = members.members.iter().map(|node| row(node, members.leader_id));
+    let failures = list_items(&status.not_ready);
+    let warnings = list_items(&status.warnings);
     let is_ready = failures.is_empty();
-    let warnings = status.warnings.iter().map(|message| tag("li").children(message));
-    let warnings: Vec<Html> = warnings.collect();
-    Ok(all![
+    let state_machine_version = format!(
+        "{} (newest supported: {})",
+        status.active_version, status.newest_version
+    );
+    let problem_list = || tag("ul").class("notice bad");
+    Ok(html![
         tag("h1").children("Cluster"),
-        tag("p")
-            .class("summary")
-            .attr("data-announce", &summary)
-            .children(&summary),
-        rows(
-            members.members.iter().map(row).collect(),
-            "The cluster has not been bootstrapped."
-        ),
+        live_summary("summary", &summary),
+        rows(nodes, "The cluster has not been bootstrapped."),
         tag("h2").children(format!("This node (node {})", status.node_id)),
-        (!is_ready).then(|| tag("ul").class("notice bad").children(failures)),
-        (!warnings.is_empty()).then(|| tag("ul")
-            .class("notice bad")
-            .attr("aria-label", "Warnings")
-            .children(warnings)),
-        property_list([
-            ("Ready", (if is_ready { "yes" } else { "no" }).into()),
-            ("Software version", status.version.into()),
-            (
-                "State machine version",
-                format!(
-                    "{} (newest supported: {})",
-                    status.active_version, status.newest_version
-                )
-                .into()
-            ),
-            ("Applied log index", status.applied_index.into()),
-            ("Halt epoch", status.halt_epoch.into()),
-            ("Last signed audit entry", status.sealed_to.into()),
-        ]),
+        (!is_ready).then(|| problem_list().children(failures)),
+        (!warnings.is_empty()).then(|| problem_list().attr("aria-label", "Warnings").children(warnings)),
+        property_list()
+            .row("Ready", if is_ready { "yes" } else { "no" })
+            .row("Software version", status.version)
+            .row("State machine version", state_machine_version)
+            .row("Applied log index", status.applied_index)
+            .row("Halt epoch", status.halt_epoch)
+            .row("Last signed audit entry", status.sealed_to),
     ])
+}
+
+fn row(node: &admin::Member, leader_id: u64) -> Html {
+    let role = match (node.raft_id == leader_id, node.voter) {
+        (true, _) => "leader",
+        (false, true) => "voter",
+        (false, false) => "learner",
+    };
+    let name = format!("node {}", node.node_id);
+    let missing_entries = (node.missing_entries > 0).then_some(node.missing_entries);
+    html![
+        tag("span").class("name").children(name),
+        property_list()
+            .row("Role", role)
+            .row(
+                "State",
+                if node.reachable {
+                    "reachable"
+                } else {
+                    "unreachable"
+                }
+            )
+            .row("Address", &node.grpc_addr)
+            .row("Missing entries", missing_entries),
+    ]
 }

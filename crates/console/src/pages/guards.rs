@@ -14,12 +14,13 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, all, tag, url};
-use crate::layout::{
-    Notice, Refresh, action_button, collapsible, dollars, field, incomplete_response, next_page_link,
-    property_list, reason_field, rows, text, time,
-};
+use crate::html::{Html, html, tag, url};
+use crate::layout::{Notice, Refresh, incomplete_response};
 use crate::pages::approvals::reason_text;
+use crate::widgets::{
+    action_button, code_block, code_editor, collapsible, dollars, field, form_section, labeled,
+    next_page_link, property_list, reason_input, rows, text_input, time,
+};
 
 const PAGE_SIZE: u32 = 20;
 
@@ -32,33 +33,27 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     // After an error or a preview, show the form again with the submitted text.
     let draft_form = || {
         let scope = fields.text("scope");
-        let section = tag("section")
-            .class("decide")
-            .attr("aria-label", format!("Unsaved draft: {scope}"));
-        section.children(form(&ctx, &scope, &fields.text("config")))
+        let form = editor_form(&ctx, &scope, &fields.text("config"));
+        form_section(&format!("Unsaved draft: {scope}"), form)
     };
+    let failed = |summary, failure| Some(Notice::failed(summary, &failure));
     let (notice, result_section) = match fields.text("act").as_str() {
         "check" => match dry_run(&ctx, &fields).await {
             Ok(verdict) => (None, verdict),
-            Err(failure) => (
-                Some(Notice::failed("Could not check the call.", &failure)),
-                Html::default(),
-            ),
+            Err(failure) => (failed("Could not check the call.", failure), Html::default()),
         },
         "compare" => match preview_changes(&ctx, &fields).await {
-            Ok(changes) => (None, all![changes, draft_form()]),
-            Err(failure) => (
-                Some(Notice::failed("Could not preview the changes.", &failure)),
-                draft_form(),
-            ),
+            Ok(changes) => (None, html![changes, draft_form()]),
+            Err(failure) => (failed("Could not preview the changes.", failure), draft_form()),
         },
-        _ => match save_guard(&ctx, &fields).await {
-            Ok(message) => (Some(Notice::success(message)), Html::default()),
-            Err(failure) => (
-                Some(Notice::change_failed("Could not save the guard.", &failure)),
-                draft_form(),
-            ),
-        },
+        _ => {
+            let result = save_guard(&ctx, &fields).await;
+            let draft = Html::from(result.is_err().then(draft_form));
+            (
+                Some(Notice::for_change(result, "Could not save the guard.")),
+                draft,
+            )
+        }
     };
     page(&ctx, String::new(), notice, result_section).await
 }
@@ -68,29 +63,22 @@ async fn save_guard(ctx: &PageContext, fields: &CsrfForm) -> Result<String, RpcE
     let request = admin::GuardsPutRequest {
         request_id: fields.request_id(),
         scope: scope.clone(),
-        config: Some(config(fields)?),
+        config: Some(parse_config(fields)?),
         justification: fields.text("justification"),
         signature: Vec::new(),
     };
     let mut message = format!("The guard for {scope} was saved. It applies to all new calls.");
-    let response = ctx.call(request).await?;
-    message.extend(
-        response
-            .lint_warnings
-            .iter()
-            .map(|warning| format!(" Warning: {warning}.")),
-    );
+    for warning in ctx.call(request).await?.lint_warnings {
+        message += &format!(" Warning: {warning}.");
+    }
     Ok(message)
 }
 
-fn config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
+fn parse_config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
     let text = fields.text("config");
     if text.is_empty() {
-        return Err(ValidationError::new(
-            "config",
-            "is empty, which would apply the default guard; specify at least one setting",
-        )
-        .into());
+        let reason = "is empty, which would apply the default guard; specify at least one setting";
+        return Err(ValidationError::new("config", reason).into());
     }
     toml::from_str(&text).map_err(|error| ValidationError::new("config", error.message()).into())
 }
@@ -99,7 +87,7 @@ fn config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
 /// setting reverts to its default, so it can also be a change.
 async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
     let scope = fields.text("scope");
-    let submitted = wire::guard_config::guard(&config(fields)?)?;
+    let submitted = wire::guard_config::guard(&parse_config(fields)?)?;
     let request = admin::GuardsGetRequest {
         scope: scope.clone(),
         effective: true,
@@ -118,20 +106,16 @@ async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, R
         .filter(|name| *name != "version" && before.get(*name) != after.get(*name));
     let display = |value: Option<&Value>| value.map_or("off".to_owned(), Value::to_string);
     let change = |name: &String| {
-        let message = format!(
-            ": from {} to {}",
-            display(before.get(name)),
-            display(after.get(name))
-        );
-        all![tag("b").children(name), message]
+        let (old, new) = (display(before.get(name)), display(after.get(name)));
+        html![tag("b").children(name), format!(": from {old} to {new}")]
     };
-    Ok(all![
+    Ok(html![
         tag("h2").children(format!("Changes to {scope}")),
         (current.scope != scope).then(|| tag("p").children(format!(
             "This scope has no guard and inherits from {}.",
             current.scope
         ))),
-        rows(changed.map(change).collect(), "No changes."),
+        rows(changed.map(change), "No changes."),
     ])
 }
 
@@ -159,19 +143,16 @@ async fn dry_run(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError>
         Verdict::Unspecified => return Err(incomplete_response()),
     };
     let effective = to_toml(&response.effective.clone().unwrap_or_default())?;
-    Ok(all![
+    let findings = describe_findings(&response.signals, &response.labels);
+    Ok(html![
         tag("h2").children(format!("{verdict}: {}", fields.text("tool"))),
-        property_list([
-            ("Reason", reason_text(&response.reason)),
-            ("Matching rules", response.all_reasons.join(", ").into()),
-            (
-                "Signals and labels",
-                describe_findings(&response.signals, &response.labels).into()
-            ),
-            ("Blocked by", (&response.blocked_by_scope).into()),
-            ("Hold amount", dollars(response.hold_nanos)),
-            ("Guards", response.guards.join(", ").into()),
-        ]),
+        property_list()
+            .row("Reason", reason_text(&response.reason))
+            .row("Matching rules", response.all_reasons.join(", "))
+            .row("Signals and labels", findings)
+            .row("Blocked by", &response.blocked_by_scope)
+            .row("Hold amount", dollars(response.hold_nanos))
+            .row("Guards", response.guards.join(", ")),
         collapsible("Effective guard", code_block(&effective, "Limits")),
     ])
 }
@@ -189,7 +170,7 @@ async fn page(
     let body = ctx.call(request).await.and_then(|response| {
         let guards: Result<Vec<Html>, RpcError> =
             response.guards.iter().map(|guard| row(ctx, guard)).collect();
-        Ok(all![
+        Ok(html![
             tag("h1").children("Guards"),
             result_section,
             rows(
@@ -198,7 +179,7 @@ async fn page(
             ),
             next_page_link(url("/console/guards"), &response.next_page_token),
             ctx.can_call(Rpc::GuardsPut)
-                .then(|| collapsible("Add a guard for another scope…", form(ctx, "", ""))),
+                .then(|| collapsible("Add a guard for another scope…", editor_form(ctx, "", ""))),
             collapsible("Test a call…", dry_run_form(ctx)),
         ])
     });
@@ -208,19 +189,17 @@ async fn page(
 fn row(ctx: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
     let config = guard.config.clone().unwrap_or_default();
     let text = to_toml(&config)?;
-    Ok(all![
-        tag("span").class("name").children(&guard.scope),
-        property_list([
-            ("Version", config.version.into()),
-            ("Updated by", (&guard.updated_by).into()),
-            ("Updated at", time(guard.updated_at_ns)),
-        ]),
-        collapsible(
-            format!("Show {}", guard.scope),
-            code_block(&text, format!("Guard of {}", guard.scope))
-        ),
+    let scope = &guard.scope;
+    let source = code_block(&text, &format!("Guard of {scope}"));
+    Ok(html![
+        tag("span").class("name").children(scope),
+        property_list()
+            .row("Version", config.version)
+            .row("Updated by", &guard.updated_by)
+            .row("Updated at", time(guard.updated_at_ns)),
+        collapsible(format!("Show {scope}"), source),
         ctx.can_call(Rpc::GuardsPut)
-            .then(|| collapsible(format!("Change {}…", guard.scope), form(ctx, &guard.scope, &text))),
+            .then(|| collapsible(format!("Change {scope}…"), editor_form(ctx, scope, &text))),
     ])
 }
 
@@ -229,65 +208,36 @@ fn to_toml(config: &GuardConfig) -> Result<String, RpcError> {
     toml::to_string(config).map_err(|error| RpcError::new(Code::Internal, error.to_string()))
 }
 
-fn code_block(text: &str, label: impl AsRef<str>) -> Html {
-    let file = tag("pre").attr("tabindex", "0").attr("aria-label", label);
-    file.children(Html::lines(text))
-}
-
 /// Renders the form for a dry run.
 fn dry_run_form(ctx: &PageContext) -> Html {
-    let params = tag("textarea")
-        .attr("name", "params")
-        .attr("rows", "4")
-        .attr("spellcheck", "false")
-        .class("code");
-    ctx.form(
-        &url("/console/guards"),
-        all![
-            field(
-                "Agent or session",
-                text("whose")
-                    .bool_attr("required", true)
-                    .attr("placeholder", "org/acme/agent/bot-1")
-            ),
-            field("Tool", text("tool").bool_attr("required", true)),
-            tag("label").children(all![
-                tag("span").children("Parameters (JSON)"),
-                params.children("")
-            ]),
-            field("Estimated cost in USD (optional)", text("cost")),
-            field("Model (optional)", text("model")),
-            action_button("check").children("Check this call"),
-        ],
-    )
+    let subject = text_input("whose").attr("placeholder", "org/acme/agent/bot-1");
+    let content = html![
+        field("Agent or session", subject.required()),
+        field("Tool", text_input("tool").required()),
+        labeled("Parameters (JSON)", code_editor("params", 4, Html::default())),
+        field("Estimated cost in USD (optional)", text_input("cost")),
+        field("Model (optional)", text_input("model")),
+        action_button("check").children("Check this call"),
+    ];
+    ctx.form(&url("/console/guards"), content)
 }
 
 /// Renders the guard editor. The `version` in the text provides optimistic concurrency control:
 /// saving fails if another user has changed the guard since.
-fn form(ctx: &PageContext, scope: &str, file: &str) -> Html {
-    let area = tag("textarea")
-        .attr("name", "config")
-        .attr("rows", "16")
-        .attr("spellcheck", "false")
-        .class("code");
-    ctx.form(
-        &url("/console/guards"),
-        all![
-            field(
-                "Scope",
-                text("scope").attr("value", scope).bool_attr("required", true)
-            ),
-            tag("label").children(all![
-                tag("span").children("Guard file (TOML); omitted settings use their default values"),
-                area.children(Html::json_to_edit(file)),
-            ]),
-            reason_field("Justification", "justification"),
-            tag("div").class("buttons").children(all![
-                action_button("compare")
-                    .bool_attr("formnovalidate", true)
-                    .children("Preview changes"),
-                action_button("put").class("bad").children("Save guard"),
-            ]),
-        ],
-    )
+fn editor_form(ctx: &PageContext, scope: &str, guard_toml: &str) -> Html {
+    let content = html![
+        field("Scope", text_input("scope").attr("value", scope).required()),
+        labeled(
+            "Guard file (TOML); omitted settings use their default values",
+            code_editor("config", 16, Html::editable(guard_toml))
+        ),
+        field("Justification", reason_input("justification")),
+        tag("div").class("buttons").children(html![
+            action_button("compare")
+                .bool_attr("formnovalidate", true)
+                .children("Preview changes"),
+            action_button("put").class("bad").children("Save guard"),
+        ]),
+    ];
+    ctx.form(&url("/console/guards"), content)
 }

@@ -13,10 +13,11 @@ use wire::{Code, RpcError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, all, tag, url};
-use crate::layout::{
-    Notice, Refresh, STOP_TITLE, button, collapsible, field, hidden, property_list, reason_field, rows, text,
-    time,
+use crate::html::{Html, html, tag, url};
+use crate::layout::{Notice, Refresh, STOP_TITLE};
+use crate::widgets::{
+    button, checkbox, collapsible, field, form_section, hidden, input, labeled, live_summary, paragraph,
+    property_list, reason_input, rows, select, text_input, time,
 };
 
 const GLOBAL: &str = "global";
@@ -24,6 +25,12 @@ const GLOBAL: &str = "global";
 const COUNTED_SESSIONS_MAX: u32 = 1_000;
 /// How often the page refreshes the nodes' confirmations.
 const REFRESH_INTERVAL_SECS: u8 = 2;
+/// The halt modes that the stop form offers, with their labels.
+const MODES: [(&str, &str); 3] = [
+    ("halt", "Halt: deny all calls"),
+    ("pause", "Pause: require approval for all calls"),
+    ("drain", "Drain: reject new sessions"),
+];
 
 /// The initial values of the stop form.
 #[derive(Debug, Default)]
@@ -43,12 +50,12 @@ pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
     page(&ctx, draft, None).await
 }
 
+/// Handles both the stop form and the release forms. Only a release form has a justification.
 pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     if fields.has("justification") {
-        let notice = match ctx.require_recent_login() {
-            Ok(()) => release(&ctx, &fields).await,
-            Err(failure) => Notice::failed("Could not release the halt.", &failure),
-        };
+        let notice = release(&ctx, &fields)
+            .await
+            .unwrap_or_else(|failure| Notice::change_failed("Could not release the halt.", &failure));
         return page(&ctx, Draft::default(), Some(notice)).await;
     }
     let draft = Draft {
@@ -58,22 +65,18 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
         mode: fields.text("mode"),
         two_person: fields.has("two_person"),
     };
-    let notice = match check_confirmation(&fields, &draft.scope) {
-        Ok(()) => engage(&ctx, &fields, &draft).await,
-        Err(failure) => Err(failure),
-    };
-    let (draft, notice) = match notice {
-        Ok(notice) => (Draft::default(), notice),
-        Err(failure) => (
-            draft,
-            Notice::change_failed("The agents were NOT stopped.", &failure),
-        ),
-    };
-    page(&ctx, draft, Some(notice)).await
+    match engage(&ctx, &fields, &draft).await {
+        Ok(notice) => page(&ctx, Draft::default(), Some(notice)).await,
+        Err(failure) => {
+            let notice = Notice::change_failed("The agents were NOT stopped.", &failure);
+            page(&ctx, draft, Some(notice)).await
+        }
+    }
 }
 
-/// Guards against stopping the wrong scope. The submitted scope must match the one on the button,
-/// which can be outdated without JavaScript. The global scope also requires typed confirmation.
+/// Prevents the user from stopping the wrong scope. The submitted scope must match the scope that
+/// the stop button displayed, because the button's label is not updated without JavaScript. To stop
+/// the global scope, the user must also type `global`.
 fn check_confirmation(fields: &CsrfForm, scope: &str) -> Result<(), RpcError> {
     let button_scope = fields.text("named");
     if !button_scope.is_empty() && button_scope != scope {
@@ -90,6 +93,7 @@ fn check_confirmation(fields: &CsrfForm, scope: &str) -> Result<(), RpcError> {
 }
 
 async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<Notice, RpcError> {
+    check_confirmation(fields, &draft.scope)?;
     let mode = match draft.mode.as_str() {
         "pause" => HaltMode::Pause,
         "drain" => HaltMode::Drain,
@@ -122,7 +126,8 @@ async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<N
     })
 }
 
-async fn release(ctx: &PageContext, fields: &CsrfForm) -> Notice {
+async fn release(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcError> {
+    ctx.require_recent_login()?;
     let scope = fields.text("scope");
     let request = admin::HaltsReleaseRequest {
         request_id: fields.request_id(),
@@ -130,18 +135,14 @@ async fn release(ctx: &PageContext, fields: &CsrfForm) -> Notice {
         justification: fields.text("justification"),
         incident_id: String::new(),
     };
-    match ctx.call(request).await {
-        Ok(response) => {
-            let [result_text, _] = released_messages(response.needs_second_approver);
-            let missing = not_confirmed(&response.nodes, response.halt_epoch);
-            match (response.needs_second_approver, missing.is_empty()) {
-                (true, _) => Notice::warning(format!("{scope}: {result_text}.")),
-                (false, true) => Notice::success(format!("{scope}: {result_text}.")),
-                (false, false) => Notice::warning(unconfirmed_message(&scope, "released", &missing)),
-            }
-        }
-        Err(failure) => Notice::change_failed("Could not release the halt.", &failure),
-    }
+    let response = ctx.call(request).await?;
+    let [result_text, _] = released_messages(response.needs_second_approver);
+    let missing = not_confirmed(&response.nodes, response.halt_epoch);
+    Ok(match (response.needs_second_approver, missing.is_empty()) {
+        (true, _) => Notice::warning(format!("{scope}: {result_text}.")),
+        (false, true) => Notice::success(format!("{scope}: {result_text}.")),
+        (false, false) => Notice::warning(unconfirmed_message(&scope, "released", &missing)),
+    })
 }
 
 /// Describes a change that some nodes have not confirmed. It uses the past tense because the notice
@@ -161,119 +162,85 @@ async fn page(ctx: &PageContext, draft: Draft, notice: Option<Notice>) -> Respon
 }
 
 async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Html, RpcError> {
-    if let Some(organization) = ctx.organization().filter(|_| draft.scope.is_empty()) {
+    if let Some(organization) = ctx.user.organization.as_ref().filter(|_| draft.scope.is_empty()) {
         draft.scope = format!("org/{organization}");
     }
     let response = ctx.call(admin::HaltsListRequest::default()).await?;
-    let halts = response
-        .halts
-        .iter()
-        .map(|halt| active_halt(ctx, halt, &response.nodes));
-    let covers = match ctx.can_call(Rpc::HaltsEngage) {
-        true => covers(ctx, &draft.scope).await,
+    let nodes = &response.nodes;
+    let halts = response.halts.iter().map(|halt| active_halt(ctx, halt, nodes));
+    let stop_form = match ctx.can_call(Rpc::HaltsEngage) {
+        true => Some(stop_form(ctx, &draft, describe_impact(ctx, &draft.scope).await)),
         false => None,
     };
-    let more = (!response.next_page_token.is_empty()).then(|| {
-        tag("p").class("none").children(all![
+    let truncation_note = (!response.next_page_token.is_empty()).then(|| {
+        tag("p").class("none").children(html![
             "Some halts are not shown. Run ",
             tag("code").children("haltgate kill list"),
             " to see all of them."
         ])
     });
-    Ok(all![
+    Ok(html![
         tag("h1").children(STOP_TITLE),
-        ctx.can_call(Rpc::HaltsEngage).then(|| form(ctx, &draft, covers)),
-        tag("section").attr("aria-label", "Active halts").children(all![
+        stop_form,
+        tag("section").attr("aria-label", "Active halts").children(html![
             tag("h2").children("Active halts"),
-            rows(halts.collect(), "There are no active halts."),
-            more,
+            rows(halts, "There are no active halts."),
+            truncation_note,
         ]),
     ])
 }
 
-fn form(ctx: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
-    let option = |value: &'static str, label: &'static str| {
-        let option = tag("option").attr("value", value);
-        option.bool_attr("selected", value == draft.mode).children(label)
-    };
-    let modes = tag("select").attr("name", "mode").children(all![
-        option("halt", "Halt: deny all calls"),
-        option("pause", "Pause: require approval for all calls"),
-        option("drain", "Drain: reject new sessions"),
-    ]);
-    let confirm = field(
-        "Type global to confirm that you want to stop all agents",
-        text("confirm"),
-    );
-    let scope = text("scope")
+/// Renders the form that engages the kill switch. `impact` describes the sessions that it affects.
+fn stop_form(ctx: &PageContext, draft: &Draft, impact: Option<String>) -> Html {
+    let scope = text_input("scope")
         .attr("value", &draft.scope)
-        .bool_attr("required", true)
-        .attr("id", "scope");
-    let scope = scope.attr("placeholder", "org/acme, org/acme/agent/bot-1, session/…, global");
-    let label = match draft.scope.as_str() {
+        .required()
+        .attr("id", "scope")
+        .attr("placeholder", "org/acme, org/acme/agent/bot-1, session/…, global");
+    let global_confirmation = field(
+        "Type global to confirm that you want to stop all agents",
+        text_input("confirm"),
+    );
+    let button_label = match draft.scope.as_str() {
         "" => "Stop".to_owned(),
         scope => format!("Stop {scope}"),
     };
-    let button_scope = tag("input")
-        .attr("type", "hidden")
-        .attr("name", "named")
-        .attr("id", "named");
-    let two_person = tag("input")
-        .attr("type", "checkbox")
-        .attr("name", "two_person")
-        .attr("value", "yes")
-        .bool_attr("checked", draft.two_person)
-        .void();
-    let is_global = draft.scope == GLOBAL;
-    let form = ctx.form(
-        &url("/console/stop"),
-        all![
-            button_scope.attr("value", &draft.scope).void(),
-            field("Scope", scope),
-            tag("p").attr("id", "covers").class("quiet").children(covers),
-            tag("div")
-                .attr("id", "confirm")
-                .bool_attr("hidden", !is_global)
-                .children(confirm),
-            field(
-                "Reason",
-                text("reason")
-                    .attr("value", &draft.reason)
-                    .attr("maxlength", "1024")
-                    .bool_attr("required", true)
-            ),
-            collapsible(
-                "More options",
-                all![
-                    tag("label").children(all![tag("span").children("Mode"), modes]),
-                    field(
-                        "Incident ID",
-                        text("incident_id").attr("value", &draft.incident_id)
-                    ),
-                    tag("label")
-                        .class("checkbox")
-                        .children(all![two_person, " Apply the two-person rule to the release"]),
-                ]
-            ),
-            tag("button").class("stop").attr("id", "stop").children(label),
-        ],
-    );
-    tag("section")
-        .class("decide")
-        .attr("aria-label", "Stop")
-        .children(form)
+    let button_scope = input("hidden", "named").attr("id", "named");
+    let incident_id = text_input("incident_id").attr("value", &draft.incident_id);
+    let two_person_label = "Apply the two-person rule to the release";
+    let options = html![
+        labeled("Mode", select("mode", &MODES, &draft.mode)),
+        field("Incident ID", incident_id),
+        checkbox("two_person", draft.two_person, two_person_label),
+    ];
+    let content = html![
+        button_scope.attr("value", &draft.scope).void(),
+        field("Scope", scope),
+        tag("p").attr("id", "covers").class("quiet").children(impact),
+        tag("div")
+            .attr("id", "confirm")
+            .bool_attr("hidden", draft.scope != GLOBAL)
+            .children(global_confirmation),
+        field("Reason", reason_input("reason").attr("value", &draft.reason)),
+        collapsible("More options", options),
+        tag("button")
+            .class("stop")
+            .attr("id", "stop")
+            .children(button_label),
+    ];
+    form_section("Stop", ctx.form(&url("/console/stop"), content))
 }
 
 /// Describes how many sessions a halt of this scope would affect. Returns `None` if they cannot be
 /// counted.
-async fn covers(ctx: &PageContext, scope: &str) -> Option<String> {
-    let listed = match scope.split('/').collect::<Vec<_>>().as_slice() {
+async fn describe_impact(ctx: &PageContext, scope: &str) -> Option<String> {
+    let scope_filter = match scope.split('/').collect::<Vec<_>>().as_slice() {
         [GLOBAL] => String::new(),
         ["org", _] | ["org", _, "agent", _] => scope.to_owned(),
         _ => return None,
     };
     let request = admin::SessionsListRequest {
-        scope: listed,
+        scope: scope_filter,
         statuses: vec![SessionStatus::Active.into(), SessionStatus::Paused.into()],
         page_size: COUNTED_SESSIONS_MAX,
         ..Default::default()
@@ -288,7 +255,7 @@ async fn covers(ctx: &PageContext, scope: &str) -> Option<String> {
     agents.dedup();
     let count = |number: usize, noun: &str| match number {
         1 => format!("1 {noun}"),
-        more => format!("{more} {noun}s"),
+        number => format!("{number} {noun}s"),
     };
     Some(match (sessions, response.next_page_token.is_empty()) {
         (0, _) => "This scope has no open sessions. The halt also applies to new sessions.".to_owned(),
@@ -313,71 +280,49 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
             halt.scope
         ),
     };
-    let unreachable: Vec<String> = nodes
-        .iter()
-        .filter(|node| !node.reachable)
-        .map(|node| node.node_id.to_string())
-        .collect();
-    let unreachable = (!unreachable.is_empty()).then(|| {
-        let message = format!(
-            "{}. An unreachable node cannot allow calls on its own.",
-            unreachable_message(&unreachable)
-        );
-        tag("p").class("quiet").children(message)
+    let unreachable = nodes.iter().filter(|node| !node.reachable);
+    let unreachable: Vec<String> = unreachable.map(|node| node.node_id.to_string()).collect();
+    let unreachable_note = (!unreachable.is_empty()).then(|| {
+        let note = unreachable_message(&unreachable) + ". An unreachable node cannot allow calls on its own.";
+        paragraph("quiet", note)
     });
-    let node = |node: &admin::NodeHaltEpoch| {
-        let class = if has_confirmed(node, halt.epoch) {
-            "yes"
-        } else {
-            "no"
-        };
+    let node_item = |node: &admin::NodeHaltEpoch| {
         let message = format!("node {}: {}", node.node_id, confirmation_status(node, halt.epoch));
+        let is_confirmed = has_confirmed(node, halt.epoch);
         tag("li")
-            .class(class)
+            .class(if is_confirmed { "yes" } else { "no" })
             .attr("title", format!("epoch {}", node.applied_epoch))
             .children(message)
     };
-    let class = if missing.is_empty() {
-        "state good"
-    } else {
-        "state bad"
+    let class = match missing.is_empty() {
+        true => "state good",
+        false => "state bad",
     };
-    let release = ctx.can_call(Rpc::HaltsRelease).then(|| release_form(ctx, halt));
-    all![
-        tag("p")
-            .class(class)
-            .attr("data-announce", &message)
-            .children(&message),
+    html![
+        live_summary(class, &message),
         tag("ul")
             .class("nodes")
             .attr("aria-label", "Nodes")
-            .children(nodes.iter().map(node).collect::<Html>()),
-        unreachable,
-        property_list([
-            ("Reason", (&halt.reason).into()),
-            ("Engaged by", (&halt.engaged_by).into()),
-            ("Engaged at", time(halt.engaged_at_ns)),
-            ("Incident ID", (&halt.incident_id).into()),
-            ("Expires", time(halt.until_ns)),
-            (
-                "Release",
-                (if halt.two_person { "two-person rule" } else { "" }).into()
-            ),
-            ("Release requested by", (&halt.release_requested_by).into()),
-        ]),
-        release,
+            .children(nodes.iter().map(node_item).collect::<Html>()),
+        unreachable_note,
+        property_list()
+            .row("Reason", &halt.reason)
+            .row("Engaged by", &halt.engaged_by)
+            .row("Engaged at", time(halt.engaged_at_ns))
+            .row("Incident ID", &halt.incident_id)
+            .row("Expires", time(halt.until_ns))
+            .row("Release", halt.two_person.then_some("two-person rule"))
+            .row("Release requested by", &halt.release_requested_by),
+        ctx.can_call(Rpc::HaltsRelease).then(|| release_form(ctx, halt)),
     ]
 }
 
 fn release_form(ctx: &PageContext, halt: &admin::Halt) -> Html {
     let label = format!("Release {}", halt.scope);
-    let form = ctx.form(
-        &url("/console/stop"),
-        all![
-            hidden("scope", &halt.scope),
-            reason_field("Justification", "justification"),
-            button("bad", label.clone()),
-        ],
-    );
-    collapsible(format!("{label}…"), form)
+    let content = html![
+        hidden("scope", &halt.scope),
+        field("Justification", reason_input("justification")),
+        button("bad", &label),
+    ];
+    collapsible(format!("{label}…"), ctx.form(&url("/console/stop"), content))
 }

@@ -10,22 +10,29 @@ use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, all, tag, url};
-use crate::layout::{
-    Notice, Refresh, action_button, dollars, field, incomplete_response, next_page_link, property_list,
-    reason_field, rows, text, time,
+use crate::html::{Html, html, tag, url};
+use crate::layout::{Notice, Refresh, incomplete_response};
+use crate::widgets::{
+    action_button, dollars, field, form_section, labeled, link, next_page_link, paragraph, property_list,
+    reason_input, rows, search_form, select, styled_link, text_input, time,
 };
 
 const PAGE_SIZE: u32 = 50;
+/// The values of the status filter, with their labels.
+const STATUS_FILTERS: [(&str, &str); 6] = [
+    ("", "All"),
+    ("active", "Active"),
+    ("paused", "Paused"),
+    ("stale", "Stale"),
+    ("terminated", "Terminated"),
+    ("tripped", "Circuit breaker tripped"),
+];
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let (scope, status) = (query_param(&query, "scope"), query_param(&query, "status"));
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
-        statuses: SessionStatus::from_str_name(&status.to_uppercase())
-            .map(Into::into)
-            .into_iter()
-            .collect(),
+        statuses: Vec::from_iter(SessionStatus::from_str_name(&status.to_uppercase()).map(i32::from)),
         tripped: status == "tripped",
         page_size: PAGE_SIZE,
         page_token: query_param(&query, "after"),
@@ -39,80 +46,48 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
                 "These scopes are still blocked by a circuit breaker that tripped in a session that no longer exists: {}",
                 response.latched.join(", ")
             );
-            tag("p").class("notice bad").children(message)
+            paragraph("notice bad", message)
         });
-        all![
+        html![
             tag("h1").children("Sessions"),
-            search(&scope, &status),
+            filter_form(&scope, &status),
             latched,
-            rows(response.sessions.iter().map(row).collect(), "No matching sessions."),
+            rows(response.sessions.iter().map(row), "No matching sessions."),
             next_page_link(target, &response.next_page_token),
         ]
     });
     ctx.page("Sessions", Refresh::Never, None, body)
 }
 
-fn search(scope: &str, status: &str) -> Html {
-    let option = |value: &'static str, label: &'static str| {
-        tag("option")
-            .attr("value", value)
-            .bool_attr("selected", value == status)
-            .children(label)
-    };
-    let statuses = tag("select").attr("name", "status").children(all![
-        option("", "All"),
-        option("active", "Active"),
-        option("paused", "Paused"),
-        option("stale", "Stale"),
-        option("terminated", "Terminated"),
-        option("tripped", "Circuit breaker tripped"),
-    ]);
-    tag("form")
-        .attr("role", "search")
-        .class("search")
-        .to(&url("/console/sessions"))
-        .children(all![
-            field(
-                "Scope",
-                text("scope")
-                    .attr("value", scope)
-                    .attr("placeholder", "org/acme/agent/bot-1")
-            ),
-            tag("label").children(all![tag("span").children("Status"), statuses]),
-            tag("button").children("Filter"),
-        ])
+fn filter_form(scope: &str, status: &str) -> Html {
+    let scope = text_input("scope").attr("value", scope);
+    let fields = html![
+        field("Scope", scope.attr("placeholder", "org/acme/agent/bot-1")),
+        labeled("Status", select("status", &STATUS_FILTERS, status)),
+    ];
+    search_form("/console/sessions", fields)
 }
 
 fn row(session: &SessionState) -> Html {
-    let link = tag("a")
-        .class("name")
-        .to(&url("/console/sessions").segment(&session.session_id));
-    all![
-        link.children(&session.session_id),
-        property_list([
-            (
-                "Agent",
-                format!("{} ({})", session.agent_id, session.organization_id).into()
-            ),
-            ("Status", status(session)),
-            ("Calls", session.total_calls.into()),
-            ("Last activity", time(session.last_activity_ns)),
-        ]),
+    let target = url("/console/sessions").segment(&session.session_id);
+    let agent = format!("{} ({})", session.agent_id, session.organization_id);
+    html![
+        styled_link("name", &target, &session.session_id),
+        property_list()
+            .row("Agent", agent)
+            .row("Status", status(session))
+            .row("Calls", session.total_calls)
+            .row("Last activity", time(session.last_activity_ns)),
     ]
 }
 
 fn status(session: &SessionState) -> Html {
-    let name = match session.status() {
-        SessionStatus::Active => "active",
-        SessionStatus::Paused => "paused",
-        SessionStatus::Terminated => "terminated",
-        SessionStatus::Stale => "stale",
-    };
+    let name = session.status().as_str_name().to_lowercase();
     let halted = (!session.halted_by.is_empty()).then(|| format!(", halted by {}", session.halted_by));
     let tripped = session
         .circuit_tripped
         .then(|| format!(", circuit breaker tripped by {}", session.circuit_trip_reason));
-    all![name, halted, tripped]
+    html![name, halted, tripped]
 }
 
 pub async fn show(Path(id): Path<String>, ctx: PageContext) -> Response {
@@ -120,10 +95,8 @@ pub async fn show(Path(id): Path<String>, ctx: PageContext) -> Response {
 }
 
 pub async fn submit(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) -> Response {
-    let notice = match apply_action(&ctx, &id, &fields).await {
-        Ok(message) => Notice::success(message),
-        Err(failure) => Notice::change_failed("Could not change the session.", &failure),
-    };
+    let result = apply_action(&ctx, &id, &fields).await;
+    let notice = Notice::for_change(result, "Could not change the session.");
     page(&ctx, &id, Some(notice)).await
 }
 
@@ -186,69 +159,50 @@ async fn page(ctx: &PageContext, id: &str, notice: Option<Notice>) -> Response {
     let request = admin::SessionsGetRequest {
         session_id: id.to_owned(),
     };
-    let found = ctx.call(request).await;
-    let found = found.and_then(|response| response.session.ok_or_else(incomplete_response));
-    ctx.page(
-        "Session",
-        Refresh::Every(5),
-        notice,
-        found.map(|session| body(ctx, &session)),
-    )
+    let response = ctx.call(request).await;
+    let session = response.and_then(|response| response.session.ok_or_else(incomplete_response));
+    let body = session.map(|session| body(ctx, &session));
+    ctx.page("Session", Refresh::Every(5), notice, body)
 }
 
 fn body(ctx: &PageContext, session: &SessionState) -> Html {
     let has_ended = session.status() == SessionStatus::Terminated;
     let scope = format!("org/{}/agent/{}", session.organization_id, session.agent_id);
-    all![
-        tag("p")
-            .class("path")
-            .children(tag("a").to(&url("/console/sessions")).children("All sessions")),
+    let stop_url = url("/console/stop").query("scope", &scope);
+    let audit_url = url("/console/audit").query("of", &session.session_id);
+    html![
+        paragraph("path", link(&url("/console/sessions"), "All sessions")),
         tag("h1").children(&session.session_id),
-        property_list([
-            ("Agent", (&scope).into()),
-            ("Status", status(session)),
-            ("Calls", session.total_calls.into()),
-            ("Labels", describe_findings(&[], &session.labels).into()),
-            ("Last tool", (&session.last_tool_name).into()),
-            ("Budget on hold", dollars(session.budget_held_nanos)),
-            ("Guards", session.guard_path.join(", ").into()),
-            ("Last activity", time(session.last_activity_ns)),
-        ]),
-        tag("p").children(
-            tag("a")
-                .to(&url("/console/stop").query("scope", &scope))
-                .children("Stop this agent")
-        ),
-        ctx.can_call(Rpc::AuditStream).then(|| {
-            let entries = url("/console/audit").query("of", &session.session_id);
-            tag("p").children(tag("a").to(&entries).children("View audit entries"))
-        }),
+        property_list()
+            .row("Agent", &scope)
+            .row("Status", status(session))
+            .row("Calls", session.total_calls)
+            .row("Labels", describe_findings(&[], &session.labels))
+            .row("Last tool", &session.last_tool_name)
+            .row("Budget on hold", dollars(session.budget_held_nanos))
+            .row("Guards", session.guard_path.join(", "))
+            .row("Last activity", time(session.last_activity_ns)),
+        tag("p").children(link(&stop_url, "Stop this agent")),
+        ctx.can_call(Rpc::AuditStream)
+            .then(|| tag("p").children(link(&audit_url, "View audit entries"))),
         (ctx.can_call(Rpc::SessionsPause) && !has_ended).then(|| actions_form(ctx, session)),
     ]
 }
 
 fn actions_form(ctx: &PageContext, session: &SessionState) -> Html {
-    let act = |action, class, label: &'static str| action_button(action).class(class).children(label);
-    let is_paused = session.status() == SessionStatus::Paused;
-    let form = ctx.form(
-        &url("/console/sessions").segment(&session.session_id),
-        all![
-            reason_field("Justification", "justification"),
-            tag("div").class("buttons").children(all![
-                match is_paused {
-                    true => act("resume", "good", "Resume this session"),
-                    false => act("pause", "", "Pause this session"),
-                },
-                session
-                    .circuit_tripped
-                    .then(|| act("reset", "good", "Reset circuit breaker")),
-                (!session.labels.is_empty()).then(|| act("clear", "", "Clear labels")),
-                act("terminate", "bad", "Terminate this session"),
-            ]),
-        ],
-    );
-    tag("section")
-        .class("decide")
-        .attr("aria-label", "Actions")
-        .children(form)
+    let button = |action, class, label: &'static str| action_button(action).class(class).children(label);
+    let buttons = tag("div").class("buttons").children(html![
+        match session.status() == SessionStatus::Paused {
+            true => button("resume", "good", "Resume this session"),
+            false => button("pause", "", "Pause this session"),
+        },
+        session
+            .circuit_tripped
+            .then(|| button("reset", "good", "Reset circuit breaker")),
+        (!session.labels.is_empty()).then(|| button("clear", "", "Clear labels")),
+        button("terminate", "bad", "Terminate this session"),
+    ]);
+    let justification = field("Justification", reason_input("justification"));
+    let action = url("/console/sessions").segment(&session.session_id);
+    form_section("Actions", ctx.form(&action, html![justification, buttons]))
 }

@@ -10,10 +10,11 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::{Code, RpcError};
 
-use crate::auth::{Login, PageContext, session_cookie, sign_in, sign_out};
+use crate::auth::{Login, PageContext, delete_session_cookie, session_cookie, set_session_cookie};
 use crate::form::CsrfForm;
-use crate::html::{Html, all, tag, url};
+use crate::html::{Html, Url, html, tag, url};
 use crate::layout::{Notice, Refresh, document};
+use crate::widgets::{link, styled_link};
 
 /// The path of sign-in links.
 pub const SIGN_IN_PATH: &str = "/console/enter";
@@ -40,7 +41,7 @@ pub async fn open_link(
         .as_deref()
         .and_then(|query| query.strip_prefix(LINK_PARAM))
         .unwrap_or_default();
-    if secret.is_empty() || ctx.login() == Login::Certificate {
+    if secret.is_empty() || ctx.user.login == Login::Certificate {
         return Redirect::to("/console/approvals").into_response();
     }
     // Ask for confirmation unless the user opened the link directly. Another site could sign the
@@ -51,20 +52,17 @@ pub async fn open_link(
     // existing session.
     let replaces_session = header_is("sec-fetch-site", "none") && session_cookie(&headers).is_some();
     if method != Method::GET || !is_direct || replaces_session || headers.contains_key("sec-purpose") {
-        let confirm_link = tag("a")
-            .class("button")
-            .to(&url(SIGN_IN_PATH).query("link", secret));
-        let content = all![
+        let content = html![
             tag("h1").children("Open the console?"),
-            tag("p").children(format!("This link signs you in as {}.", ctx.name())),
-            tag("p").children(confirm_link.children("Sign in")),
+            tag("p").children(format!("This link signs you in as {}.", ctx.user.name)),
+            button_link(&url(SIGN_IN_PATH).query("link", secret), "Sign in"),
         ];
         return standalone_page(StatusCode::OK, "Sign in", content);
     }
     match ctx.call(admin::CredentialsOpenConsoleRequest::default()).await {
         Ok(opened) => {
             let mut response = Redirect::to("/console/approvals").into_response();
-            sign_in(&mut response, &opened.secret);
+            set_session_cookie(&mut response, &opened.secret);
             response
         }
         Err(failure) => sign_in_page(&failure, None),
@@ -72,15 +70,15 @@ pub async fn open_link(
 }
 
 /// Ends the browser's console session.
-pub async fn sign_out_user(ctx: PageContext, _: CsrfForm) -> Response {
+pub async fn sign_out(ctx: PageContext, _: CsrfForm) -> Response {
     match ctx.call(admin::CredentialsLeaveConsoleRequest {}).await {
         Ok(_) => {
-            let content = all![
+            let content = html![
                 tag("h1").children("Signed out"),
-                tag("p").children(tag("a").to(&url("/console")).children("Sign in again")),
+                tag("p").children(link(&url("/console"), "Sign in again")),
             ];
             let mut response = standalone_page(StatusCode::OK, "Signed out", content);
-            sign_out(&mut response);
+            delete_session_cookie(&mut response);
             response
         }
         Err(failure) => {
@@ -95,12 +93,9 @@ pub async fn sign_out_user(ctx: PageContext, _: CsrfForm) -> Response {
 /// An HTTP redirect would not work, because browsers do not send the `SameSite=Strict` session
 /// cookie in a navigation that started on another site.
 pub fn continue_sign_in(secret: &str) -> Response {
-    let link = tag("a")
-        .class("button")
-        .to(&url(SIGN_IN_PATH).query("link", secret));
-    let content = all![
+    let content = html![
         tag("h1").children("Signing in"),
-        tag("p").children(link.children("Open the console")),
+        button_link(&url(SIGN_IN_PATH).query("link", secret), "Open the console"),
     ];
     let mut response = standalone_page(StatusCode::OK, "Sign in", content);
     if let Ok(refresh) = HeaderValue::try_from(format!("0; url={SIGN_IN_PATH}?{LINK_PARAM}{secret}")) {
@@ -123,10 +118,9 @@ pub fn reload_cross_site(request: &Parts) -> Option<Response> {
         return None;
     }
     let refresh = HeaderValue::try_from(format!("0; url={path}?from=elsewhere")).ok()?;
-    let link = tag("a").class("button").to(&url("/console"));
-    let content = all![
+    let content = html![
         tag("h1").children("Redirecting"),
-        tag("p").children(link.children("Open the console")),
+        button_link(&url("/console"), "Open the console"),
     ];
     let mut response = standalone_page(StatusCode::UNAUTHORIZED, "Redirecting", content);
     response.headers_mut().insert(header::REFRESH, refresh);
@@ -136,28 +130,18 @@ pub fn reload_cross_site(request: &Parts) -> Option<Response> {
 /// Returns the sign-in page for an unauthenticated user. `provider` is the host name of the OIDC
 /// identity provider, if one is configured.
 pub fn sign_in_page(failure: &RpcError, provider: Option<&str>) -> Response {
-    let provider_link = provider.map(|host| {
-        let link = tag("a").class("button").to(&url(OIDC_PATH));
-        tag("p").children(link.children(format!("Sign in with {host}")))
-    });
-    let content = all![
+    let content = html![
         tag("h1").children("Sign in"),
         tag("p")
             .class("notice bad")
             .attr("role", "alert")
             .children(&failure.message),
-        provider_link,
-        instructions(),
-    ];
-    standalone_page(gateway::status(failure.code), "Sign in", content)
-}
-
-fn instructions() -> Html {
-    all![
+        provider.map(|host| button_link(&url(OIDC_PATH), &format!("Sign in with {host}"))),
         tag("p").children("Run this command on a machine that has your certificate, and open the printed link within one minute:"),
         tag("pre").children("haltgate console"),
         tag("p").children("If your browser has your client certificate, you can view pages and stop agents without a link. Reload this page and select the certificate when prompted."),
-    ]
+    ];
+    standalone_page(gateway::status(failure.code), "Sign in", content)
 }
 
 pub async fn not_found(ctx: PageContext, uri: Uri) -> Response {
@@ -165,14 +149,13 @@ pub async fn not_found(ctx: PageContext, uri: Uri) -> Response {
     ctx.page("Page not found", Refresh::Never, None, Err(failure))
 }
 
+/// Renders a paragraph with a link that looks like a button.
+fn button_link(target: &Url, label: &str) -> Html {
+    tag("p").children(styled_link("button", target, label))
+}
+
 /// Renders a page without the navigation header.
 fn standalone_page(status: StatusCode, title: &str, content: Html) -> Response {
-    document(
-        status,
-        title,
-        tag("main")
-            .attr("id", "main")
-            .class("standalone")
-            .children(content),
-    )
+    let main = tag("main").attr("id", "main").class("standalone");
+    document(status, title, main.children(content))
 }

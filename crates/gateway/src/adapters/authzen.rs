@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use wire::{Code, RpcError, ValidationError};
 
-use super::{Run, ToolCall, decide_and_count, denial_message, derive_id, error_message, halt_message};
-use crate::extract::RequestMeta;
+use super::{
+    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, error_message, halt_message,
+};
 use crate::extract::json::Body;
 use crate::problem::{self, Problem};
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 const PREFIX: &str = "authzen";
 /// The header that identifies a request. The response echoes it.
@@ -82,7 +82,8 @@ enum Semantic {
 }
 
 impl Semantic {
-    fn ends(self, decision: bool) -> bool {
+    /// Returns whether the batch stops after an evaluation that has this decision.
+    fn ends_batch(self, decision: bool) -> bool {
         match self {
             Self::ExecuteAll => false,
             Self::DenyOnFirstDeny => !decision,
@@ -91,23 +92,21 @@ impl Semantic {
     }
 }
 
+/// Handles a request for a single evaluation.
 pub async fn evaluation(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
-    headers: HeaderMap,
+    client: CallerClient,
     Body(evaluation): Body<Evaluation>,
 ) -> Result<Json<Value>, Problem> {
-    let tool_call = to_tool_call(evaluation, &request_id(&headers), 0)?;
-    Ok(Json(decide(&cluster, &meta, tool_call).await?.response))
+    let tool_call = to_tool_call(evaluation, &request_id(&client.headers), 0)?;
+    Ok(Json(decide(&client, tool_call).await?.response))
 }
 
+/// Handles a batch request, and decides its evaluations in order.
 pub async fn evaluations(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
-    headers: HeaderMap,
+    client: CallerClient,
     Body(list): Body<Evaluations>,
 ) -> Result<Json<Value>, Problem> {
-    let id = request_id(&headers);
+    let id = request_id(&client.headers);
     let defaults = Evaluation {
         subject: list.subject,
         action: list.action,
@@ -115,8 +114,8 @@ pub async fn evaluations(
         context: list.context,
     };
     if list.evaluations.is_empty() {
-        let decided = decide(&cluster, &meta, to_tool_call(defaults, &id, 0)?).await?;
-        return Ok(Json(decided.response));
+        let result = decide(&client, to_tool_call(defaults, &id, 0)?).await?;
+        return Ok(Json(result.response));
     }
     if list.evaluations.len() > EVALUATIONS_MAX {
         return Err(ValidationError::new("evaluations", "must contain at most 100 items").into());
@@ -127,22 +126,22 @@ pub async fn evaluations(
     let mut unavailable = None;
     let mut permitted: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, item) in list.evaluations.into_iter().enumerate() {
-        let decided = match (to_tool_call(item.or(&defaults), &id, index), &unavailable) {
+        let result = match (to_tool_call(item.or(&defaults), &id, index), &unavailable) {
             (Err(invalid), _) => EvaluationResult::failed(&invalid.into()),
             (Ok(_), Some(denial)) => EvaluationResult::clone(denial),
-            (Ok(tool_call), None) => decide(&cluster, &meta, tool_call)
+            (Ok(tool_call), None) => decide(&client, tool_call)
                 .await
                 .unwrap_or_else(|failure| EvaluationResult::failed(&failure)),
         };
-        if let Some(session) = &decided.allowed_session {
+        if let Some(session) = &result.allowed_session {
             permitted.entry(session.clone()).or_default().push(index);
         }
-        if decided.is_unavailable {
-            unavailable = Some(decided.clone());
+        if result.is_unavailable {
+            unavailable = Some(result.clone());
         }
-        let decision = decided.allowed_session.is_some();
-        responses.push(decided.response);
-        if list.options.evaluations_semantic.ends(decision) {
+        let decision = result.allowed_session.is_some();
+        responses.push(result.response);
+        if list.options.evaluations_semantic.ends_batch(decision) {
             break;
         }
     }
@@ -151,7 +150,7 @@ pub async fn evaluations(
     for (session, indexes) in permitted {
         let halt = match &outage {
             Some(outage) => Err(RpcError::clone(outage)),
-            None => halt_message(&cluster, &meta, &session).await,
+            None => halt_message(&client, &session).await,
         };
         let denial = match halt {
             Ok(None) => continue,
@@ -206,72 +205,57 @@ impl Evaluation {
     }
 }
 
+/// Converts the evaluation at `index` in a request to a tool call.
 fn to_tool_call(evaluation: Evaluation, request_id: &str, index: usize) -> Result<ToolCall, ValidationError> {
-    let missing = |member| ValidationError::new(member, "is required");
+    let missing = |field| ValidationError::new(field, "is required");
     let subject = evaluation.subject.ok_or_else(|| missing("subject"))?;
     let action = evaluation.action.ok_or_else(|| missing("action"))?;
     let resource = evaluation.resource.ok_or_else(|| missing("resource"))?;
-    let object = |member, given: Option<Properties>| match given {
-        Some(given) if !given.get().starts_with('{') => {
-            Err(ValidationError::new(member, "must be an object"))
+    for (field, value) in [
+        ("context", &evaluation.context),
+        ("action.properties", &action.properties),
+        ("resource.properties", &resource.properties),
+        ("subject.properties", &subject.properties),
+    ] {
+        if value.as_ref().is_some_and(|value| !value.get().starts_with('{')) {
+            return Err(ValidationError::new(field, "must be an object"));
         }
-        given => Ok(given),
-    };
-    let context = object("context", evaluation.context)?.unwrap_or_else(|| RawValue::NULL.to_owned());
+    }
+    let context = evaluation.context.unwrap_or_else(|| RawValue::NULL.to_owned());
     let params = BTreeMap::from([
-        (
-            "action",
-            part(
-                "name",
-                &action.name,
-                object("action.properties", action.properties)?,
-            ),
-        ),
+        ("action", to_object("name", &action.name, action.properties)?),
         (
             "resource",
-            part(
-                "type",
-                &resource.kind,
-                object("resource.properties", resource.properties)?,
-            ),
+            to_object("type", &resource.kind, resource.properties)?,
         ),
-        (
-            "subject",
-            part(
-                "type",
-                &subject.kind,
-                object("subject.properties", subject.properties)?,
-            ),
-        ),
-        ("context", Ok(context)),
+        ("subject", to_object("type", &subject.kind, subject.properties)?),
+        ("context", context),
     ]);
-    let params: Result<BTreeMap<_, _>, _> =
-        params.into_iter().map(|(name, part)| Ok((name, part?))).collect();
-    let params = params.and_then(|params| serde_json::to_vec(&params));
     Ok(ToolCall {
-        run: Run::Shared(PREFIX),
+        session: SessionChoice::Shared(PREFIX),
         agent: subject.id,
         framework: PREFIX,
         request_id: derive_id("az", &[request_id, &index.to_string()]),
         tool: resource.id,
-        params: params.map_err(|error| ValidationError::new("body", error.to_string()))?,
+        params: serde_json::to_vec(&params).map_err(invalid_body)?,
     })
 }
 
-fn part(member: &str, value: &str, properties: Option<Properties>) -> serde_json::Result<Properties> {
-    let mut part = BTreeMap::from([(member, to_raw_value(value)?)]);
-    part.extend(properties.map(|properties| ("properties", properties)));
-    to_raw_value(&part)
+/// Builds a JSON object that has the string member `key`, and `properties` if there are any.
+fn to_object(key: &str, value: &str, properties: Option<Properties>) -> Result<Properties, ValidationError> {
+    let mut object = BTreeMap::from([(key, to_raw_value(value).map_err(invalid_body)?)]);
+    object.extend(properties.map(|properties| ("properties", properties)));
+    to_raw_value(&object).map_err(invalid_body)
+}
+
+fn invalid_body(error: serde_json::Error) -> ValidationError {
+    ValidationError::new("body", error.to_string())
 }
 
 /// Decides one evaluation. AuthZEN has no way to report an outcome, so an allowed call is charged
 /// when its hold expires. Until then, a retry of the request receives the same decision.
-async fn decide(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
-    tool_call: ToolCall,
-) -> Result<EvaluationResult, RpcError> {
-    let response = match decide_and_count(cluster, meta, Duration::ZERO, tool_call).await {
+async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<EvaluationResult, RpcError> {
+    let response = match decide_and_count(client, Duration::ZERO, tool_call).await {
         Ok(response) => response,
         // Return an explicit denial, because a client might fail open on an HTTP error.
         Err(failure) if failure.code == Code::DaemonUnavailable => {
@@ -350,14 +334,18 @@ mod tests {
 
     #[test]
     fn semantic_determines_when_a_batch_ends() {
-        for (semantic, decision, ends) in [
+        for (semantic, decision, ends_batch) in [
             (Semantic::ExecuteAll, false, false),
             (Semantic::DenyOnFirstDeny, false, true),
             (Semantic::DenyOnFirstDeny, true, false),
             (Semantic::PermitOnFirstPermit, true, true),
             (Semantic::PermitOnFirstPermit, false, false),
         ] {
-            assert_eq!(semantic.ends(decision), ends, "{semantic:?} {decision}");
+            assert_eq!(
+                semantic.ends_batch(decision),
+                ends_batch,
+                "{semantic:?} {decision}"
+            );
         }
     }
 }

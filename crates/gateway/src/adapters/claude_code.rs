@@ -7,22 +7,21 @@
 
 use axum::Json;
 use axum::body::to_bytes;
-use axum::extract::State;
 use axum::response::Response;
 use decision::Digest;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use wire::Code;
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, RpcError};
 
-use super::{Run, ToolCall, decide_and_count, denial_message, error_message};
+use super::{SessionChoice, ToolCall, decide_and_count, denial_message, error_message};
 use crate::extract::json::Body;
-use crate::extract::{Query, RequestMeta, Wait};
+use crate::extract::{Query, parse_wait};
 use crate::problem::Problem;
 use crate::routes::calls::Decision;
 use crate::routes::sessions;
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 const FRAMEWORK: &str = "claude-code";
 /// Reported error messages are truncated to this many bytes.
@@ -79,27 +78,37 @@ enum Hitl {
     Defer,
 }
 
+/// Handles a hook event. It decides the call before a tool runs, and reports the outcome afterward.
 pub async fn hook(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
+    client: CallerClient,
     Query(options): Query<HookOptions>,
     Body(event): Body<Event>,
 ) -> Result<Json<Value>, Problem> {
-    if let Some(report) = report(&event) {
-        return settle(&cluster, &meta, event, report).await;
+    if let Some(mut report) = report(&event) {
+        let run = sessions::Run {
+            session_key: event.session_id,
+            framework: FRAMEWORK.to_owned(),
+            ..sessions::Run::default()
+        };
+        report.session_id = sessions::find_or_open(&client, run).await?;
+        return match client.call(report).await {
+            // A failed precondition means that the call started before the hook was installed.
+            Err(failure) if failure.code != Code::FailedPrecondition => Err(failure.into()),
+            _ => Ok(Json(json!({}))),
+        };
     }
     let Some(tool_call) = to_tool_call(event) else {
         return Ok(Json(json!({})));
     };
-    let wait = Wait::new(options.wait.clone()).duration()?;
-    let response = decide_and_count(&cluster, &meta, wait, tool_call).await?;
+    let wait = parse_wait(options.wait.as_deref())?;
+    let response = decide_and_count(&client, wait, tool_call).await?;
     Ok(Json(hook_response(&options, &response)))
 }
 
 /// Converts a `PreToolUse` event into a tool call. Returns `None` for other events.
 fn to_tool_call(event: Event) -> Option<ToolCall> {
     (event.hook_event_name == "PreToolUse").then(|| ToolCall {
-        run: Run::Named(event.session_id),
+        session: SessionChoice::PerRun(event.session_id),
         agent: String::new(),
         framework: FRAMEWORK,
         request_id: request_id(&event.tool_use_id),
@@ -159,29 +168,6 @@ fn report(event: &Event) -> Option<proto::PostExecNotification> {
     })
 }
 
-async fn settle(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
-    event: Event,
-    mut report: proto::PostExecNotification,
-) -> Result<Json<Value>, Problem> {
-    let run = sessions::Run {
-        session_key: event.session_id,
-        framework: FRAMEWORK.to_owned(),
-        ..sessions::Run::default()
-    };
-    report.session_id = sessions::find(cluster, meta, run).await?;
-    match cluster.call(meta, report).await {
-        // A failed precondition means that the call started before the hook was installed.
-        Ok(_)
-        | Err(RpcError {
-            code: Code::FailedPrecondition,
-            ..
-        }) => Ok(Json(json!({}))),
-        Err(failure) => Err(failure.into()),
-    }
-}
-
 /// Derives the request ID. Claude Code reuses the `tool_use_id` when a run is resumed.
 fn request_id(tool_use_id: &str) -> String {
     match tool_use_id {
@@ -201,7 +187,7 @@ fn tool(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Event, Run, report, to_tool_call, tool};
+    use super::{Event, SessionChoice, report, to_tool_call, tool};
 
     /// An event captured from Claude Code 2.1. Only the paths have been changed.
     const PRE_TOOL_USE: &str = r#"{"session_id":"3f0c","transcript_path":"/t.jsonl","cwd":"/w","permission_mode":"default",
@@ -214,8 +200,8 @@ mod tests {
         assert!(report(&event).is_none());
         let call = to_tool_call(event).unwrap();
         assert_eq!(
-            (&call.run, &*call.request_id, &*call.tool),
-            (&Run::Named("3f0c".to_owned()), "cc:toolu_1", "Bash")
+            (&call.session, &*call.request_id, &*call.tool),
+            (&SessionChoice::PerRun("3f0c".to_owned()), "cc:toolu_1", "Bash")
         );
         assert_eq!(
             call.params, br#"{"command":"touch  a","description":"x"}"#,

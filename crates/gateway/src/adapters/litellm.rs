@@ -7,15 +7,15 @@
 use std::collections::HashMap;
 
 use axum::Json;
-use axum::extract::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use wire::proto::shackle::v1 as proto;
 
-use super::{Run, Settlement, ToolCall, decide_and_count, denial_message, derive_id, halt_message, settle};
+use super::{SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, halt_message};
 use crate::extract::json::Body;
-use crate::extract::{Query, RequestMeta, Wait};
+use crate::extract::{Query, Wait};
 use crate::problem::Problem;
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 const PREFIX: &str = "litellm";
 /// The headers that identify a run, in order of precedence. A fixed order keeps a run in one
@@ -45,9 +45,10 @@ struct Function {
     arguments: String,
 }
 
+/// Decides the tool calls in a model response in order, and stops at the first one that is not
+/// allowed.
 pub async fn guardrail(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
+    client: CallerClient,
     Query(wait): Query<Wait>,
     Body(request): Body<GuardrailRequest>,
 ) -> Result<Json<Value>, Problem> {
@@ -55,32 +56,38 @@ pub async fn guardrail(
     let mut allowed = Vec::new();
     let mut denial = Ok(None);
     for tool_call in tool_calls(request) {
-        denial = decide_and_count(&cluster, &meta, wait, tool_call)
-            .await
-            .map(|response| {
-                let message = denial_message(&response);
-                if message.is_none() {
-                    allowed.push(response);
-                }
-                message
-            });
+        denial = decide_and_count(&client, wait, tool_call).await.map(|response| {
+            let message = denial_message(&response);
+            if message.is_none() {
+                allowed.push(response);
+            }
+            message
+        });
         if !matches!(denial, Ok(None)) {
             break;
         }
     }
-    // LiteLLM never reports an outcome, so the calls are settled now.
-    let end = if matches!(denial, Ok(None)) {
-        Settlement::AtHoldAmount
-    } else {
-        Settlement::NotRun
-    };
+    // LiteLLM never reports an outcome, so the allowed calls are settled now. If the response is
+    // forwarded, each is charged the amount that it reserved. Otherwise none runs, and they are
+    // free.
+    let will_run = matches!(denial, Ok(None));
     for call in &allowed {
-        settle(&cluster, &meta, call, end).await?;
+        let report = proto::PostExecNotification {
+            session_id: call.session.clone(),
+            call_request_id: call.request_id.clone(),
+            success: will_run,
+            actual_cost_nanos: (!will_run).then_some(0),
+            ..proto::PostExecNotification::default()
+        };
+        client.call(report).await?;
     }
     if let (Ok(None), Some(call)) = (&denial, allowed.first()) {
-        denial = halt_message(&cluster, &meta, &call.session).await;
+        denial = halt_message(&client, &call.session).await;
     }
-    Ok(Json(guardrail_response(denial?)))
+    Ok(Json(match denial? {
+        None => json!({ "action": "NONE" }),
+        Some(message) => json!({ "action": "BLOCKED", "blocked_reason": message }),
+    }))
 }
 
 /// Extracts the tool calls from a model response. Model requests are skipped, because their tool
@@ -99,13 +106,13 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
             .find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
         value.as_str().filter(|run| !run.is_empty()).map(str::to_owned)
     };
-    let run = match RUN_ID_HEADERS.into_iter().find_map(header) {
-        Some(run) => Run::Named(derive_id(PREFIX, &[&run])),
-        None => Run::Shared(PREFIX),
+    let session = match RUN_ID_HEADERS.into_iter().find_map(header) {
+        Some(run) => SessionChoice::PerRun(derive_id(PREFIX, &[&run])),
+        None => SessionChoice::Shared(PREFIX),
     };
     let calls = request.tool_calls.unwrap_or_default().into_iter().enumerate();
     let tool_call = |(index, call): (usize, ModelToolCall)| ToolCall {
-        run: run.clone(),
+        session: session.clone(),
         agent: String::new(),
         framework: PREFIX,
         request_id: derive_id(
@@ -120,13 +127,6 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
         },
     };
     calls.map(tool_call).collect()
-}
-
-fn guardrail_response(denial: Option<String>) -> Value {
-    match denial {
-        None => json!({ "action": "NONE" }),
-        Some(message) => json!({ "action": "BLOCKED", "blocked_reason": message }),
-    }
 }
 
 #[cfg(test)]
@@ -145,7 +145,7 @@ mod tests {
             (&*calls[0].tool, &*calls[0].params),
             ("pay", &br#"{"to": 1}"#[..])
         );
-        assert_eq!(calls[0].run, calls[1].run);
+        assert_eq!(calls[0].session, calls[1].session);
         assert_ne!(calls[0].request_id, calls[1].request_id);
         assert!(calls[0].request_id.len() <= 64);
         let history = MODEL_RESPONSE.replace("response", "request");

@@ -18,30 +18,22 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        let bytes = Bytes::from_request(request, state).await.map_err(|rejection| {
-            let message = rejection.body_text();
-            match rejection.into_response().status() {
-                StatusCode::PAYLOAD_TOO_LARGE => {
-                    RpcError::new(Code::MessageTooLarge, "the request body is too large")
-                }
-                _ => RpcError::new(Code::InvalidRequest, message),
+        let body = Bytes::from_request(request, state).await;
+        let bytes = body.map_err(|rejection| match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => {
+                RpcError::new(Code::MessageTooLarge, "the request body is too large")
             }
+            _ => RpcError::new(Code::InvalidRequest, rejection.body_text()),
         })?;
         // Serde would otherwise accept an array and assign its items to the struct's fields by
         // position.
-        if bytes
-            .iter()
-            .find(|byte| !byte.is_ascii_whitespace())
-            .is_some_and(|first| *first != b'{')
-        {
+        if bytes.trim_ascii_start().first().is_some_and(|byte| *byte != b'{') {
             return Err(ValidationError::new("body", "must be a JSON object").into());
         }
         // An empty body is equivalent to an empty object.
         let text = if bytes.is_empty() { b"{}" } else { &*bytes };
-        let parsed = serde_json::from_slice(text);
-        parsed
-            .map(Self)
-            .map_err(|error| ValidationError::new("body", error.to_string()).into())
+        let parsed = serde_json::from_slice(text).map(Self);
+        parsed.map_err(|error| ValidationError::new("body", error.to_string()).into())
     }
 }
 
@@ -52,11 +44,11 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
 pub async fn check_encoding(request: Request, next: Next) -> Response {
     let headers = request.headers();
     let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
-    let mut response = match has_other_value(headers, &header::TRANSFER_ENCODING, "chunked")
-        || has_other_value(headers, &header::CONTENT_ENCODING, "identity")
-    {
+    let is_encoded = has_other_value(headers, &header::TRANSFER_ENCODING, "chunked")
+        || has_other_value(headers, &header::CONTENT_ENCODING, "identity");
+    let mut response = match is_encoded {
         true => {
-            Problem(ValidationError::new("body", "must not be compressed or encoded").into()).into_response()
+            Problem::from(ValidationError::new("body", "must not be compressed or encoded")).into_response()
         }
         false => next.run(request).await,
     };

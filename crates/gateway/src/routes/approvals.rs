@@ -1,7 +1,7 @@
 //! Reads the state of an approval request, optionally waiting for a decision.
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use futures::StreamExt as _;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -10,10 +10,10 @@ use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
-use crate::extract::{Query, RequestMeta, Wait};
+use crate::extract::{Query, Wait};
 use crate::json_types::{Uint64String, non_empty, time};
 use crate::problem::{Problem, ProblemDetails};
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 /// The state of an approval request.
 #[derive(Debug, Serialize, ToSchema)]
@@ -48,7 +48,7 @@ pub struct Successor {
 impl Successor {
     /// Converts the protobuf message. Returns `None` after the successor has run, because its
     /// arguments are then erased.
-    pub fn read(successor: proto::Successor) -> Option<Self> {
+    pub fn from_proto(successor: proto::Successor) -> Option<Self> {
         let params = String::from_utf8(successor.params_json).ok()?;
         Some(Self {
             params: RawValue::from_string(params).ok()?,
@@ -67,33 +67,31 @@ impl Successor {
     responses((status = OK, body = Approval), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn get_approval(
-    State(cluster): State<RpcClient>,
     Path(approval): Path<String>,
-    meta: RequestMeta,
+    client: CallerClient,
     Query(wait): Query<Wait>,
 ) -> Result<Json<Approval>, Problem> {
     let deadline = Instant::now() + wait.duration()?;
-    let state = match timeout_at(deadline, wait_for_decision(&cluster, &meta, "", &approval)).await {
+    let state = match timeout_at(deadline, wait_for_decision(&client, "", &approval)).await {
         Ok(decided) => decided?,
-        Err(_elapsed) => current_state(&cluster, &meta, "", &approval).await?,
+        Err(_elapsed) => current_state(&client, "", &approval).await?,
     };
     Ok(Json(Approval {
         status: status_name(state.status()),
         id: state.approval_id,
         expires_at: time(state.expires_at_ns),
-        successor: state.successor.and_then(Successor::read),
+        successor: state.successor.and_then(Successor::from_proto),
         note: non_empty(state.note),
     }))
 }
 
 /// Waits until the approval request is decided or closed. The caller must apply a timeout.
 pub async fn wait_for_decision(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    client: &CallerClient,
     session: &str,
     approval: &str,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
-    let mut states = cluster.subscribe(meta, request(session, approval)).await?;
+    let mut states = watch(client, session, approval).await?;
     let mut last = None;
     while let Some(state) = states.next().await {
         last = Some(state.map_err(|status| RpcError::from_status(&status))?);
@@ -103,28 +101,32 @@ pub async fn wait_for_decision(
 
 /// Returns the current state of an approval request.
 pub async fn current_state(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    client: &CallerClient,
     session: &str,
     approval: &str,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
-    let mut states = cluster.subscribe(meta, request(session, approval)).await?;
+    let mut states = watch(client, session, approval).await?;
     let state = states.next().await.ok_or_else(stream_closed)?;
     state.map_err(|status| RpcError::from_status(&status))
 }
 
-fn request(session: &str, approval: &str) -> proto::WaitApprovalRequest {
-    proto::WaitApprovalRequest {
+/// Subscribes to the states of an approval request. The stream ends once the request is decided or
+/// closed.
+async fn watch(
+    client: &CallerClient,
+    session: &str,
+    approval: &str,
+) -> Result<tonic::Streaming<proto::WaitApprovalResponse>, RpcError> {
+    let request = proto::WaitApprovalRequest {
         session_id: session.to_owned(),
         approval_id: approval.to_owned(),
-    }
+    };
+    client.subscribe(request).await
 }
 
 fn stream_closed() -> RpcError {
-    RpcError::new(
-        Code::DaemonUnavailable,
-        "this node is shutting down; retry on another node",
-    )
+    let message = "this node is shutting down; retry on another node";
+    RpcError::new(Code::DaemonUnavailable, message)
 }
 
 /// Returns the lowercase name of an approval status, as the CLI prints it, or `None` if it is

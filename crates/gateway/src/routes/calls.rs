@@ -5,7 +5,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use decision::Digest;
 use decision::params::canonical_params;
 use prost::Message as _;
@@ -17,13 +17,13 @@ use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::extract::json::Body;
-use crate::extract::{Query, RequestMeta, Wait};
+use crate::extract::{Query, Wait};
 use crate::json_types::{Amount, Count, Price, Uint64String, non_empty, pairs, time};
 use crate::problem::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 /// A tool call that the agent wants to run.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -82,7 +82,8 @@ pub struct Call {
 }
 
 impl Call {
-    fn run(&mut self) -> Run {
+    /// Moves the fields that describe the session out of the call.
+    fn take_session_fields(&mut self) -> Run {
         Run {
             session_key: take(&mut self.session_key),
             shared_session: take(&mut self.shared_session),
@@ -209,7 +210,8 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn run(&mut self) -> Run {
+    /// Moves the fields that identify the session out of the outcome.
+    fn take_session_fields(&mut self) -> Run {
         Run {
             session_key: take(&mut self.session_key),
             agent: take(&mut self.agent),
@@ -235,16 +237,15 @@ pub struct OutcomeResponse {
     responses((status = OK, body = Decision), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn decide_call(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
+    client: CallerClient,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Decision>, Problem> {
-    let request_id = meta.required_request_id()?;
+    let request_id = client.required_request_id()?;
     let wait = wait.duration()?;
-    let session = sessions::find(&cluster, &meta, call.run()).await?;
+    let session = sessions::find_or_open(&client, call.take_session_fields()).await?;
     let request = call.into_request(session, request_id);
-    Ok(Json(decide(&cluster, &meta, wait, request).await?))
+    Ok(Json(decide(&client, wait, request).await?))
 }
 
 /// Decide a tool call in an existing session
@@ -255,45 +256,43 @@ pub async fn decide_call(
     responses((status = OK, body = Decision), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn decide_session_call(
-    State(cluster): State<RpcClient>,
     Path(session): Path<String>,
-    meta: RequestMeta,
+    client: CallerClient,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Decision>, Problem> {
-    reject_session_fields(&call.run())?;
-    let request = call.into_request(session, meta.required_request_id()?);
-    Ok(Json(decide(&cluster, &meta, wait.duration()?, request).await?))
+    reject_session_fields(&call.take_session_fields())?;
+    let request = call.into_request(session, client.required_request_id()?);
+    Ok(Json(decide(&client, wait.duration()?, request).await?))
 }
 
 /// Sends a PreExec request. If the verdict is HITL, it waits up to `wait` for the approver's
 /// decision and then sends the request again.
 pub async fn decide(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    client: &CallerClient,
     wait: Duration,
     mut request: proto::PreExecRequest,
 ) -> Result<Decision, RpcError> {
     let deadline = Instant::now() + wait;
-    replace_large_params(&mut request, cluster.pre_exec_bytes);
-    // An approved call can still return HITL with the same approval ID, so wait for each approval
-    // only once.
+    replace_large_params(&mut request, client.node.pre_exec_bytes);
+    // Wait for each approval request only once. A call can return HITL with the same approval ID
+    // even after the approval, and waiting again would cause a busy loop.
     let mut awaited_approval = String::new();
     loop {
-        let response = cluster.call(meta, request.clone()).await?;
+        let response = client.call(request.clone()).await?;
         let mut is_decided = false;
         if response.verdict() == proto::Verdict::Hitl
             && !request.dry_run
             && response.approval_id != awaited_approval
         {
-            let deciding =
-                approvals::wait_for_decision(cluster, meta, &response.session_id, &response.approval_id);
-            is_decided = matches!(timeout_at(deadline, deciding).await, Ok(Ok(_)));
+            let decision_made =
+                approvals::wait_for_decision(client, &response.session_id, &response.approval_id);
+            is_decided = matches!(timeout_at(deadline, decision_made).await, Ok(Ok(_)));
         }
         // If the wait times out or this node shuts down, return the HITL verdict so that the caller
         // can retry.
         if !is_decided {
-            let approval = approval_details(cluster, meta, &response).await?;
+            let approval = approval_details(client, &response).await?;
             return Ok(to_decision(response, approval));
         }
         // With `follow_approval`, the cluster finds the approval by tool and arguments, because a
@@ -305,8 +304,8 @@ pub async fn decide(
     }
 }
 
-/// Replaces the arguments with their digest if the request exceeds `max` bytes. Rules cannot
-/// inspect such arguments (specification, section 9).
+/// Replaces the arguments with their digest if the request exceeds `max` bytes. Policy rules cannot
+/// inspect such arguments (docs/internals/specification.md, section 9).
 fn replace_large_params(request: &mut proto::PreExecRequest, max: usize) {
     if request.encoded_len() > max
         && let Ok(canonical) = canonical_params(&request.params_json)
@@ -319,22 +318,21 @@ fn replace_large_params(request: &mut proto::PreExecRequest, max: usize) {
 /// Fetches the approver's note and the successor for a denied call. The result is empty if no
 /// approval request was involved.
 async fn approval_details(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    client: &CallerClient,
     response: &proto::PreExecResponse,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
     if response.verdict() != proto::Verdict::Deny || response.approval_id.is_empty() {
         return Ok(proto::WaitApprovalResponse::default());
     }
-    match approvals::current_state(cluster, meta, &response.session_id, &response.approval_id).await {
+    match approvals::current_state(client, &response.session_id, &response.approval_id).await {
         // The approval request is deleted after an hour, but the denial remains valid.
         Err(failure) if failure.code == Code::NotFound => Ok(proto::WaitApprovalResponse::default()),
         result => result,
     }
 }
 
-/// The size limit of edited arguments in a model message. The application must pass on larger ones
-/// itself.
+/// The maximum size in bytes of edited arguments that are quoted in the message for the model.
+/// Larger arguments appear only in the response's `successor` field.
 const MODEL_PARAMS_BYTES_MAX: usize = 4 << 10;
 
 /// Builds the message that the model reads when a call is not run. It tells the model what to do
@@ -347,11 +345,10 @@ fn model_message(
     if !approval.note.is_empty() {
         explanation = format!("{explanation} The approver's note: \"{}\".", approval.note);
     }
-    let edited = approval
-        .successor
-        .as_ref()
-        .map(|successor| &successor.params_json);
-    let edited = edited.filter(|params| (1..=MODEL_PARAMS_BYTES_MAX).contains(&params.len()));
+    let successor = approval.successor.as_ref();
+    let edited = successor
+        .map(|successor| &successor.params_json)
+        .filter(|params| (1..=MODEL_PARAMS_BYTES_MAX).contains(&params.len()));
     let text = match response.verdict() {
         proto::Verdict::Allow => return None,
         _ if let Some(params) = edited => format!(
@@ -398,7 +395,7 @@ fn to_decision(response: proto::PreExecResponse, approval: proto::WaitApprovalRe
             id: response.approval_id,
             expires_at: time(response.approval_expires_at_ns),
         }),
-        successor: approval.successor.and_then(Successor::read),
+        successor: approval.successor.and_then(Successor::from_proto),
         budget: response.budget_remaining_nanos.map(|nanos| Budget {
             remaining: Amount(decision::NanoUsd::new(nanos)),
             remaining_nanos: nanos.to_string(),
@@ -422,15 +419,14 @@ fn to_decision(response: proto::PreExecResponse, approval: proto::WaitApprovalRe
     responses((status = OK, body = OutcomeResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn report_outcome(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
+    client: CallerClient,
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<OutcomeResponse>, Problem> {
     if outcome.call.is_empty() {
         return Err(ValidationError::new("call", "must be the request_id of the call").into());
     }
-    let session = sessions::find(&cluster, &meta, outcome.run()).await?;
-    settle(&cluster, &meta, session, outcome).await
+    let session = sessions::find_or_open(&client, outcome.take_session_fields()).await?;
+    settle(&client, session, outcome).await
 }
 
 /// Report the outcome of a call in an existing session
@@ -441,23 +437,20 @@ pub async fn report_outcome(
     responses((status = OK, body = OutcomeResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn report_session_outcome(
-    State(cluster): State<RpcClient>,
     Path((session, call)): Path<(String, String)>,
-    meta: RequestMeta,
+    client: CallerClient,
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<OutcomeResponse>, Problem> {
-    reject_session_fields(&outcome.run())?;
+    reject_session_fields(&outcome.take_session_fields())?;
     if !std::mem::replace(&mut outcome.call, call).is_empty() {
-        return Err(
-            ValidationError::new("call", "must be omitted because the path identifies the call").into(),
-        );
+        let reason = "must be omitted because the path identifies the call";
+        return Err(ValidationError::new("call", reason).into());
     }
-    settle(&cluster, &meta, session, outcome).await
+    settle(&client, session, outcome).await
 }
 
 async fn settle(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
+    client: &CallerClient,
     session: String,
     outcome: Outcome,
 ) -> Result<Json<OutcomeResponse>, Problem> {
@@ -481,22 +474,20 @@ async fn settle(
         result_hash,
         partial: outcome.partial,
         labels: outcome.labels,
-        request_id: meta.request_id()?,
+        request_id: client.request_id()?,
         call_request_id: call.clone(),
         ..proto::PostExecNotification::default()
     };
-    cluster.call(meta, report).await?;
+    client.call(report).await?;
     Ok(Json(OutcomeResponse { session, call }))
 }
 
 /// Rejects session fields in the body when the path identifies the session, instead of silently
 /// ignoring them.
 fn reject_session_fields(run: &Run) -> Result<(), ValidationError> {
-    match *run == Run::default() {
-        true => Ok(()),
-        false => Err(ValidationError::new(
-            "session_key",
-            "and the other session fields must be omitted because the path identifies the session",
-        )),
+    if *run != Run::default() {
+        let reason = "and the other session fields must be omitted because the path identifies the session";
+        return Err(ValidationError::new("session_key", reason));
     }
+    Ok(())
 }

@@ -3,18 +3,17 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use futures::{Stream, StreamExt as _};
 use serde::Serialize;
 use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
 
-use crate::extract::RequestMeta;
 use crate::json_types::non_empty;
 use crate::problem::{Problem, ProblemDetails};
 use crate::routes::approvals;
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 /// The interval between keep-alive comments, which prevent proxies from closing an idle stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -40,14 +39,13 @@ pub struct Control {
         (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn watch_session(
-    State(cluster): State<RpcClient>,
     Path(session): Path<String>,
-    meta: RequestMeta,
+    client: CallerClient,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
     let watch = proto::WatchControlRequest {
         session_ids: vec![session],
     };
-    let updates = cluster.subscribe(&meta, watch).await?;
+    let updates = client.subscribe(watch).await?;
     // An error ends the stream. The client reconnects and receives the current state again.
     let events = updates.take_while(|update| std::future::ready(update.is_ok()));
     let events = events.filter_map(|update| std::future::ready(update.ok().and_then(event).map(Ok)));

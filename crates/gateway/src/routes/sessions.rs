@@ -3,17 +3,16 @@
 use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
 use wire::{RpcError, ValidationError};
 
-use crate::extract::RequestMeta;
 use crate::extract::json::Body;
 use crate::json_types::{Amount, Uint64String, non_empty, pairs};
 use crate::problem::{Problem, ProblemDetails};
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 /// The settings of the session for one run of an agent.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
@@ -77,36 +76,27 @@ pub struct HeartbeatResponse {
     params(("Idempotency-Key" = Option<String>, Header, description = "Required if there is no `session_key`.")),
     responses((status = OK, body = Session), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
-pub async fn open_session(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
-    Body(run): Body<Run>,
-) -> Result<Json<Session>, Problem> {
+pub async fn open_session(client: CallerClient, Body(run): Body<Run>) -> Result<Json<Session>, Problem> {
     let request_id = match run.session_key.is_empty() {
-        true => meta.required_request_id()?,
+        true => client.required_request_id()?,
         // The idempotency key is not used in this case, but it is still validated.
-        false => meta.request_id().map(|_| String::new())?,
+        false => client.request_id().map(|_| String::new())?,
     };
-    let session = register(&cluster, &meta, run, request_id).await?;
+    let session = register(&client, run, request_id).await?;
     Ok(Json(Session { session }))
 }
 
 /// Finds or opens the session for `session_key`. The key is required, because a retry would
 /// otherwise open a new session and count as a new call.
-pub async fn find(cluster: &RpcClient, meta: &RequestMeta, run: Run) -> Result<String, RpcError> {
+pub async fn find_or_open(client: &CallerClient, run: Run) -> Result<String, RpcError> {
     if run.session_key.is_empty() {
         let message = "is required: choose a name for this run, such as run-42, and send it with every call";
         return Err(ValidationError::new("session_key", message).into());
     }
-    register(cluster, meta, run, String::new()).await
+    register(client, run, String::new()).await
 }
 
-async fn register(
-    cluster: &RpcClient,
-    meta: &RequestMeta,
-    run: Run,
-    request_id: String,
-) -> Result<String, RpcError> {
+async fn register(client: &CallerClient, run: Run, request_id: String) -> Result<String, RpcError> {
     let register = proto::RegisterRequest {
         agent_id: run.agent,
         session_key: run.session_key,
@@ -117,7 +107,7 @@ async fn register(
         request_id,
         ..proto::RegisterRequest::default()
     };
-    Ok(cluster.call(meta, register).await?.session_id)
+    Ok(client.call(register).await?.session_id)
 }
 
 /// Get the state of a session
@@ -126,15 +116,14 @@ async fn register(
     responses((status = OK, body = SessionState), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn get_session(
-    State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    meta: RequestMeta,
+    client: CallerClient,
 ) -> Result<Json<SessionState>, Problem> {
     let request = proto::GetSessionStateRequest {
         session_id,
         allow_stale: false,
     };
-    let state = cluster.call(&meta, request).await?;
+    let state = client.call(request).await?;
     let has_account = state.budget_initial_usd > 0.0;
     let remaining = wire::money::signed("budget", state.budget_remaining_usd)?;
     Ok(Json(SessionState {
@@ -158,15 +147,14 @@ pub async fn get_session(
     responses((status = OK, body = HeartbeatResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn heartbeat(
-    State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    meta: RequestMeta,
+    client: CallerClient,
 ) -> Result<Json<HeartbeatResponse>, Problem> {
     let request = proto::Heartbeat {
         session_id,
         ..proto::Heartbeat::default()
     };
-    let response = cluster.call(&meta, request).await?;
+    let response = client.call(request).await?;
     Ok(Json(HeartbeatResponse {
         session: response.session_id,
         halted: response.halted,
@@ -182,14 +170,13 @@ pub async fn heartbeat(
     responses((status = OK, body = Session), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn end_session(
-    State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    meta: RequestMeta,
+    client: CallerClient,
 ) -> Result<Json<Session>, Problem> {
     let end = proto::EndSessionRequest {
         session_id,
-        request_id: meta.request_id()?,
+        request_id: client.request_id()?,
     };
-    let session = cluster.call(&meta, end).await?.session_id;
+    let session = client.call(end).await?.session_id;
     Ok(Json(Session { session }))
 }

@@ -2,18 +2,16 @@
 //! call.
 
 use axum::Json;
-use axum::extract::State;
 use base64ct::{Base64, Encoding as _};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use wire::ValidationError;
 use wire::proto::shackle::v1 as proto;
 
-use crate::extract::RequestMeta;
 use crate::extract::json::Body;
 use crate::json_types::non_empty;
 use crate::problem::{Problem, ProblemDetails};
-use crate::rpc_client::RpcClient;
+use crate::rpc_client::CallerClient;
 
 /// A ticket from an ALLOW decision.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -47,15 +45,14 @@ pub struct Redeemable {
     responses((status = OK, body = Redeemed), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn redeem_ticket(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
+    client: CallerClient,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemed>, Problem> {
     let redeem = proto::RedeemRequest {
         authorization: decode(&ticket)?,
-        request_id: meta.required_request_id()?,
+        request_id: client.required_request_id()?,
     };
-    let response = cluster.call(&meta, redeem).await?;
+    let response = client.call(redeem).await?;
     Ok(Json(Redeemed {
         redeemed: response.redeemed,
         reason: non_empty(response.reason),
@@ -70,14 +67,13 @@ pub async fn redeem_ticket(
     responses((status = OK, body = Redeemable), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn verify_ticket(
-    State(cluster): State<RpcClient>,
-    meta: RequestMeta,
+    client: CallerClient,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemable>, Problem> {
     let verify = proto::VerifyAuthorizationRequest {
         authorization: decode(&ticket)?,
     };
-    let response = cluster.call(&meta, verify).await?;
+    let response = client.call(verify).await?;
     Ok(Json(Redeemable {
         redeemable: response.redeemable,
         reason: non_empty(response.reason),

@@ -4,38 +4,22 @@
 //! approver may also edit the call's parameters, which creates a replacement call known as the
 //! successor.
 
-use decision::{ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
+use decision::{AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
-use machine::query::ApprovalCursor;
 use machine::reply::ApprovalReply;
 use machine::row::approval::Metering;
 use machine::row::{Approval, ApprovalStatus};
 
 use crate::admin::REASON_BYTES_MAX;
-use crate::agent::labels;
-use crate::agent::{PARAMS_BYTES_MAX, nanoseconds};
-use crate::pagination::{self, Page};
+use crate::agent::{PARAMS_BYTES_MAX, digest_bytes, labels, nanoseconds, session_id, text_or_empty};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
-use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::{ValidationError, bounded, id, optional, parse_enum};
+use crate::request_fingerprint::Fingerprint;
+use crate::validate::{ValidationError, bounded, id, optional, parse_enum, reject};
 
 /// Parses an `approval_id` field.
 pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {
     id("approval_id", ApprovalId::parse(text))
-}
-
-/// Parses the page size and token of an `Approvals.List` request.
-pub fn approvals_page(
-    message: &admin::ApprovalsListRequest,
-) -> Result<Page<ApprovalCursor>, ValidationError> {
-    pagination::parse(message.page_size, &message.page_token, |token| {
-        let (organization, id) = token.split_once('/')?;
-        Some((
-            OrganizationId::parse(organization).ok()?,
-            ApprovalId::parse(id).ok()?,
-        ))
-    })
 }
 
 /// The tool call parameters that belong to an approval request. They may be sensitive, so they are
@@ -49,12 +33,10 @@ pub struct ApprovalParams {
 }
 
 /// Parses an `Approvals.Decide` request.
-pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<Decide, ValidationError> {
+pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Result<Decide, ValidationError> {
     let approval = approval_id(&message.approval_id)?;
     let decision = match (parse_enum("decision", message.decision)?, &message.successor) {
-        (admin::ApprovalDecision::Unspecified, _) => {
-            return Err(ValidationError::new("decision", "is required"));
-        }
+        (admin::ApprovalDecision::Unspecified, _) => return reject("decision", "is required"),
         (admin::ApprovalDecision::Approve, None) => ApprovalDecision::Approve,
         (admin::ApprovalDecision::Reject, None) => ApprovalDecision::Reject,
         (admin::ApprovalDecision::Defer, None) => ApprovalDecision::Defer,
@@ -63,62 +45,45 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
             ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.nested_in("successor"))?)
         }
         (admin::ApprovalDecision::Modify, None) => {
-            return Err(ValidationError::new(
-                "successor",
-                "is required for the decision modify",
-            ));
+            return reject("successor", "is required for the decision modify");
         }
-        (_, Some(_)) => {
-            return Err(ValidationError::new(
-                "successor",
-                "is valid only for the decision modify",
-            ));
-        }
+        (_, Some(_)) => return reject("successor", "is valid only for the decision modify"),
     };
     let info_digest = Digest::from_slice(&message.info_digest).ok_or_else(|| {
         ValidationError::new("info_digest", "must be the 32-byte info_digest of the approval")
     })?;
     bounded("note", &message.note, 0, REASON_BYTES_MAX)?;
-    let request = required_request(&message.request_id, || {
-        let fingerprint = Fingerprint::new("decide")
-            .text(approval.as_str())
-            .text(decision.as_str())
-            .bytes(info_digest.as_bytes())
-            .text(&message.note);
-        match &decision {
-            ApprovalDecision::Modify(successor) => fingerprint
-                .number(successor.call_number)
-                .number(successor.nonce)
-                .bytes(successor.digest.as_bytes()),
-            ApprovalDecision::Approve
-            | ApprovalDecision::Reject
-            | ApprovalDecision::Defer
-            | ApprovalDecision::Escalate => fingerprint,
-        }
-    })?;
+    let mut fingerprint = Fingerprint::new("decide")
+        .text(approval.as_str())
+        .text(decision.as_str())
+        .bytes(info_digest.as_bytes())
+        .text(&message.note);
+    if let ApprovalDecision::Modify(successor) = &decision {
+        fingerprint = fingerprint
+            .number(successor.call_number)
+            .number(successor.nonce)
+            .bytes(successor.digest.as_bytes());
+    }
     Ok(Decide {
-        by,
+        by: caller,
         approval,
         decision,
         info_digest,
         note: message.note.clone(),
-        request,
+        request: fingerprint.finish(&message.request_id)?,
     })
 }
 
 /// Parses the call that an approver substitutes for the pending call.
 fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
     if input.params_json.is_empty() || input.params_json.len() > PARAMS_BYTES_MAX {
-        return Err(ValidationError::new(
-            "params_json",
-            format!("must be 1 to {PARAMS_BYTES_MAX} bytes"),
-        ));
+        return reject("params_json", format!("must be 1 to {PARAMS_BYTES_MAX} bytes"));
     }
     let digest = params::inspect(&input.params_json).digest.ok_or_else(|| {
         ValidationError::new("params_json", "must be a JSON object that can be canonicalized")
     })?;
     if !input.params_hash.is_empty() && input.params_hash != digest.as_bytes() {
-        return Err(ValidationError::new("params_hash", "does not match params_json"));
+        return reject("params_hash", "does not match params_json");
     }
     let request = optional("request_id", &input.request_id, RequestId::parse)?;
     Ok(Successor {
@@ -143,10 +108,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         requested_by: approval.requested_by.clone(),
         call_number: approval.call_number,
         tool_name: approval.tool.as_str().to_owned(),
-        params_hash: approval
-            .digest
-            .map(|digest| digest.as_bytes().to_vec())
-            .unwrap_or_default(),
+        params_hash: digest_bytes(approval.digest),
         nonce: approval.nonce,
         estimate_nanos: approval.estimate.nanos(),
         reason: approval.reason.code().into_owned(),
@@ -164,10 +126,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         decided_by: decided.map_or(String::new(), |decided| decided.by.clone()),
         decided_at_ns: decided.map_or(0, |decided| nanoseconds(decided.at)),
         note: decided.map_or(String::new(), |decided| decided.note.clone()),
-        successor: approval
-            .successor
-            .as_ref()
-            .map(|successor| successor_message(successor, params.successor)),
+        successor: successor_message(approval.successor.as_ref(), params.successor),
     }
 }
 
@@ -182,15 +141,12 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
 pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError> {
     let digest = Digest::from_slice(&message.params_hash);
     if !message.params_json.is_empty() && params::inspect(&message.params_json).digest != digest {
-        return Err(ValidationError::new("params_json", "does not match params_hash"));
+        return reject("params_json", "does not match params_hash");
     }
     let approval = Approval {
-        session: id("session_id", decision::SessionId::parse(&message.session_id))?,
-        organization: id(
-            "organization_id",
-            decision::OrganizationId::parse(&message.organization_id),
-        )?,
-        agent: id("agent_id", decision::AgentId::parse(&message.agent_id))?,
+        session: session_id(&message.session_id)?,
+        organization: id("organization_id", OrganizationId::parse(&message.organization_id))?,
+        agent: id("agent_id", AgentId::parse(&message.agent_id))?,
         requested_by: message.requested_by.clone(),
         call_number: message.call_number,
         tool: crate::agent::tool_name(&message.tool_name)?,
@@ -214,9 +170,8 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
             exceeded_meter: message.exceeded_meter.clone(),
         }),
     };
-    Ok(Digest::sha256(
-        &approval.review_bytes(&approval_id(&message.approval_id)?),
-    ))
+    let id = approval_id(&message.approval_id)?;
+    Ok(Digest::sha256(&approval.review_bytes(&id)))
 }
 
 /// Builds the response to an `Approvals.Decide` request.
@@ -224,10 +179,7 @@ pub fn decide_response(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse 
     admin::ApprovalsDecideResponse {
         approval_id: reply.id.as_str().to_owned(),
         status: status(reply.status).into(),
-        successor: reply
-            .successor
-            .as_ref()
-            .map(|successor| successor_message(successor, Vec::new())),
+        successor: successor_message(reply.successor.as_ref(), Vec::new()),
         log_index: reply.position.log_index,
     }
 }
@@ -239,33 +191,25 @@ pub fn wait_response(
     params: ApprovalParams,
     log_index: u64,
 ) -> proto::WaitApprovalResponse {
+    let decided = approval.decided.as_ref();
     proto::WaitApprovalResponse {
         approval_id: approval_id.as_str().to_owned(),
         status: status(approval.status).into(),
-        successor: approval
-            .successor
-            .as_ref()
-            .map(|successor| successor_message(successor, params.successor)),
+        successor: successor_message(approval.successor.as_ref(), params.successor),
         expires_at_ns: nanoseconds(approval.expires_at),
         log_index,
-        note: approval
-            .decided
-            .as_ref()
-            .map_or(String::new(), |decided| decided.note.clone()),
+        note: decided.map_or(String::new(), |decided| decided.note.clone()),
     }
 }
 
-fn successor_message(successor: &Successor, params_json: Vec<u8>) -> proto::Successor {
-    proto::Successor {
+fn successor_message(successor: Option<&Successor>, params_json: Vec<u8>) -> Option<proto::Successor> {
+    successor.map(|successor| proto::Successor {
         call_number: successor.call_number,
         nonce: successor.nonce,
         params_json,
         params_hash: successor.digest.as_bytes().to_vec(),
-        request_id: successor
-            .request
-            .as_ref()
-            .map_or(String::new(), |request| request.as_str().to_owned()),
-    }
+        request_id: text_or_empty(successor.request.as_ref()),
+    })
 }
 
 /// Converts an approval status to its protobuf value.

@@ -5,27 +5,26 @@ use machine::{Guard, GuardScope};
 
 use crate::admin::{REASON_BYTES_MAX, scoped_guard};
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::{ValidationError, bounded};
+use crate::request_fingerprint::Fingerprint;
+use crate::validate::{ValidationError, bounded, reject};
 
 /// Parses a `Guards.PutBundle` request. The state machine verifies the signature.
 pub fn put_bundle(
     message: &proto::GuardsPutBundleRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<PutBundle, ValidationError> {
     let guards = guards(&message.guards)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     if !matches!(message.signature.len(), 0 | 64) {
-        return Err(ValidationError::new("signature", "must be 64 bytes, or empty"));
+        return reject("signature", "must be 64 bytes, or empty");
     }
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("put_bundle")
-            .text(PutBundle::signed_data(&guards).text())
-            .text(&message.justification)
-            .bytes(&message.signature)
-    })?;
+    let request = Fingerprint::new("put_bundle")
+        .text(PutBundle::signed_data(&guards).text())
+        .text(&message.justification)
+        .bytes(&message.signature)
+        .finish(&message.request_id)?;
     Ok(PutBundle {
-        by,
+        by: caller,
         guards,
         request,
         justification: message.justification.clone(),
@@ -39,10 +38,7 @@ pub fn put_bundle(
 /// Fails if there are no guards or too many, if a guard is invalid, or if a scope appears twice.
 pub fn guards(messages: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, ValidationError> {
     if !(1..=BUNDLE_GUARDS_MAX).contains(&messages.len()) {
-        return Err(ValidationError::new(
-            "guards",
-            format!("must have 1 to {BUNDLE_GUARDS_MAX} items"),
-        ));
+        return reject("guards", format!("must have 1 to {BUNDLE_GUARDS_MAX} items"));
     }
     let mut guards: Vec<(GuardScope, Guard)> = Vec::new();
     for (index, message) in messages.iter().enumerate() {

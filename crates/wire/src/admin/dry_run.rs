@@ -9,7 +9,7 @@ use crate::agent::verdict;
 use crate::guard_config::guard_config;
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
-use crate::validate::{ValidationError, id, optional};
+use crate::validate::{ValidationError, id, optional, reject};
 
 /// The session or agent that would make the call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,10 +41,10 @@ pub fn check(
     let subject = match message.subject {
         Some(ProtoSubject::SessionId(session)) => {
             if guard.is_some() {
-                return Err(ValidationError::new(
+                return reject(
                     "guard_id",
                     "must be empty if session_id is set, because the session already has its guards",
-                ));
+                );
             }
             Subject::Session(id("session_id", SessionId::parse(&session))?)
         }
@@ -54,11 +54,9 @@ pub fn check(
                 agent,
                 guard,
             },
-            Ok(Scope::Global | Scope::Organization(_) | Scope::Guard(..) | Scope::Session(_)) | Err(_) => {
-                return Err(ValidationError::new("agent", "must be org/ORG/agent/AGENT"));
-            }
+            _ => return reject("agent", "must be org/ORG/agent/AGENT"),
         },
-        None => return Err(ValidationError::new("subject", "must be session_id or agent")),
+        None => return reject("subject", "must be session_id or agent"),
     };
     // Without parameters, use a digest that no real call has, so that the call is not counted as a
     // repeat.
@@ -98,31 +96,22 @@ pub struct CheckResult {
 }
 
 /// Builds the response to a `Guards.Check` request.
-pub fn check_response(checked: &CheckResult) -> proto::GuardsCheckResponse {
-    let CheckResult {
-        reply,
-        hold,
-        guard_path,
-        evaluation,
-        log_index,
-    } = checked;
+pub fn check_response(result: &CheckResult) -> proto::GuardsCheckResponse {
+    let (reply, evaluation) = (&result.reply, &result.evaluation);
+    let guards = result.guard_path.guards().iter();
     let reasons = std::iter::once(&reply.reason).chain(&reply.also);
     proto::GuardsCheckResponse {
         verdict: verdict(reply.verdict).into(),
         reason: reply.reason.code().into_owned(),
         all_reasons: reasons.map(|reason| reason.code().into_owned()).collect(),
         blocked_by_scope: reply.blocked_by.clone().unwrap_or_default(),
-        hold_nanos: hold.nanos(),
+        hold_nanos: result.hold.nanos(),
         signals: evaluation.findings.signals.names(),
         labels: crate::agent::labels::counts(&evaluation.findings.labels),
         points: evaluation.points,
         level: evaluation.level,
-        guards: guard_path
-            .guards()
-            .iter()
-            .map(|(scope, _)| scope.to_string())
-            .collect(),
-        effective: Some(guard_config(guard_path.effective())),
-        log_index: *log_index,
+        guards: guards.map(|(scope, _)| scope.to_string()).collect(),
+        effective: Some(guard_config(result.guard_path.effective())),
+        log_index: result.log_index,
     }
 }

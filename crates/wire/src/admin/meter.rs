@@ -18,14 +18,10 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
         read.collect::<Result<_, _>>()
             .map_err(|reason| ValidationError::new(field, reason.to_string()))
     };
-    let (proto_unit, proto_period) = (
-        parse_enum("unit", message.unit)?,
-        parse_enum("period", message.period)?,
-    );
-    let unit = Unit::ALL.iter().find(|candidate| unit(**candidate) == proto_unit);
-    let period = Period::ALL
-        .iter()
-        .find(|candidate| period(**candidate) == proto_period);
+    let proto_unit: MeterUnit = parse_enum("unit", message.unit)?;
+    let proto_period: MeterPeriod = parse_enum("period", message.period)?;
+    let unit = Unit::ALL.iter().find(|known| unit(**known) == proto_unit);
+    let period = Period::ALL.iter().find(|known| period(**known) == proto_period);
     // A value that overflows its narrower type becomes that type's maximum, which `check` rejects.
     let mut meter = Meter {
         name: id("name", MeterName::parse(&message.name))?,

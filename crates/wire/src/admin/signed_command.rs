@@ -1,4 +1,4 @@
-//! Signed admin commands (specification section 23).
+//! Signed admin commands (docs/internals/specification.md, section 23).
 //!
 //! A client derives the text to sign from its request, and the state machine derives the same text
 //! from the command. Both use the parsers in this crate, so the two texts match unless a node has
@@ -15,8 +15,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use crate::admin::{self, SessionCommand};
 use crate::admin::{approval, bundle};
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::ValidationError;
+use crate::request_fingerprint::Fingerprint;
+use crate::validate::{ValidationError, reject};
 
 /// The metadata key of the signature. Its value is the signing time as 8 big-endian bytes, followed
 /// by the signature.
@@ -37,7 +37,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         };
     }
     // The caller's identity is not part of the command text, so a placeholder is sufficient.
-    let by = || Principal::cluster_wide(String::new());
+    let caller = || Principal::cluster_wide(String::new());
     let to_signable =
         |command: Result<Command, ValidationError>| signed_command::from_command(&command.ok()?);
     let for_session = |action, request_id, session_id, justification| {
@@ -47,29 +47,29 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
             session_id,
             justification,
         };
-        to_signable(admin::session_command(command, by()).map(Command::Session))
+        to_signable(admin::session_command(command, caller()).map(Command::Session))
     };
     match_request! {
-        HaltsReleaseRequest: |request| to_signable(admin::release(request, by()).map(Command::Release));
-        BudgetsSetRequest: |request| to_signable(match admin::set_meter(request, by()).transpose() {
+        HaltsReleaseRequest: |request| to_signable(admin::release(request, caller()).map(Command::Release));
+        BudgetsSetRequest: |request| to_signable(match admin::set_meter(request, caller()).transpose() {
             Some(meter) => meter.map(Command::SetMeter),
-            None => admin::set_budget(request, by()).map(Command::SetBudget),
+            None => admin::set_budget(request, caller()).map(Command::SetBudget),
         });
-        BudgetsGrantRequest: |request| to_signable(admin::grant_budget(request, by()).map(Command::GrantBudget));
-        BudgetsAdjustRequest: |request| to_signable(admin::adjust_budget(request, by()).map(Command::AdjustSpend));
-        BudgetsAllocateRequest: |request| to_signable(admin::allocate(request, by()).map(Command::AllocateBudget));
-        BudgetsReturnRequest: |request| to_signable(admin::return_allocation(request, by()).map(Command::ReturnAllocation));
+        BudgetsGrantRequest: |request| to_signable(admin::grant_budget(request, caller()).map(Command::GrantBudget));
+        BudgetsAdjustRequest: |request| to_signable(admin::adjust_budget(request, caller()).map(Command::AdjustSpend));
+        BudgetsAllocateRequest: |request| to_signable(admin::allocate(request, caller()).map(Command::AllocateBudget));
+        BudgetsReturnRequest: |request| to_signable(admin::return_allocation(request, caller()).map(Command::ReturnAllocation));
         GuardsPutRequest: |request| for_request(&bundle::from_single_put(request.clone()));
-        GuardsPutBundleRequest: |request| to_signable(bundle::put_bundle(request, by()).map(Command::PutBundle));
-        ApprovalsDecideRequest: |request| to_signable(approval::decide(request, by()).map(Command::Decide));
+        GuardsPutBundleRequest: |request| to_signable(bundle::put_bundle(request, caller()).map(Command::PutBundle));
+        ApprovalsDecideRequest: |request| to_signable(approval::decide(request, caller()).map(Command::Decide));
         SessionsResetCircuitRequest: |request| match request.scope.is_empty() {
             true => for_session(SessionAction::ResetCircuit, &request.request_id, &request.session_id, &request.justification),
-            false => to_signable(admin::reset_latch(request, by()).map(Command::ResetLatch)),
+            false => to_signable(admin::reset_latch(request, caller()).map(Command::ResetLatch)),
         };
         SessionsResumeRequest: |request| for_session(SessionAction::Resume, &request.request_id, &request.session_id, &request.justification);
-        SessionsClearLabelsRequest: |request| to_signable(admin::clear_labels(request, by()).map(Command::ClearLabels));
-        IdentitiesReinstateRequest: |request| to_signable(admin::reinstate(request, by()).map(Command::SetRevocation));
-        IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, by()).map(Command::SetAuthorities));
+        SessionsClearLabelsRequest: |request| to_signable(admin::clear_labels(request, caller()).map(Command::ClearLabels));
+        IdentitiesReinstateRequest: |request| to_signable(admin::reinstate(request, caller()).map(Command::SetRevocation));
+        IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, caller()).map(Command::SetAuthorities));
         CredentialsIssueRequest: |request| {
             let valid_for = DurationNs::from_secs(request.ttl_seconds.into());
             Some(signed_command::issue_key(&request.request_id, &request.identity, &request.agents, valid_for))
@@ -77,7 +77,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         // This command authorizes a browser key that is derived from `secret`. Anyone can derive
         // the key for an empty secret, so never sign a command that authorizes it.
         CredentialsOpenConsoleRequest: |request| (!request.secret.is_empty()).then(|| signed_command::open_console(Some(browser_key(&request.secret).public())));
-        ClusterRetireKeyRequest: |request| to_signable(admin::retire_key(request, by()).map(Command::RetireKey));
+        ClusterRetireKeyRequest: |request| to_signable(admin::retire_key(request, caller()).map(Command::RetireKey));
         ClusterActivateVersionRequest: |request| Some(signed_command::activate_version(request.version));
         ClusterAddLearnerRequest: |request| {
             let member = request.member.as_ref()?;
@@ -90,8 +90,8 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
 }
 
 /// Adds a signature and its signing time to the metadata of a request.
-pub fn attach(metadata: &mut MetadataMap, at: Timestamp, signature: &[u8]) {
-    let encoded = [&at.nanos().to_be_bytes(), signature].concat();
+pub fn attach(metadata: &mut MetadataMap, signed_at: Timestamp, signature: &[u8]) {
+    let encoded = [&signed_at.nanos().to_be_bytes(), signature].concat();
     metadata.insert_bin(METADATA, MetadataValue::from_bytes(&encoded));
 }
 
@@ -102,25 +102,26 @@ pub fn attach(metadata: &mut MetadataMap, at: Timestamp, signature: &[u8]) {
 pub fn signature_from_metadata(
     metadata: &MetadataMap,
 ) -> Result<Option<(Timestamp, Vec<u8>)>, ValidationError> {
-    let read = |value: &MetadataValue<_>| {
-        let encoded = value.to_bytes().unwrap_or_default();
-        match encoded.split_first_chunk() {
-            Some((at, signature)) if signature.len() <= SIGNATURE_BYTES_MAX => {
-                Ok((Timestamp::from_nanos(u64::from_be_bytes(*at)), signature.to_vec()))
-            }
-            _ => Err(ValidationError::new(
-                METADATA,
-                "must contain an 8-byte timestamp followed by a signature of at most 1,024 bytes",
-            )),
-        }
+    let Some(value) = metadata.get_bin(METADATA) else {
+        return Ok(None);
     };
-    metadata.get_bin(METADATA).map(read).transpose()
+    let encoded = value.to_bytes().unwrap_or_default();
+    match encoded.split_first_chunk() {
+        Some((time, signature)) if signature.len() <= SIGNATURE_BYTES_MAX => {
+            let signed_at = Timestamp::from_nanos(u64::from_be_bytes(*time));
+            Ok(Some((signed_at, signature.to_vec())))
+        }
+        _ => reject(
+            METADATA,
+            "must contain an 8-byte timestamp followed by a signature of at most 1,024 bytes",
+        ),
+    }
 }
 
 /// Parses an `Identities.SetAuthorities` request.
 pub fn set_authorities(
     message: &proto::IdentitiesSetAuthoritiesRequest,
-    by: Principal,
+    caller: Principal,
 ) -> Result<SetAuthorities, ValidationError> {
     let input = message.authorities.clone().unwrap_or_default();
     let authorities = TrustStore {
@@ -133,13 +134,12 @@ pub fn set_authorities(
         .check_well_formed()
         .map_err(|error| ValidationError::new("authorities", error.to_string()))?;
     admin::justification(&message.justification)?;
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("set_authorities")
-            .text(&authorities.to_command().to_string())
-            .text(&message.justification)
-    })?;
+    let request = Fingerprint::new("set_authorities")
+        .text(&authorities.to_command().to_string())
+        .text(&message.justification)
+        .finish(&message.request_id)?;
     Ok(SetAuthorities {
-        by,
+        by: caller,
         authorities,
         justification: message.justification.clone(),
         request,

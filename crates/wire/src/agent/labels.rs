@@ -8,16 +8,11 @@ use std::collections::{BTreeSet, HashMap};
 use decision::labels::{Findings, LABELS_MAX};
 use decision::{Keyword, Labels, Signal};
 
-use crate::validate::{ValidationError, id};
+use crate::validate::{ValidationError, id, max_items};
 
 /// Parses the label names in a request.
 pub(crate) fn parse_labels(labels: &[String]) -> Result<BTreeSet<Keyword>, ValidationError> {
-    if labels.len() > LABELS_MAX {
-        return Err(ValidationError::new(
-            "labels",
-            format!("must have at most {LABELS_MAX} items"),
-        ));
-    }
+    max_items("labels", labels.len(), LABELS_MAX)?;
     labels
         .iter()
         .map(|label| id("labels", Keyword::parse(label)))
@@ -42,16 +37,11 @@ pub fn parse_findings(
     labels: &HashMap<String, u32>,
 ) -> Result<Findings, ValidationError> {
     let signals: Option<_> = signals.iter().map(|name| Signal::from_name(name)).collect();
+    let signals = signals.ok_or_else(|| ValidationError::new("signals", "contains an unknown signal"))?;
     let parse_label = |(label, count): (&String, &u32)| Ok((id("labels", Keyword::parse(label))?, *count));
-    Ok(Findings {
-        signals: signals.ok_or_else(|| ValidationError::new("signals", "contains an unknown signal"))?,
-        labels: Labels(
-            labels
-                .iter()
-                .map(parse_label)
-                .collect::<Result<_, ValidationError>>()?,
-        ),
-    })
+    let labels: Result<_, ValidationError> = labels.iter().map(parse_label).collect();
+    let labels = Labels(labels?);
+    Ok(Findings { signals, labels })
 }
 
 /// Describes signals and labels in sentences. If they cannot be parsed, for example because a newer

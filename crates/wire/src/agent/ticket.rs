@@ -1,38 +1,32 @@
 //! Tickets, which are signed, single-use authorizations to run one call.
 //!
 //! The node that returns an ALLOW signs the ticket. The component that runs the tool then redeems
-//! it with the cluster (specification section 21).
+//! it with the cluster (docs/internals/specification.md, section 21).
 
 pub use audit::Ticket;
 use audit::{KeyRing, Signer};
-use decision::Digest;
+use decision::{Digest, Reason};
 use machine::command::{Principal, Redeem};
 use machine::reply::Redeemed;
 use machine::row::Authorization;
 
+use crate::agent::text_or_empty;
 use crate::proto::shackle::v1 as proto;
-use crate::request_fingerprint::{Fingerprint, required_request};
-use crate::validate::ValidationError;
+use crate::request_fingerprint::Fingerprint;
+use crate::validate::{ValidationError, reject};
 
 /// Encodes and signs the ticket for an ALLOW.
 pub fn authorization(allowed: &Authorization, chain_id: &str, signer: &Signer) -> Vec<u8> {
-    let machine::row::Ticket {
-        id,
-        issued_at,
-        expires_at,
-        policy_digest,
-        ..
-    } = &allowed.ticket;
     Ticket {
-        id: id.clone(),
+        id: allowed.ticket.id.clone(),
         chain_id: chain_id.to_owned(),
         session: allowed.session.clone(),
         call_number: allowed.call_number,
         tool: allowed.tool.clone(),
         digest: allowed.digest,
-        policy_digest: *policy_digest,
-        issued_at: *issued_at,
-        expires_at: *expires_at,
+        policy_digest: allowed.ticket.policy_digest,
+        issued_at: allowed.ticket.issued_at,
+        expires_at: allowed.ticket.expires_at,
     }
     .sign(signer)
 }
@@ -45,10 +39,7 @@ pub fn ticket(bytes: &[u8], chain_id: &str, keys: &KeyRing) -> Result<Ticket, Va
     let ticket = Ticket::verify(bytes, keys)
         .map_err(|error| ValidationError::new("authorization", error.to_string()))?;
     if ticket.chain_id != chain_id {
-        return Err(ValidationError::new(
-            "authorization",
-            "is a ticket from another cluster",
-        ));
+        return reject("authorization", "is a ticket from another cluster");
     }
     Ok(ticket)
 }
@@ -77,18 +68,16 @@ pub fn origin(bytes: &[u8], public_keys: &[[u8; 32]]) -> Result<Ticket, Validati
 pub fn redeem(
     message: &proto::RedeemRequest,
     ticket: &Ticket,
-    by: Principal,
+    caller: Principal,
 ) -> Result<Redeem, ValidationError> {
     let digest = Digest::sha256(&message.authorization);
-    let request = required_request(&message.request_id, || {
-        Fingerprint::new("redeem").bytes(digest.as_bytes())
-    })?;
+    let fingerprint = Fingerprint::new("redeem").bytes(digest.as_bytes());
     Ok(Redeem {
-        by,
+        by: caller,
         session: ticket.session.clone(),
         call_number: ticket.call_number,
         ticket: ticket.id.clone(),
-        request,
+        request: fingerprint.finish(&message.request_id)?,
     })
 }
 
@@ -96,10 +85,7 @@ pub fn redeem(
 pub fn redeem_response(reply: &Redeemed) -> proto::RedeemResponse {
     proto::RedeemResponse {
         redeemed: reply.refused.is_none(),
-        reason: reply
-            .refused
-            .as_ref()
-            .map_or(String::new(), |reason| reason.code().into_owned()),
+        reason: text_or_empty(reply.refused.as_ref().map(Reason::code)),
         log_index: reply.position.log_index,
         halt_epoch: reply.position.halt_epoch,
         audit_sequence: reply.position.sequence,

@@ -3,7 +3,7 @@
 use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
 use decision::{Breakers, Loops};
 
-use super::{above_zero, tools};
+use super::{above_zero, texts, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::ValidationError;
@@ -38,10 +38,8 @@ pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationErr
         })
         .filter(|loops| *loops != Loops::default()),
     };
-    match parsed.check() {
-        Ok(()) => Ok(parsed),
-        Err(error) => Err(range_error(error.field)),
-    }
+    parsed.check().map_err(|error| range_error(error.field))?;
+    Ok(parsed)
 }
 
 /// Converts the name of an invalid domain field to an error that gives the message field and its
@@ -91,10 +89,6 @@ pub(super) fn write(breakers: &Breakers) -> proto::Breakers {
         error_ratio: errors.map_or(0.0, |errors| money::to_ratio(errors.ratio)),
         denials: breakers.denials.unwrap_or(0),
         ignore_results: !breakers.result_aware,
-        polling_tools: breakers
-            .polling_tools
-            .iter()
-            .map(|tool| tool.as_str().to_owned())
-            .collect(),
+        polling_tools: texts(&breakers.polling_tools),
     }
 }

@@ -5,42 +5,34 @@
 //! catalog and the session's labels.
 
 use decision::catalog::{
-    BlastRadius, Catalog, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink, TOOL_ROWS_MAX, ToolFact,
+    BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink,
+    ToolFact,
 };
 use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
 use decision::{Keyword, Pattern};
 
 use super::setting::Setting;
 use super::{check_length, non_empty, parse_list, patterns, texts, tool};
+use crate::agent::text_or_empty;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, optional};
+use crate::validate::{ValidationError, id, max_items, optional, reject};
 
 impl Setting<Vec<proto::ToolFact>> for Option<Catalog> {
     fn read(field: &'static str, wire: Vec<proto::ToolFact>, _: Self) -> Result<Self, ValidationError> {
-        if wire.len() > TOOL_ROWS_MAX {
-            return Err(ValidationError::new(
-                field,
-                format!("must have at most {TOOL_ROWS_MAX} items"),
-            ));
-        }
+        max_items(field, wire.len(), CATALOG_ENTRIES_MAX)?;
         Ok(non_empty(parse_list(field, &wire, parse_tool_fact)?).map(|rows| Catalog(rows.into())))
     }
 
     fn write(&self) -> Vec<proto::ToolFact> {
-        self.iter()
-            .flat_map(|rows| rows.0.iter())
-            .map(tool_fact_message)
-            .collect()
+        let rows = self.iter().flat_map(|catalog| catalog.0.iter());
+        rows.map(tool_fact_message).collect()
     }
 }
 
 fn parse_tool_fact(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
     check_length("inspect", row.inspect.len())?;
     if row.level > LEVEL_MAX {
-        return Err(ValidationError::new(
-            "level",
-            format!("must be at most {LEVEL_MAX}"),
-        ));
+        return reject("level", format!("must be at most {LEVEL_MAX}"));
     }
     Ok(ToolFact {
         tool: tool("tool", &row.tool)?,
@@ -49,7 +41,7 @@ fn parse_tool_fact(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
         target: keys("target", &row.target, 0)?,
         adds_labels: parse_names("adds_labels", &row.adds_labels)?,
         sinks: sinks(&row.sinks)?,
-        blast_radius: one_or_none("blast_radius", &row.blast_radius, BlastRadius::ALL)?,
+        blast_radius: optional_one_of("blast_radius", &row.blast_radius, BlastRadius::ALL)?,
         irreversible: row.irreversible,
         level: row.level,
         inspect: parse_list("inspect", &row.inspect, inspect)?,
@@ -86,14 +78,14 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
         _ => None,
     };
     if let Some(reason) = allowlist.iter().find_map(find_problem) {
-        return Err(ValidationError::new("allowlist", reason));
+        return reject("allowlist", reason);
     }
     Ok(Inspect {
         path: keys("path", &inspect.path, 1)?,
         kind,
         allowlist,
         optional: inspect.optional,
-        dialect: one_or_none("dialect", &inspect.dialect, dialects)?.unwrap_or(Dialect::Generic),
+        dialect: optional_one_of("dialect", &inspect.dialect, dialects)?.unwrap_or(Dialect::Generic),
     })
 }
 
@@ -103,16 +95,16 @@ fn tool_fact_message(row: &ToolFact) -> proto::ToolFact {
         r#as: inspect.kind.to_string(),
         allowlist: texts(&inspect.allowlist),
         optional: inspect.optional,
-        dialect: text(Some(inspect.dialect).filter(|dialect| *dialect != Dialect::Generic)),
+        dialect: text_or_empty(Some(inspect.dialect).filter(|dialect| *dialect != Dialect::Generic)),
     };
     proto::ToolFact {
         tool: row.tool.to_string(),
-        r#type: text(row.tool_type.as_ref()),
-        operation: text(row.operation.as_ref()),
+        r#type: text_or_empty(row.tool_type.as_ref()),
+        operation: text_or_empty(row.operation.as_ref()),
         target: row.target.clone(),
         adds_labels: texts(&row.adds_labels),
         sinks: texts(&row.sinks),
-        blast_radius: text(row.blast_radius),
+        blast_radius: text_or_empty(row.blast_radius),
         irreversible: row.irreversible,
         level: row.level,
         inspect: row.inspect.iter().map(inspect).collect(),
@@ -156,10 +148,7 @@ impl Setting<Vec<String>> for Option<Vec<Keyword>> {
 pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationError> {
     check_length("labels", given.labels.len())?;
     if given.evidence_below > 0 {
-        return Err(ValidationError::new(
-            "evidence_below",
-            "is not implemented and must be 0",
-        ));
+        return reject("evidence_below", "is not implemented and must be 0");
     }
     let test = |test: &proto::LabelTest| {
         Ok(LabelTest {
@@ -171,7 +160,7 @@ pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationEr
         labels: parse_list("labels", &given.labels, test)?,
         sinks: sinks(&given.sinks)?,
         types: parse_names("types", &given.types)?,
-        blast_radius_at_least: one_or_none(
+        blast_radius_at_least: optional_one_of(
             "blast_radius_at_least",
             &given.blast_radius_at_least,
             BlastRadius::ALL,
@@ -189,7 +178,7 @@ pub(super) fn given_message(given: &StateCondition) -> proto::Given {
         labels: given.labels.iter().map(test).collect(),
         sinks: texts(&given.sinks),
         types: texts(&given.types),
-        blast_radius_at_least: text(given.blast_radius_at_least),
+        blast_radius_at_least: text_or_empty(given.blast_radius_at_least),
         irreversible: given.irreversible,
         evidence_below: 0,
     }
@@ -202,10 +191,10 @@ pub(super) fn parse_names(field: &'static str, names: &[String]) -> Result<Vec<K
 
 fn parse_name(field: &'static str, text: &str) -> Result<Keyword, ValidationError> {
     if text == Keyword::OVERFLOW {
-        return Err(ValidationError::new(
+        return reject(
             field,
             "must not be `overflow`, which is reserved for sessions that have too many labels",
-        ));
+        );
     }
     id(field, Keyword::parse(text))
 }
@@ -220,10 +209,10 @@ fn sinks(names: &[String]) -> Result<Vec<Sink>, ValidationError> {
 
 fn keys(field: &'static str, keys: &[String], min_keys: usize) -> Result<Vec<String>, ValidationError> {
     if !(min_keys..=PATH_MAX).contains(&keys.len()) || keys.iter().any(|key| key.len() > TEXT_MAX) {
-        return Err(ValidationError::new(
+        return reject(
             field,
             format!("must have {min_keys} to {PATH_MAX} keys of at most {TEXT_MAX} bytes each"),
-        ));
+        );
     }
     Ok(keys.to_vec())
 }
@@ -233,14 +222,10 @@ fn one_of<T: Copy + ToString>(field: &'static str, name: &str, all: &[T]) -> Res
     found.ok_or_else(|| ValidationError::new(field, format!("must be one of {}", texts(all).join(", "))))
 }
 
-fn one_or_none<T: Copy + ToString>(
+fn optional_one_of<T: Copy + ToString>(
     field: &'static str,
     name: &str,
     all: &[T],
 ) -> Result<Option<T>, ValidationError> {
     (!name.is_empty()).then(|| one_of(field, name, all)).transpose()
-}
-
-fn text(name: Option<impl ToString>) -> String {
-    name.as_ref().map_or(String::new(), ToString::to_string)
 }

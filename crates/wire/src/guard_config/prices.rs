@@ -1,11 +1,10 @@
 //! Conversion of a guard's price tables and per-tool overrides.
 
-use decision::Pattern;
 use machine::ToolLimit;
 use machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
 
 use super::setting::Setting;
-use super::{above_zero, check_length, parse_list, tool};
+use super::{above_zero, check_length, parse_list, pattern, tool};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::ValidationError;
@@ -37,8 +36,7 @@ impl Setting<Tables> for Prices {
                     .price
                     .ok_or_else(|| ValidationError::new("price", "is required"))?;
                 Ok(ModelPrice {
-                    model: Pattern::parse(&row.model)
-                        .map_err(|invalid| ValidationError::new("model", invalid.to_string()))?,
+                    model: pattern("model", &row.model)?,
                     price: token_price(price).map_err(|invalid| invalid.nested_in("price"))?,
                 })
             })?,

@@ -11,33 +11,23 @@ use super::setting::Setting;
 use super::{above_zero, non_empty, parse_list, pattern, patterns, texts, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, parse_enum};
+use crate::validate::{ValidationError, id, max_items, parse_enum, reject};
 
 impl Setting<Vec<proto::Rule>> for Vec<Rule> {
-    fn read(_: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, ValidationError> {
-        read(&wire)
+    fn read(field: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, ValidationError> {
+        max_items(field, wire.len(), RULES_MAX)?;
+        let rules = parse_list(field, &wire, rule)?;
+        match check_rules(&rules) {
+            Err(RuleListError::DuplicateId(id)) => {
+                reject(field, format!("contains more than one rule with the ID {id}"))
+            }
+            Err(other) => reject(field, other.to_string()),
+            Ok(()) => Ok(rules),
+        }
     }
 
     fn write(&self) -> Vec<proto::Rule> {
-        write(self)
-    }
-}
-
-fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, ValidationError> {
-    if rules.len() > RULES_MAX {
-        return Err(ValidationError::new(
-            "rules",
-            format!("must have at most {RULES_MAX} items"),
-        ));
-    }
-    let rules = parse_list("rules", rules, rule)?;
-    match check_rules(&rules) {
-        Err(RuleListError::SameId(id)) => Err(ValidationError::new(
-            "rules",
-            format!("contains more than one rule with the ID {id}"),
-        )),
-        Err(other) => Err(ValidationError::new("rules", other.to_string())),
-        Ok(()) => Ok(rules),
+        self.iter().map(rule_message).collect()
     }
 }
 
@@ -89,13 +79,10 @@ fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
         proto::RuleEffect::Cost => Effect::Cost(money::dollars("cost_usd", rule.cost_usd)?),
     };
     if rule.trips && !matches!(effect, Effect::Deny { .. }) {
-        return Err(ValidationError::new("trips", "is valid only for the effect deny"));
+        return reject("trips", "is valid only for the effect deny");
     }
     if rule.cost_usd != 0.0 && !matches!(effect, Effect::Cost(_)) {
-        return Err(ValidationError::new(
-            "cost_usd",
-            "is valid only for the effect cost",
-        ));
+        return reject("cost_usd", "is valid only for the effect cost");
     }
     Ok(effect)
 }
@@ -105,12 +92,10 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
     let op: Op = parse_enum("op", predicate.op)?;
     let values = predicate.values.as_slice();
     let test = match (op, values) {
-        (Op::Unspecified, _) => return Err(ValidationError::new("op", "is required")),
+        (Op::Unspecified, _) => return reject("op", "is required"),
         (Op::Exists, []) => Test::Exists,
         (Op::Absent, []) => Test::Absent,
-        (Op::Exists | Op::Absent, _) => {
-            return Err(ValidationError::new("values", "must be empty for this operator"));
-        }
+        (Op::Exists | Op::Absent, _) => return reject("values", "must be empty for this operator"),
         (Op::OneOf, values) => Test::OneOf(scalars(values)?),
         (Op::NoneOf, values) => Test::NoneOf(scalars(values)?),
         (Op::Equals, [value]) => Test::Equals(scalar(value)?),
@@ -126,23 +111,7 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
                 .parse()
                 .map_err(|_| ValidationError::new("values", "must be a length, such as `100`"))?,
         ),
-        (
-            Op::Equals
-            | Op::NotEquals
-            | Op::LessThan
-            | Op::AtMost
-            | Op::GreaterThan
-            | Op::AtLeast
-            | Op::Matches
-            | Op::NotMatches
-            | Op::LongerThan,
-            _,
-        ) => {
-            return Err(ValidationError::new(
-                "values",
-                "must have exactly one item for this operator",
-            ));
-        }
+        _ => return reject("values", "must have exactly one item for this operator"),
     };
     Ok(Predicate {
         path: predicate.path.clone(),
@@ -160,10 +129,10 @@ fn scalar(text: &str) -> Result<Scalar, ValidationError> {
         Ok(Value::Bool(flag)) => Ok(Scalar::Bool(flag)),
         Ok(Value::Number(_)) => decimal(text.trim()).map(Scalar::Number),
         Ok(Value::String(text)) => Ok(Scalar::Text(text.into_owned())),
-        Ok(Value::Array(_) | Value::Object(_)) | Err(_) => Err(ValidationError::new(
+        Ok(Value::Array(_) | Value::Object(_)) | Err(_) => reject(
             "values",
             "must be JSON scalars such as `100`, `\"eu\"`, `true`, `null`",
-        )),
+        ),
     }
 }
 
@@ -176,39 +145,33 @@ fn decimal(text: &str) -> Result<Decimal, ValidationError> {
     })
 }
 
-fn write(rules: &[Rule]) -> Vec<proto::Rule> {
-    let row = |rule: &Rule| {
-        let (effect, trips, cost_usd) = match rule.effect {
-            Effect::Deny { trips } => (proto::RuleEffect::Deny, trips, 0.0),
-            Effect::Ask => (proto::RuleEffect::Ask, false, 0.0),
-            Effect::Note => (proto::RuleEffect::Note, false, 0.0),
-            Effect::Cost(cost) => (proto::RuleEffect::Cost, false, money::to_dollars(cost)),
-        };
-        proto::Rule {
-            id: rule.id.as_str().to_owned(),
-            tools: rule.tools.iter().map(|tool| tool.as_str().to_owned()).collect(),
-            tags: rule
-                .tags
-                .iter()
-                .map(|tag| proto::TagTest {
-                    key: tag.key.clone(),
-                    matches: tag.pattern.as_str().to_owned(),
-                    match_if_missing: tag.match_if_missing,
-                })
-                .collect(),
-            when: rule.when.iter().map(to_predicate).collect(),
-            effect: effect.into(),
-            trips,
-            cost_usd,
-            signals: texts(rule.signals.iter().flatten()),
-            expr: rule.expr.as_ref().map_or(String::new(), |expr| expr.text.clone()),
-            given: rule.given.as_ref().map(given_message),
-            labels: texts(rule.labels.iter().flatten()),
-            points: rule.points.unwrap_or(0),
-            level: rule.level.unwrap_or(0),
-        }
+fn rule_message(rule: &Rule) -> proto::Rule {
+    let (effect, trips, cost_usd) = match rule.effect {
+        Effect::Deny { trips } => (proto::RuleEffect::Deny, trips, 0.0),
+        Effect::Ask => (proto::RuleEffect::Ask, false, 0.0),
+        Effect::Note => (proto::RuleEffect::Note, false, 0.0),
+        Effect::Cost(cost) => (proto::RuleEffect::Cost, false, money::to_dollars(cost)),
     };
-    rules.iter().map(row).collect()
+    let tag_message = |tag: &TagTest| proto::TagTest {
+        key: tag.key.clone(),
+        matches: tag.pattern.as_str().to_owned(),
+        match_if_missing: tag.match_if_missing,
+    };
+    proto::Rule {
+        id: rule.id.as_str().to_owned(),
+        tools: rule.tools.iter().map(|tool| tool.as_str().to_owned()).collect(),
+        tags: rule.tags.iter().map(tag_message).collect(),
+        when: rule.when.iter().map(to_predicate).collect(),
+        effect: effect.into(),
+        trips,
+        cost_usd,
+        signals: texts(rule.signals.iter().flatten()),
+        expr: rule.expr.as_ref().map_or(String::new(), |expr| expr.text.clone()),
+        given: rule.given.as_ref().map(given_message),
+        labels: texts(rule.labels.iter().flatten()),
+        points: rule.points.unwrap_or(0),
+        level: rule.level.unwrap_or(0),
+    }
 }
 
 fn to_predicate(predicate: &Predicate) -> proto::Predicate {

@@ -16,7 +16,7 @@ use machine::row::guard::POLICY_KEYS_MAX;
 use super::{above_zero, breakers, check_length, non_empty, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, optional, parse_enum};
+use crate::validate::{ValidationError, id, max_items, optional, parse_enum, reject};
 
 /// A guard setting that a message represents as `Wire`, which is either one field or a tuple of
 /// related fields.
@@ -57,7 +57,7 @@ impl Setting<u64> for Option<u64> {
         match i64::try_from(wire) {
             Ok(0) => Ok(None),
             Ok(_) => Ok(Some(wire)),
-            Err(_) => Err(ValidationError::new(field, "must be below 2^63")),
+            Err(_) => reject(field, "must be below 2^63"),
         }
     }
 
@@ -69,7 +69,7 @@ impl Setting<u64> for Option<u64> {
 /// A duration in seconds. Zero disables the setting.
 impl Setting<u32> for Option<DurationNs> {
     fn read(_: &'static str, wire: u32, _: Self) -> Result<Self, ValidationError> {
-        Ok(span(wire))
+        Ok(nonzero_duration(wire))
     }
 
     fn write(&self) -> u32 {
@@ -80,7 +80,7 @@ impl Setting<u32> for Option<DurationNs> {
 /// A duration in seconds that cannot be disabled. Zero selects the default.
 impl Setting<u32> for DurationNs {
     fn read(_: &'static str, wire: u32, default: Self) -> Result<Self, ValidationError> {
-        Ok(span(wire).unwrap_or(default))
+        Ok(nonzero_duration(wire).unwrap_or(default))
     }
 
     fn write(&self) -> u32 {
@@ -204,12 +204,9 @@ fn call_limit(
     calls: u32,
     calls_field: &str,
 ) -> Result<Option<(u32, DurationNs)>, ValidationError> {
-    match (above_zero(calls), span(seconds)) {
+    match (above_zero(calls), nonzero_duration(seconds)) {
         (Some(calls), Some(span)) => Ok(Some((calls, span))),
-        (Some(_), None) => Err(ValidationError::new(
-            field,
-            format!("must be at least 1 if {calls_field} is set"),
-        )),
+        (Some(_), None) => reject(field, format!("must be at least 1 if {calls_field} is set")),
         (None, _) => Ok(None),
     }
 }
@@ -265,8 +262,9 @@ impl Setting<Option<proto::ToolList>> for Option<Vec<ToolPattern>> {
     }
 }
 
-/// The built-in rules that `on_deny_rules` can list, by their names in the specification. In the
-/// HITL mode `on_deny`, a listed rule requires approval instead of denying the call.
+/// The built-in rules that `on_deny_rules` can list, by their codes in
+/// docs/internals/specification.md. In the HITL mode `on_deny`, a listed rule requires approval
+/// instead of denying the call.
 const ON_DENY: [(&str, Rule); 11] = [
     ("R5", Rule::R5),
     ("R5b", Rule::R5b),
@@ -283,18 +281,15 @@ const ON_DENY: [(&str, Rule); 11] = [
 
 impl Setting<Vec<String>> for RuleSet {
     fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
-        wire.iter().try_fold(Self::EMPTY, |set, name| {
-            match ON_DENY.iter().find(|(known, _)| known == name) {
-                Some((_, rule)) => Ok(set.with(*rule)),
-                None => {
-                    let known = ON_DENY.map(|(known, _)| known).join(", ");
-                    Err(ValidationError::new(
-                        field,
-                        format!("must contain only these rules: {known}"),
-                    ))
-                }
-            }
-        })
+        let mut set = Self::EMPTY;
+        for name in &wire {
+            let Some((_, rule)) = ON_DENY.iter().find(|(known, _)| known == name) else {
+                let known = ON_DENY.map(|(known, _)| known).join(", ");
+                return reject(field, format!("must contain only these rules: {known}"));
+            };
+            set = set.with(*rule);
+        }
+        Ok(set)
     }
 
     fn write(&self) -> Vec<String> {
@@ -323,12 +318,7 @@ impl Setting<Option<proto::Breakers>> for Breakers {
 /// A list of Ed25519 public keys in hexadecimal.
 impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
     fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
-        if wire.len() > POLICY_KEYS_MAX {
-            return Err(ValidationError::new(
-                field,
-                format!("must have at most {POLICY_KEYS_MAX} items"),
-            ));
-        }
+        max_items(field, wire.len(), POLICY_KEYS_MAX)?;
         let key = |text: &String| {
             <[u8; 32]>::try_from(unhex(text)?)
                 .ok()
@@ -336,10 +326,8 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
         };
         let keys: Option<_> = wire.iter().map(key).collect();
         keys.map(non_empty).ok_or_else(|| {
-            ValidationError::new(
-                field,
-                "must contain Ed25519 public keys of 64 hexadecimal digits each",
-            )
+            let reason = "must contain Ed25519 public keys of 64 hexadecimal digits each";
+            ValidationError::new(field, reason)
         })
     }
 
@@ -348,10 +336,11 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
     }
 }
 
-fn span(seconds: u32) -> Option<DurationNs> {
+/// Converts a number of seconds to a duration. Returns `None` for 0.
+fn nonzero_duration(seconds: u32) -> Option<DurationNs> {
     above_zero(seconds).map(|seconds| DurationNs::from_secs(u64::from(seconds)))
 }
 
-fn whole_seconds(span: DurationNs) -> u32 {
-    u32::try_from(span.secs()).unwrap_or(u32::MAX)
+fn whole_seconds(duration: DurationNs) -> u32 {
+    u32::try_from(duration.secs()).unwrap_or(u32::MAX)
 }

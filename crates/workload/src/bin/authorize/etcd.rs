@@ -32,8 +32,9 @@ struct Session {
     tripped: bool,
     #[prost(uint64, tag = "2")]
     spent: u64,
+    /// The digest of the parameters of the last allowed call.
     #[prost(bytes = "vec", tag = "3")]
-    last: Vec<u8>,
+    last_digest: Vec<u8>,
     #[prost(uint32, tag = "4")]
     repeats: u32,
     #[prost(uint64, tag = "5")]
@@ -43,13 +44,14 @@ struct Session {
     head: Vec<u8>,
 }
 
-pub struct Caller {
+/// A connection to etcd, with the session state that it has cached.
+pub struct Connection {
     channel: Channel,
     /// The cached sessions, each with the revision at which it was written.
     sessions: HashMap<String, (Session, i64)>,
 }
 
-impl Caller {
+impl Connection {
     pub fn new(channel: Channel) -> Self {
         Self {
             channel,
@@ -58,27 +60,27 @@ impl Caller {
     }
 }
 
-impl Decider for Caller {
+impl Decider for Connection {
     type Error = Error;
 
     async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, Error> {
         let key = format!("s/{:?}-{}", call.pool, call.session);
         let nonce = format!("n/{:?}-{}/{}", call.pool, call.session, call.nonce);
         let digest = Digest::sha256(call.params.as_bytes());
-        let mut is_repeated = false;
+        let mut is_nonce_reused = false;
         loop {
             let (session, revision) = match self.sessions.get(&key) {
-                Some(known) => known.clone(),
+                Some(cached) => cached.clone(),
                 None => read(&self.channel, &key).await?,
             };
-            let repeats = if session.last == digest.as_bytes() {
+            let repeats = if session.last_digest == digest.as_bytes() {
                 session.repeats + 1
             } else {
                 1
             };
             let reason = if session.tripped {
                 "circuit_open"
-            } else if is_repeated {
+            } else if is_nonce_reused {
                 "duplicate_nonce"
             } else if session.spent + COST > LIMIT {
                 "budget_exhausted"
@@ -98,20 +100,20 @@ impl Decider for Caller {
                 head: Digest::sha256(record.as_bytes()).as_bytes().to_vec(),
                 ..session
             };
-            let mut when = vec![Compare::equal(&key, Target::ModRevision(revision))];
-            let mut then = vec![put(&format!("a/{key}/{:012}", next.records), record.into())];
+            let mut conditions = vec![Compare::equal(&key, Target::ModRevision(revision))];
+            let mut on_success = vec![put(&format!("a/{key}/{:012}", next.records), record.into())];
             if allows {
                 next.spent += COST;
-                next.last = digest.as_bytes().to_vec();
+                next.last_digest = digest.as_bytes().to_vec();
                 next.repeats = repeats;
-                when.push(Compare::equal(&nonce, Target::CreateRevision(0)));
-                then.push(put(&nonce, Vec::new()));
+                conditions.push(Compare::equal(&nonce, Target::CreateRevision(0)));
+                on_success.push(put(&nonce, Vec::new()));
             }
-            then.push(put(&key, next.encode_to_vec()));
+            on_success.push(put(&key, next.encode_to_vec()));
             let transaction = Transaction {
-                when,
-                then,
-                otherwise: vec![range(&nonce)],
+                conditions,
+                on_success,
+                on_failure: vec![range(&nonce)],
             };
             let response = transact(&self.channel, transaction).await?;
             if response.succeeded {
@@ -121,7 +123,7 @@ impl Decider for Caller {
                 return Ok(Some(Verdict { allows, reason }));
             }
             // Another connection modified the session, or the nonce already exists.
-            is_repeated = response.found().is_some();
+            is_nonce_reused = response.found().is_some();
             self.sessions.remove(&key);
         }
     }
@@ -160,7 +162,7 @@ pub async fn prepare(channel: Channel) -> Result<(), Error> {
     }
     for batch in puts.chunks(TRANSACTION_OPS_MAX) {
         let transaction = Transaction {
-            then: batch.to_vec(),
+            on_success: batch.to_vec(),
             ..Transaction::default()
         };
         transact(&channel, transaction).await?;
@@ -169,11 +171,11 @@ pub async fn prepare(channel: Channel) -> Result<(), Error> {
 }
 
 async fn read(channel: &Channel, key: &str) -> Result<(Session, i64), Error> {
-    let reading = Transaction {
-        then: vec![range(key)],
+    let transaction = Transaction {
+        on_success: vec![range(key)],
         ..Transaction::default()
     };
-    let response = transact(channel, reading).await?;
+    let response = transact(channel, transaction).await?;
     let invalid = || Error::Response(format!("session {key} is missing or corrupt"));
     let found = response.found().ok_or_else(invalid)?;
     let session = Session::decode(found.value.as_slice()).map_err(|_| invalid())?;
@@ -195,11 +197,11 @@ async fn transact(channel: &Channel, transaction: Transaction) -> Result<Transac
 #[derive(Clone, PartialEq, Message)]
 struct Transaction {
     #[prost(message, repeated, tag = "1")]
-    when: Vec<Compare>,
+    conditions: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
-    then: Vec<Operation>,
+    on_success: Vec<Operation>,
     #[prost(message, repeated, tag = "3")]
-    otherwise: Vec<Operation>,
+    on_failure: Vec<Operation>,
 }
 
 /// `Compare`. The `result` field is omitted, because its default value 0 means equality.
@@ -210,7 +212,7 @@ struct Compare {
     #[prost(bytes = "vec", tag = "3")]
     key: Vec<u8>,
     #[prost(oneof = "Target", tags = "5, 6")]
-    with: Option<Target>,
+    expected: Option<Target>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -222,14 +224,14 @@ enum Target {
 }
 
 impl Compare {
-    fn equal(key: &str, with: Target) -> Self {
+    fn equal(key: &str, expected: Target) -> Self {
         Self {
-            target: match with {
+            target: match expected {
                 Target::CreateRevision(_) => 1,
                 Target::ModRevision(_) => 2,
             },
             key: key.into(),
-            with: Some(with),
+            expected: Some(expected),
         }
     }
 }

@@ -65,21 +65,22 @@ pub enum Error {
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
+
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let measured = match &args.target {
+    let measurements = match &args.target {
         Target::Redis { address } => redis(&args, address).await,
         Target::Etcd {
             endpoints,
             certificates,
         } => etcd(&args, endpoints, certificates).await,
     };
-    let Ok(measured) = measured.inspect_err(|error| eprintln!("error: {error}")) else {
+    let Ok(measurements) = measurements.inspect_err(|error| eprintln!("error: {error}")) else {
         return ExitCode::FAILURE;
     };
-    let exit_code = ExitCode::from(u8::from(!measured.is_valid()));
-    let summary = measured.summary(Duration::from_secs(args.seconds));
+    let exit_code = ExitCode::from(u8::from(!measurements.is_valid()));
+    let summary = measurements.summary(Duration::from_secs(args.seconds));
     println!("{}", serde_json::Value::Object(summary));
     exit_code
 }
@@ -94,16 +95,14 @@ async fn redis(args: &Args, address: &str) -> Result<Measurements, Error> {
 }
 
 async fn etcd(args: &Args, endpoints: &[String], certificates: &Path) -> Result<Measurements, Error> {
-    let mut channels = Vec::new();
-    for endpoint in endpoints {
-        channels.push(etcd::connect(endpoint, certificates).await?);
-    }
-    if let Some(first) = channels.first() {
-        etcd::prepare(first.clone()).await?;
+    if let Some(first) = endpoints.first() {
+        etcd::prepare(etcd::connect(first, certificates).await?).await?;
     }
     let mut deciders = Vec::new();
     for (endpoint, _) in endpoints.iter().cycle().zip(0..args.connections) {
-        deciders.push(etcd::Caller::new(etcd::connect(endpoint, certificates).await?));
+        deciders.push(etcd::Connection::new(
+            etcd::connect(endpoint, certificates).await?,
+        ));
     }
     run(args, deciders).await
 }
@@ -123,9 +122,9 @@ async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Meas
             run_closed_loop(&mut decider, &mut calls, start, start + window).await
         })
     });
-    let mut all = Measurements::default();
+    let mut total = Measurements::default();
     for task in tasks.collect::<Vec<_>>() {
-        all.merge(task.await?);
+        total.merge(task.await?);
     }
-    Ok(all)
+    Ok(total)
 }

@@ -18,22 +18,22 @@ local s = redis.call('HMGET', KEYS[1], 'tripped', 'spent', 'limit', 'last', 'rep
 local o = redis.call('HMGET', KEYS[5], 'spent', 'limit')
 local cost, spent = tonumber(ARGV[3]), tonumber(s[2])
 local repeats = s[4] == ARGV[2] and tonumber(s[5]) + 1 or 1
-local why = 'within_thresholds'
-if s[1] == '1' then why = 'circuit_open'
-elseif redis.call('SISMEMBER', KEYS[2], ARGV[1]) == 1 then why = 'duplicate_nonce'
-elseif spent + cost > tonumber(s[3]) or tonumber(o[1]) + cost > tonumber(o[2]) then why = 'budget_exhausted'
-elseif repeats > 3 then why = 'max_repeat_exceeded' end
-if why == 'within_thresholds' then
+local reason = 'within_thresholds'
+if s[1] == '1' then reason = 'circuit_open'
+elseif redis.call('SISMEMBER', KEYS[2], ARGV[1]) == 1 then reason = 'duplicate_nonce'
+elseif spent + cost > tonumber(s[3]) or tonumber(o[1]) + cost > tonumber(o[2]) then reason = 'budget_exhausted'
+elseif repeats > 3 then reason = 'max_repeat_exceeded' end
+if reason == 'within_thresholds' then
   redis.call('HSET', KEYS[1], 'spent', spent + cost, 'last', ARGV[2], 'repeats', repeats)
   redis.call('HINCRBY', KEYS[5], 'spent', cost)
   redis.call('SADD', KEYS[2], ARGV[1])
 elseif s[1] ~= '1' then
   redis.call('HSET', KEYS[1], 'tripped', '1')
 end
-local record = table.concat({redis.call('GET', KEYS[4]) or '', ARGV[4], ARGV[1], ARGV[2], ARGV[3], why}, '|')
+local record = table.concat({redis.call('GET', KEYS[4]) or '', ARGV[4], ARGV[1], ARGV[2], ARGV[3], reason}, '|')
 redis.call('XADD', KEYS[3], '*', 'record', record)
 redis.call('SET', KEYS[4], redis.sha1hex(record))
-return why
+return reason
 ";
 
 /// Each session's budget of 1,000,000 USD, in micro-USD.

@@ -256,9 +256,14 @@ fn parameters_are_classified_and_hashed() {
     let digest = |text: &[u8]| Digest::sha256(text);
     let canonical = digest(b"{\"a\":1}");
     let rows = [
-        (&b"{\"a\":1}"[..], None, Params::Clear, Some(canonical)),
-        (b" { \"a\" : 1 } ", None, Params::Clear, Some(canonical)),
-        (b"{\"a\":1}", Some(canonical), Params::Clear, Some(canonical)),
+        (&b"{\"a\":1}"[..], None, Params::Inspectable, Some(canonical)),
+        (b" { \"a\" : 1 } ", None, Params::Inspectable, Some(canonical)),
+        (
+            b"{\"a\":1}",
+            Some(canonical),
+            Params::Inspectable,
+            Some(canonical),
+        ),
         (b"{\"a\":1}", Some(digest(b"{}")), Params::Malformed, None),
         (
             b"{\"context\":\"unknown\"}",
@@ -290,6 +295,7 @@ fn parameters_are_classified_and_hashed() {
     }
 }
 
+/// The fingerprint is the digest that a retry with the same request ID must match.
 #[test]
 fn pre_exec_fingerprint_ignores_only_ids_and_formatting() {
     let payload = |change: Change<proto::PreExecRequest>| {
@@ -303,15 +309,15 @@ fn pre_exec_fingerprint_ignores_only_ids_and_formatting() {
             .payload
     };
     let first = payload(|_| {});
-    let same: [Change<proto::PreExecRequest>; 3] = [
+    let equivalent_changes: [Change<proto::PreExecRequest>; 3] = [
         |call| call.approval_id = "apr_1".to_owned(),
         |call| call.request_id = "r2".to_owned(),
         |call| call.params_json = b"{ \"path\" : \"/tmp/a\" }".to_vec(),
     ];
-    for change in same {
+    for change in equivalent_changes {
         assert_eq!(payload(change), first);
     }
-    let other: [Change<proto::PreExecRequest>; 11] = [
+    let significant_changes: [Change<proto::PreExecRequest>; 11] = [
         |call| call.call_number = 2,
         |call| call.nonce = 2,
         |call| call.tool_name = "write_file".to_owned(),
@@ -325,7 +331,7 @@ fn pre_exec_fingerprint_ignores_only_ids_and_formatting() {
         |call| call.tags = map_with_sizes(1, 1),
     ];
     let mut seen = vec![first];
-    for change in other {
+    for change in significant_changes {
         let payload = payload(change);
         assert!(!seen.contains(&payload));
         seen.push(payload);
@@ -356,13 +362,13 @@ fn reported_cost_depends_on_cost_known() {
             tokens_in,
             ..report()
         };
-        let read = agent::post_exec(&message, bot()).unwrap();
+        let parsed = agent::post_exec(&message, bot()).unwrap();
         assert_eq!(
-            read.actual,
+            parsed.actual,
             expected.map(NanoUsd::new),
             "{usd} {nanos:?} {cost_known:?} {tokens_in}"
         );
-        assert_eq!(read.model.is_some(), cost_known.is_none());
+        assert_eq!(parsed.model.is_some(), cost_known.is_none());
     }
 }
 
@@ -585,6 +591,8 @@ fn response_has_log_position_and_balance_in_both_units() {
     );
 }
 
+/// A heartbeat reports the balance that the agent expects. Drift is a difference between that
+/// balance and the cluster's.
 #[test]
 fn drift_requires_difference_above_one_nano_usd() {
     let rows = [
@@ -594,13 +602,13 @@ fn drift_requires_difference_above_one_nano_usd() {
         (Some(-5), 0, true),
         (None, 7, false),
     ];
-    for (available, reckoned, drift) in rows {
+    for (available, reported, drift) in rows {
         let heartbeat = agent::ParsedHeartbeat {
             session: SessionId::below_all(),
-            reported_remaining: NanoUsd::new(reckoned),
+            reported_remaining: NanoUsd::new(reported),
         };
         let ack = agent::heartbeat_ack(&heartbeat, available.map(NanoUsd::new), None, Timestamp::ZERO);
-        assert_eq!(ack.drift_detected, drift, "{available:?} {reckoned}");
+        assert_eq!(ack.drift_detected, drift, "{available:?} {reported}");
         assert!(!ack.halted);
     }
 }

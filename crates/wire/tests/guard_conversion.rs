@@ -1,5 +1,5 @@
-//! Tests that a guard is the same as a message, as a file and as a domain type, and that invalid
-//! guards are rejected.
+//! Tests that a guard converts without loss between its protobuf message, its TOML or JSON file and
+//! its domain type, and that invalid guards are rejected.
 
 #![expect(
     clippy::unwrap_used,
@@ -87,7 +87,7 @@ fn rules() -> Vec<Rule> {
 }
 
 /// Returns a guard in which every setting differs from its default.
-fn full() -> Guard {
+fn fully_configured_guard() -> Guard {
     let window = Some(Window {
         duration: DurationNs::from_secs(10),
         max_calls: 4,
@@ -191,7 +191,7 @@ fn full() -> Guard {
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
         shared_session: Some(false),
-        // `settings.rs` tests the following five settings.
+        // `guard_settings.rs` tests the following five settings.
         tools: None,
         types: None,
         allowed_types: None,
@@ -206,7 +206,12 @@ fn guards() -> [Guard; 4] {
         allowed_tools: Some(Vec::new()),
         ..Guard::default()
     };
-    [full(), none_allowed, Guard::default(), Guard::unlimited()]
+    [
+        fully_configured_guard(),
+        none_allowed,
+        Guard::default(),
+        Guard::unlimited(),
+    ]
 }
 
 #[test]
@@ -241,16 +246,16 @@ fn guard_round_trips_through_toml_and_json() {
 
 #[test]
 fn omitted_keys_take_default_values() {
-    let read = |text: &str| guard(&toml::from_str(text).unwrap()).unwrap();
-    assert_eq!(read(""), Guard::default());
-    let breakers = read("breakers = { name_streak = 20 }").breakers;
+    let parse = |text: &str| guard(&toml::from_str(text).unwrap()).unwrap();
+    assert_eq!(parse(""), Guard::default());
+    let breakers = parse("breakers = { name_streak = 20 }").breakers;
     let expected = Breakers {
         name_streak: Some(20),
         ..Breakers::default()
     };
     assert_eq!(breakers, expected);
-    assert_eq!(read("breakers = { storm_calls = 0 }").breakers.storm, None);
-    assert_eq!(read("allowed_tools = []").allowed_tools, Some(Vec::new()));
+    assert_eq!(parse("breakers = { storm_calls = 0 }").breakers.storm, None);
+    assert_eq!(parse("allowed_tools = []").allowed_tools, Some(Vec::new()));
     let rule = "[[rules]]\nid = \"big\"\neffect = \"ask\"\n\
                 when = [{ path = [\"amount\"], op = \"greater_than\", values = [\"100\"] }]";
     let big = Rule {
@@ -260,7 +265,7 @@ fn omitted_keys_take_default_values() {
         }],
         ..Rule::new(RuleId::parse("big").unwrap(), Effect::Ask)
     };
-    assert_eq!(read(rule).rules, [big]);
+    assert_eq!(parse(rule).rules, [big]);
 }
 
 #[test]
@@ -482,7 +487,7 @@ fn malformed_rule_reports_invalid_field() {
         };
         assert_eq!(guard(&config).unwrap_err().field, field);
     }
-    let twice = proto::GuardConfig {
+    let duplicate_ids = proto::GuardConfig {
         rules: vec![
             proto::Rule {
                 id: "a".to_owned(),
@@ -492,7 +497,7 @@ fn malformed_rule_reports_invalid_field() {
         ],
         ..Default::default()
     };
-    assert_eq!(guard(&twice).unwrap_err().field, "rules");
+    assert_eq!(guard(&duplicate_ids).unwrap_err().field, "rules");
 }
 
 #[test]

@@ -24,9 +24,9 @@ pub struct Measurements {
 }
 
 impl Measurements {
-    /// Checks the verdict of a call that was due at `since`. The call is counted only if it was due
-    /// after the warm-up, which ends at `start`.
-    pub fn record(&mut self, pool: Pool, verdict: Option<Verdict>, since: Instant, start: Instant) {
+    /// Checks the verdict of a call whose latency is measured from `due_at`. The call is counted
+    /// only if that time is after the warm-up, which ends at `start`.
+    pub fn record(&mut self, pool: Pool, verdict: Option<Verdict>, due_at: Instant, start: Instant) {
         let allows = verdict.as_ref().is_none_or(|verdict| verdict.allows);
         // A wrong verdict invalidates the run even during the warm-up.
         if let Some(verdict) = verdict.filter(|verdict| verdict.allows != (pool == Pool::Healthy)) {
@@ -34,7 +34,7 @@ impl Measurements {
             self.first_error
                 .get_or_insert_with(|| format!("{pool:?}: {}", verdict.reason));
         }
-        if since < start {
+        if due_at < start {
             return;
         }
         let count = if allows {
@@ -43,13 +43,13 @@ impl Measurements {
             &mut self.denied
         };
         *count = count.saturating_add(1);
-        self.latencies_us.push(microseconds(since));
+        self.latencies_us.push(microseconds(due_at));
     }
 
     /// Records a call that was rejected because of overload, unless it was due during the warm-up.
-    pub fn record_rejection(&mut self, since: Instant, start: Instant) {
+    pub fn record_rejection(&mut self, due_at: Instant, start: Instant) {
         self.rejections_us
-            .extend((since >= start).then(|| microseconds(since)));
+            .extend((due_at >= start).then(|| microseconds(due_at)));
     }
 
     /// Records a failed call.
@@ -106,8 +106,8 @@ impl Measurements {
     }
 }
 
-fn microseconds(since: Instant) -> u64 {
-    u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX)
+fn microseconds(due_at: Instant) -> u64 {
+    u64::try_from(due_at.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Returns a percentile in milliseconds, given sorted latencies in microseconds.

@@ -1,4 +1,6 @@
-//! Tests which fields are part of each request's fingerprint, by changing one field at a time.
+//! Tests which fields are part of each request's fingerprint, by changing one field at a time. The
+//! fingerprint is a digest of the request. The cluster uses it to distinguish a retry from a
+//! different request that reuses the same request ID.
 //!
 //! The test reads the list of messages and fields from the protobuf descriptors. It therefore fails
 //! if a new field, or a new message with a `request_id`, has no entry here.
@@ -48,7 +50,7 @@ const NOT_RECORDED: [&str; 9] = [
     "HaltsDrillRequest",
 ];
 
-fn by() -> Principal {
+fn caller() -> Principal {
     Principal {
         name: "org/acme/agent/bot-1".to_owned(),
         organization: OrganizationId::parse("acme").ok(),
@@ -128,7 +130,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         ..Default::default()
     };
-    let request = |message: &_| agent::register(message, by()).unwrap().0.request.unwrap();
+    let request = |message: &_| agent::register(message, caller()).unwrap().0.request.unwrap();
     check_fields(
         unchecked,
         "RegisterRequest",
@@ -170,7 +172,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         ..Default::default()
     };
-    let request = |message: &_| agent::pre_exec(message, by()).unwrap().call.request.unwrap();
+    let request = |message: &_| agent::pre_exec(message, caller()).unwrap().call.request.unwrap();
     check_fields(
         unchecked,
         "PreExecRequest",
@@ -232,7 +234,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         ..Default::default()
     };
-    let request = |message: &_| agent::post_exec(message, by()).unwrap().request.unwrap();
+    let request = |message: &_| agent::post_exec(message, caller()).unwrap().request.unwrap();
     check_fields(
         unchecked,
         "PostExecNotification",
@@ -292,7 +294,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         expires_at: Timestamp::ZERO,
     };
     let request = |message: &_| {
-        wire::agent::ticket::redeem(message, &ticket, by())
+        wire::agent::ticket::redeem(message, &ticket, caller())
             .unwrap()
             .request
     };
@@ -314,7 +316,7 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     let base = admin::SessionsResetCircuitRequest {
         request_id: text("r"),
         session_id: text("ses_1"),
-        justification: text("so"),
+        justification: text("test"),
         scope: String::new(),
     };
     let request = |message: &admin::SessionsResetCircuitRequest| {
@@ -325,8 +327,8 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             justification: &message.justification,
         };
         match message.scope.is_empty() {
-            true => wire::admin::session_command(command, by()).unwrap().request,
-            false => wire::admin::reset_latch(message, by()).unwrap().request,
+            true => wire::admin::session_command(command, caller()).unwrap().request,
+            false => wire::admin::reset_latch(message, caller()).unwrap().request,
         }
     };
     check_fields(
@@ -347,20 +349,20 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         ],
     );
     assert!(seen.insert(request(&base).payload.to_string()));
-    for (name, act) in [
+    for (name, action) in [
         ("SessionsPauseRequest", SessionAction::Pause),
         ("SessionsResumeRequest", SessionAction::Resume),
         ("SessionsTerminateRequest", SessionAction::Terminate),
     ] {
-        let base = [text("ses_1"), text("so")];
+        let base = [text("ses_1"), text("test")];
         let request = |[session_id, justification]: &[String; 2]| {
             let command = wire::admin::SessionCommand {
-                action: act,
+                action,
                 request_id: "r",
                 session_id,
                 justification,
             };
-            wire::admin::session_command(command, by()).unwrap().request
+            wire::admin::session_command(command, caller()).unwrap().request
         };
         check_fields(
             unchecked,
@@ -392,7 +394,7 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
         scope: text("org/acme"),
         guard_id: text("a"),
         amount_nanos: 1,
-        justification: text("so"),
+        justification: text("test"),
     };
     let rows: [Row<admin::BudgetsAllocateRequest>; 4] = [
         ("scope", Changed, |message| message.scope = text("org/globex")),
@@ -402,12 +404,12 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
             message.justification = text("other")
         }),
     ];
-    let request = |message: &_| wire::admin::allocate(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::allocate(message, caller()).unwrap().request;
     check_fields(unchecked, "BudgetsAllocateRequest", &base, request, &rows);
     let base = admin::BudgetsReturnRequest {
         request_id: text("r"),
         scope: text("org/acme/guard/a"),
-        justification: text("so"),
+        justification: text("test"),
     };
     let rows: [Row<admin::BudgetsReturnRequest>; 2] = [
         ("scope", Changed, |message| {
@@ -417,7 +419,7 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
             message.justification = text("other")
         }),
     ];
-    let request = |message: &_| wire::admin::return_allocation(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::return_allocation(message, caller()).unwrap().request;
     check_fields(unchecked, "BudgetsReturnRequest", &base, request, &rows);
 }
 
@@ -427,11 +429,11 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         scope: text("org/acme"),
         limit: Some(Limit::AmountNanos(1)),
-        justification: text("so"),
+        justification: text("test"),
     };
-    let request = |message: &_| match wire::admin::set_meter(message, by()).unwrap() {
+    let request = |message: &_| match wire::admin::set_meter(message, caller()).unwrap() {
         Some(set) => set.request,
-        None => wire::admin::set_budget(message, by()).unwrap().request,
+        None => wire::admin::set_budget(message, caller()).unwrap().request,
     };
     check_fields(
         unchecked,
@@ -468,9 +470,9 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         scope: text("org/acme"),
         amount_nanos: 1,
-        justification: text("so"),
+        justification: text("test"),
     };
-    let request = |message: &_| wire::admin::grant_budget(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::grant_budget(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "BudgetsGrantRequest",
@@ -489,9 +491,9 @@ fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         scope: text("org/acme"),
         amount_nanos: 1,
-        justification: text("so"),
+        justification: text("test"),
     };
-    let request = |message: &_| wire::admin::adjust_budget(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::adjust_budget(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "BudgetsAdjustRequest",
@@ -516,7 +518,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     };
     let generated = || (CredentialId::parse("k1").unwrap(), Digest::sha256(b""));
     let request = |message: &_| {
-        let issue = wire::admin::issue_credential(message, by(), by(), generated());
+        let issue = wire::admin::issue_credential(message, caller(), caller(), generated());
         issue.unwrap().request
     };
     check_fields(
@@ -536,9 +538,9 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     let base = admin::CredentialsRevokeRequest {
         request_id: text("r"),
         key_id: text("k1"),
-        reason: text("so"),
+        reason: text("test"),
     };
-    let request = |message: &_| wire::admin::revoke_credential(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::revoke_credential(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "CredentialsRevokeRequest",
@@ -556,10 +558,10 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request_id: text("r"),
         scope: text("org/acme"),
         mode: admin::HaltMode::Drain.into(),
-        reason: text("so"),
+        reason: text("test"),
         ..Default::default()
     };
-    let request = |message: &_| wire::admin::engage(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::engage(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "HaltsEngageRequest",
@@ -582,10 +584,10 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     let base = admin::HaltsReleaseRequest {
         request_id: text("r"),
         scope: text("org/acme"),
-        justification: text("so"),
+        justification: text("test"),
         incident_id: String::new(),
     };
-    let request = |message: &_| wire::admin::release(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::release(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "HaltsReleaseRequest",
@@ -605,10 +607,10 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     let base = admin::IdentitiesRevokeRequest {
         request_id: text("r"),
         identity: text("org/acme/agent/a"),
-        reason: text("so"),
+        reason: text("test"),
         two_person: false,
     };
-    let revoke = |message: &_| wire::admin::revoke(message, by()).unwrap().request;
+    let revoke = |message: &_| wire::admin::revoke(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "IdentitiesRevokeRequest",
@@ -626,9 +628,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     let reinstate = admin::IdentitiesReinstateRequest {
         request_id: text("r"),
         identity: text("org/acme/agent/a"),
-        justification: text("so"),
+        justification: text("test"),
     };
-    let request = |message: &_| wire::admin::reinstate(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::reinstate(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "IdentitiesReinstateRequest",
@@ -652,10 +654,10 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request_id: text("r"),
         authorities: audit::signed_command::TrustStore::from_command(&authorities.unwrap())
             .map(wire::admin::signed_command::authorities),
-        justification: text("so"),
+        justification: text("test"),
     };
     let request = |message: &_| {
-        wire::admin::signed_command::set_authorities(message, by())
+        wire::admin::signed_command::set_authorities(message, caller())
             .unwrap()
             .request
     };
@@ -677,9 +679,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     let base = admin::ClusterRetireKeyRequest {
         request_id: text("r"),
         key_id: text("k"),
-        justification: text("so"),
+        justification: text("test"),
     };
-    let request = |message: &_| wire::admin::retire_key(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::retire_key(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "ClusterRetireKeyRequest",
@@ -697,10 +699,10 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request_id: text("r"),
         scope: text("org/acme"),
         config: Some(guard_config::default_config()),
-        justification: text("so"),
+        justification: text("test"),
         signature: Vec::new(),
     };
-    let request = |message: &_| wire::admin::put_guard(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::put_guard(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "GuardsPutRequest",
@@ -710,8 +712,8 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
             ("scope", Changed, |message| message.scope = text("default")),
             // A signed request is handled as a bundle, whose fingerprint is checked below.
             ("signature", Unchanged, |message| message.signature = vec![1; 64]),
-            // `settings.rs` tests the individual settings. The fingerprint includes the guard's
-            // digest.
+            // `guard_settings.rs` tests the individual settings. The fingerprint includes the
+            // guard's digest.
             ("config", Changed, |message| {
                 message.config = Some(proto::GuardConfig::default())
             }),
@@ -721,7 +723,11 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         ],
     );
 
-    let request = |message: &_| wire::admin::bundle::put_bundle(message, by()).unwrap().request;
+    let request = |message: &_| {
+        wire::admin::bundle::put_bundle(message, caller())
+            .unwrap()
+            .request
+    };
     check_fields(
         unchecked,
         "GuardsPutBundleRequest",
@@ -742,9 +748,9 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         request_id: text("r"),
         session_id: text("ses_1"),
         labels: Vec::new(),
-        justification: text("so"),
+        justification: text("test"),
     };
-    let request = |message: &_| wire::admin::clear_labels(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::clear_labels(message, caller()).unwrap().request;
     check_fields(
         unchecked,
         "SessionsClearLabelsRequest",
@@ -768,7 +774,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         info_digest: vec![1; 32],
         ..Default::default()
     };
-    let request = |message: &_| wire::admin::approval::decide(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::approval::decide(message, caller()).unwrap().request;
     fn modified(message: &mut admin::ApprovalsDecideRequest, nonce: u64, params_json: &[u8]) {
         message.decision = admin::ApprovalDecision::Modify.into();
         message.successor = Some(proto::Successor {

@@ -61,10 +61,10 @@ fn halt_requests_report_invalid_field() {
     for (field, change) in rows {
         let mut message = engage();
         change(&mut message);
-        let read = admin::engage(&message, root())
+        let invalid_field = admin::engage(&message, root())
             .err()
             .map(|invalid| invalid.field.into_owned());
-        assert_eq!(read.as_deref(), field, "{message:?}");
+        assert_eq!(invalid_field.as_deref(), field, "{message:?}");
     }
     let unjustified = proto::HaltsReleaseRequest {
         request_id: "r".into(),
@@ -100,10 +100,10 @@ fn budget_limit_is_positive_unlimited_or_suspended() {
             limit: limit.clone(),
             justification: String::new(),
         };
-        let read = admin::set_budget(&message, root())
+        let parsed = admin::set_budget(&message, root())
             .map(|set| set.limit)
             .map_err(|error| error.field.into_owned());
-        assert_eq!(read, expected.map_err(str::to_owned), "{limit:?}");
+        assert_eq!(parsed, expected.map_err(str::to_owned), "{limit:?}");
     }
     for (scope, amount_nanos, field) in [
         ("global", 1, "scope"),
@@ -136,16 +136,19 @@ fn different_commands_have_different_fingerprints() {
         payload(|_| {}),
         payload(|engage| engage.scope = "global".to_owned())
     );
-    let act = |act| {
+    let action_payload = |action| {
         let command = admin::SessionCommand {
-            action: act,
+            action,
             request_id: "r",
             session_id: "s",
             justification: "j",
         };
         admin::session_command(command, root()).unwrap().request.payload
     };
-    assert_ne!(act(SessionAction::Pause), act(SessionAction::Resume));
+    assert_ne!(
+        action_payload(SessionAction::Pause),
+        action_payload(SessionAction::Resume)
+    );
 }
 
 #[test]
@@ -156,9 +159,9 @@ fn only_circuit_reset_requires_justification() {
         (SessionAction::Resume, true),
         (SessionAction::Terminate, true),
     ];
-    for (act, is_valid) in rows {
+    for (action, is_valid) in rows {
         let command = admin::SessionCommand {
-            action: act,
+            action,
             request_id: "r",
             session_id: "s",
             justification: "",
@@ -166,7 +169,7 @@ fn only_circuit_reset_requires_justification() {
         assert_eq!(
             admin::session_command(command, root()).is_ok(),
             is_valid,
-            "{act:?}"
+            "{action:?}"
         );
     }
 }
@@ -232,13 +235,13 @@ fn page_size_and_token_are_validated() {
             statuses: vec![shackle::SessionStatus::Stale.into()],
             ..Default::default()
         };
-        let read = admin::session_filter(&message);
+        let parsed = admin::session_filter(&message);
         assert_eq!(
-            read.as_ref().err().map(|invalid| &*invalid.field),
+            parsed.as_ref().err().map(|invalid| &*invalid.field),
             field,
             "{scope} {page_token}"
         );
-        if let Ok(filter) = read {
+        if let Ok(filter) = parsed {
             assert_eq!(filter.statuses, [SessionStatus::Stale]);
             assert_eq!(
                 filter
@@ -427,10 +430,10 @@ fn audit_range_is_validated() {
             follow,
             to_sequence,
         };
-        let read = wire_audit::range(&message)
+        let parsed = wire_audit::range(&message)
             .map(|range| (range.from, range.to, range.follow))
             .map_err(|invalid| invalid.field.into_owned());
-        assert_eq!(read, expected.map_err(str::to_owned));
+        assert_eq!(parsed, expected.map_err(str::to_owned));
     }
 }
 

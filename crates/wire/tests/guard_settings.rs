@@ -1,5 +1,5 @@
-//! Tests two properties of every guard setting: it survives conversion unchanged, and another guard
-//! on the same path cannot loosen it.
+//! Tests two properties of every guard setting: it survives conversion unchanged, and if two guards
+//! apply to a session, one cannot loosen the setting of the other.
 //!
 //! Most numbers, ratios and booleans are tested automatically, on the assumption that 0 disables a
 //! limit, that a smaller value is tighter, and that `true` is tighter. Any other setting needs an
@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use wire::guard_config::{guard, guard_config, keys};
 use wire::proto::shackle::v1::GuardConfig;
 
-/// How the values of a setting are combined if two guards are on the same path.
+/// How the values of a setting are combined if two guards apply to a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Combination {
     /// The tighter value applies. The test values are ordered from loosest to tightest.
@@ -159,7 +159,8 @@ fn all_keys() -> Vec<String> {
         .collect()
 }
 
-fn with(key: &str, value: &Value) -> Guard {
+/// Returns the base guard with one setting changed.
+fn guard_with(key: &str, value: &Value) -> Guard {
     let mut config = base();
     let (table, key) = match key.split_once('.') {
         Some((table, key)) => (config.get_mut(table).unwrap().as_object_mut().unwrap(), key),
@@ -173,18 +174,18 @@ fn with(key: &str, value: &Value) -> Guard {
     guard(&config).unwrap_or_else(|invalid| panic!("{key} {value}: {invalid}"))
 }
 
-fn tightened(one: &Guard, other: &Guard) -> Guard {
-    let mut both = one.clone();
-    both.tighten(other);
+fn tightened(first: &Guard, second: &Guard) -> Guard {
+    let mut combined = first.clone();
+    combined.tighten(second);
     // A duplicate override has no additional effect, so remove duplicates before comparing.
     let mut limits: Vec<ToolLimit> = Vec::new();
-    for limit in both.tool_limits {
+    for limit in combined.tool_limits {
         if !limits.contains(&limit) {
             limits.push(limit);
         }
     }
-    both.tool_limits = limits;
-    both
+    combined.tool_limits = limits;
+    combined
 }
 
 #[test]
@@ -195,18 +196,21 @@ fn every_setting_round_trips() {
             .as_array()
             .unwrap()
             .iter()
-            .map(|value| with(&key, value))
+            .map(|value| guard_with(&key, value))
             .collect();
         assert!(guards.len() > 1, "{key}");
-        for (index, read) in guards.iter().enumerate() {
-            let written = guard_config(read);
-            assert_eq!(&guard(&written).unwrap(), read, "{key}");
-            let file: GuardConfig = toml::from_str(&toml::to_string(&written).unwrap()).unwrap();
-            assert_eq!(&guard(&file).unwrap(), read, "{key}");
+        for (index, original) in guards.iter().enumerate() {
+            let message = guard_config(original);
+            assert_eq!(&guard(&message).unwrap(), original, "{key}");
+            let file: GuardConfig = toml::from_str(&toml::to_string(&message).unwrap()).unwrap();
+            assert_eq!(&guard(&file).unwrap(), original, "{key}");
             // Distinct values must produce distinct guards, which shows that the key is not
             // ignored.
             let others = guards.iter().skip(index + 1);
-            assert!(others.into_iter().all(|other| other != read), "{key} {values}");
+            assert!(
+                others.into_iter().all(|other| other != original),
+                "{key} {values}"
+            );
         }
     }
 }
@@ -219,16 +223,16 @@ fn combining_guards_never_loosens_a_setting() {
             .as_array()
             .unwrap()
             .iter()
-            .map(|value| with(&key, value))
+            .map(|value| guard_with(&key, value))
             .collect();
         for (index, loose) in guards.iter().enumerate() {
             for tight in guards.iter().skip(index) {
-                let (one, other) = (tightened(loose, tight), tightened(tight, loose));
+                let (loose_first, tight_first) = (tightened(loose, tight), tightened(tight, loose));
                 let expected = match combination {
                     Combination::Tighter => (tight, tight),
                     Combination::Independent => (loose, tight),
                 };
-                assert_eq!((&one, &other), expected, "{key} {values}");
+                assert_eq!((&loose_first, &tight_first), expected, "{key} {values}");
             }
         }
     }
