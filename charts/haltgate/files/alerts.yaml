@@ -280,8 +280,8 @@ groups:
       # exist before it.
       - alert: HaltgateCertificateReloadFailed
         expr: |
-          haltgate_certificate_reloads_total{outcome="ignored"}
-          > (haltgate_certificate_reloads_total{outcome="ignored"} offset 1h or 0 * haltgate_certificate_reloads_total{outcome="ignored"})
+          haltgate_certificate_reloads_total{outcome="failed"}
+          > (haltgate_certificate_reloads_total{outcome="failed"} offset 1h or 0 * haltgate_certificate_reloads_total{outcome="failed"})
         labels: {severity: ticket}
         annotations:
           summary: >-

@@ -5,7 +5,6 @@
 //! would otherwise be ignored silently.
 
 pub(crate) mod env;
-pub(crate) mod guard;
 pub(crate) mod oidc;
 
 use std::collections::BTreeSet;
@@ -16,9 +15,11 @@ use std::time::Duration;
 use machine::Guard;
 use serde::Deserialize;
 use store::Member;
+use wire::ValidationError;
+use wire::guard_config;
+use wire::proto::shackle::v1::GuardConfig;
 
 use crate::config::env::Keys;
-use crate::config::guard::GuardSection;
 use crate::config::oidc::{ClaimMapping, ClaimNames};
 
 /// The share of `limits.streams` that one `PreExecStream` uses. It is larger than that of other
@@ -43,8 +44,8 @@ pub struct Config {
     /// The default guard of a new cluster. It is read only at bootstrap; afterward the replicated
     /// guard applies. The keys are those of `GuardConfig` in shackle.proto, and the defaults are
     /// those of `machine::Guard`.
-    #[serde(default)]
-    pub guard: GuardSection,
+    #[serde(default = "guard_config::default_config")]
+    pub guard: GuardConfig,
     /// Resource and rate limits.
     #[serde(default)]
     pub limits: LimitsSection,
@@ -144,7 +145,7 @@ section! { "node" NodeSection
 
 section! { "listen" ListenSection
     /// The gRPC address for agents, operators and auditors (mutual TLS). The default port is that
-    /// of SP/1.0.
+    /// of SP/1.0, the agent protocol that Haltgate implements.
     grpc: SocketAddr = unspecified(9000);
     /// The address of the HTTP API (docs/reference/http.md) and the console, usually on port 8443.
     /// Clients authenticate with an API key or a certificate. Disabled by default.
@@ -353,7 +354,7 @@ fn scopes() -> String {
 }
 
 /// One entry of `cluster.members`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberEntry {
     /// The member's `node.id`.
@@ -447,12 +448,12 @@ impl Config {
         // Errors from a modified table have no line numbers, so parse the original text if no
         // variable applies.
         let overlaid = env::overlay(&mut table, &SECTIONS, variables)?;
-        let mut config: Self = if overlaid {
+        let parsed = if overlaid {
             table.try_into()
         } else {
             toml::from_str(text)
-        }
-        .map_err(malformed)?;
+        };
+        let mut config: Self = parsed.map_err(malformed)?;
         config.resolve_paths(base_dir);
         config.check()?;
         Ok(config)
@@ -460,21 +461,20 @@ impl Config {
 
     /// Resolves relative paths against the directory of the configuration file.
     fn resolve_paths(&mut self, base_dir: &Path) {
-        let TlsSection {
-            ca, cert, key, crl, ..
-        } = &mut self.tls;
-        for path in [&mut self.node.data_dir, ca, cert, key]
-            .into_iter()
-            .chain(crl.as_mut())
-            .chain(self.listen.socket.as_mut())
-            .chain(self.audit.signing_key.as_mut())
-            .chain(self.console.oidc.iter_mut().flat_map(OidcSection::files))
-        {
+        let tls = &mut self.tls;
+        let mut paths = vec![&mut self.node.data_dir, &mut tls.ca, &mut tls.cert, &mut tls.key];
+        paths.extend(&mut tls.crl);
+        paths.extend(&mut self.listen.socket);
+        paths.extend(&mut self.audit.signing_key);
+        if let Some(oidc) = &mut self.console.oidc {
+            paths.extend(oidc.client_secret_file.iter_mut().chain(&mut oidc.ca));
+        }
+        for path in paths {
             *path = base_dir.join(&*path);
         }
-        self.channel
-            .iter_mut()
-            .for_each(|channel| channel.resolve_paths(base_dir));
+        for channel in &mut self.channel {
+            channel.resolve_paths(base_dir);
+        }
     }
 
     fn check(&self) -> Result<(), ConfigError> {
@@ -525,9 +525,7 @@ impl Config {
             (0.0..=1.0).contains(&self.traces.ratio), "traces.ratio" "must be between 0.0 and 1.0";
         }
         if let Some(oidc) = &self.console.oidc {
-            let ClaimNames {
-                organization, role, ..
-            } = &oidc.claims;
+            let (organization, role) = (&oidc.claims.organization, &oidc.claims.role);
             require! {
                 (oidc.issuer.starts_with("https://") || oidc.allow_private_addresses && oidc.issuer.starts_with("http://")),
                     "console.oidc.issuer" "must start with https://";
@@ -546,42 +544,37 @@ impl Config {
         self.default_guard().map(drop)
     }
 
-    /// Returns the default guard of a new cluster.
+    /// Returns the default guard of a new cluster, validated in the same way as a guard that is
+    /// received through the API.
     pub fn default_guard(&self) -> Result<Guard, ConfigError> {
-        self.guard
-            .to_guard()
-            .map_err(|error| ConfigError::invalid("guard", error))
+        let guard = if self.guard.version != 0 {
+            Err(ValidationError::new(
+                "version",
+                "is assigned by the cluster; remove it",
+            ))
+        } else if !self.guard.parent_guard_id.is_empty() {
+            let reason = "cannot be set, because the default guard belongs to no organization; remove it";
+            Err(ValidationError::new("parent_guard_id", reason))
+        } else {
+            guard_config::guard(&self.guard)
+        };
+        guard.map_err(|error| ConfigError::invalid("guard", error))
     }
 
     /// Returns this node's member record, with the addresses that it advertises.
     pub fn member(&self) -> Member {
         let entry = self.cluster.members.iter().find(|entry| entry.id == self.node.id);
-        let address = |advertised: &Option<String>, listed: Option<&String>, listening: SocketAddr| {
-            let listed = listed.filter(|address| !address.is_empty());
-            advertised
-                .as_ref()
-                .or(listed)
-                .cloned()
-                .unwrap_or_else(|| listening.to_string())
+        let (listen, entry) = (&self.listen, entry.cloned().unwrap_or_default());
+        let address = |advertised: &Option<String>, listed: String, listening: SocketAddr| match advertised {
+            Some(advertised) => advertised.clone(),
+            None if listed.is_empty() => listening.to_string(),
+            None => listed,
         };
-        let listen = &self.listen;
         Member {
             name: self.node.id.to_string(),
-            peer: address(
-                &listen.advertise_peer,
-                entry.map(|entry| &entry.peer),
-                listen.peer,
-            ),
-            client: address(
-                &listen.advertise_grpc,
-                entry.map(|entry| &entry.grpc),
-                listen.grpc,
-            ),
-            http: address(
-                &listen.advertise_http,
-                entry.map(|entry| &entry.http),
-                listen.http,
-            ),
+            peer: address(&listen.advertise_peer, entry.peer, listen.peer),
+            client: address(&listen.advertise_grpc, entry.grpc, listen.grpc),
+            http: address(&listen.advertise_http, entry.http, listen.http),
         }
     }
 
@@ -598,13 +591,16 @@ impl Config {
 
     /// Returns this node followed by the other configured members.
     pub fn members(&self) -> Vec<Member> {
-        let listed = self
-            .cluster
-            .members
-            .iter()
+        let entries = self.cluster.members.iter();
+        let others = entries
             .filter(|entry| entry.id != self.node.id)
-            .map(MemberEntry::member);
-        std::iter::once(self.member()).chain(listed).collect()
+            .map(|entry| Member {
+                name: entry.id.to_string(),
+                peer: entry.peer.clone(),
+                client: entry.grpc.clone(),
+                http: entry.http.clone(),
+            });
+        std::iter::once(self.member()).chain(others).collect()
     }
 
     /// Returns whether this node bootstraps the cluster automatically. Exactly one of the members
@@ -616,10 +612,8 @@ impl Config {
 
     /// Returns the path of the audit signing key.
     pub fn signing_key(&self) -> PathBuf {
-        self.audit
-            .signing_key
-            .clone()
-            .unwrap_or_else(|| self.node.data_dir.join("audit.key"))
+        let default_path = || self.node.data_dir.join("audit.key");
+        self.audit.signing_key.clone().unwrap_or_else(default_path)
     }
 
     /// Returns the Raft settings from `[timing]` and `[raft]`.
@@ -649,20 +643,6 @@ impl OidcSection {
     pub fn host(&self) -> &str {
         let (_, rest) = self.issuer.split_once("://").unwrap_or_default();
         rest.split('/').next().unwrap_or_default()
-    }
-
-    fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        self.client_secret_file.iter_mut().chain(&mut self.ca)
-    }
-}
-impl MemberEntry {
-    fn member(&self) -> Member {
-        Member {
-            name: self.id.to_string(),
-            peer: self.peer.clone(),
-            client: self.grpc.clone(),
-            http: self.http.clone(),
-        }
     }
 }
 

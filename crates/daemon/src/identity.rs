@@ -117,16 +117,10 @@ pub enum IdentityError {
 /// One parsed SPIFFE URI. A sidecar certificate contains several.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Name {
-    /// `org/ORG/agent/NAME`.
-    Agent(OrganizationId, AgentId),
+    /// An identity. A sidecar has no agents yet, because those are listed in further URIs.
+    Identity(Identity),
     /// `org/ORG/agent/PREFIX*`, which is valid only in a sidecar certificate.
     Agents(OrganizationId, String),
-    /// `org/ORG/sidecar/NAME`.
-    Sidecar(OrganizationId, AgentId),
-    /// `org/ORG/ROLE/NAME` or `cluster/ROLE/NAME`.
-    User(Option<OrganizationId>, Role, AgentId),
-    /// `node/ID`.
-    Node(u32),
 }
 
 /// Parses one SPIFFE URI (docs/internals/specification.md, section 3).
@@ -135,13 +129,17 @@ pub enum Name {
 /// Fails if the URI belongs to another trust domain or does not match the grammar exactly.
 /// Percent-encoding and trailing path segments are rejected.
 pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
-    let path = uri
-        .strip_prefix("spiffe://")
-        .and_then(|rest| rest.strip_prefix(trust_domain))
-        .and_then(|rest| rest.strip_prefix('/'))
-        .ok_or(IdentityError::InvalidUri(
-            "the URI is not in this cluster's trust domain",
-        ))?;
+    use IdentityError::InvalidUri;
+
+    let path = uri.strip_prefix(&format!("spiffe://{trust_domain}/"));
+    let path = path.ok_or(InvalidUri("the URI is not in this cluster's trust domain"))?;
+    let user = |organization: Option<&str>, role: &str, name: &str| {
+        Ok::<_, IdentityError>(Name::Identity(Identity::User {
+            role: Role::parse(role).ok_or(InvalidUri("unknown role"))?,
+            organization: organization.map(organization_id).transpose()?,
+            name: agent_id(name)?,
+        }))
+    };
     let mut parts = path.split('/');
     let mut next = || parts.next().unwrap_or_default();
     let name = match (next(), next(), next(), next()) {
@@ -149,29 +147,24 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
             Name::Agents(organization_id(organization)?, prefix(agents)?)
         }
         ("org", organization, "agent", agent) => {
-            Name::Agent(organization_id(organization)?, agent_id(agent)?)
+            Name::Identity(Identity::Agent(organization_id(organization)?, agent_id(agent)?))
         }
-        ("org", organization, "sidecar", name) => {
-            Name::Sidecar(organization_id(organization)?, agent_id(name)?)
-        }
-        ("org", organization, role, name) => {
-            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("unknown role"))?;
-            Name::User(Some(organization_id(organization)?), role, agent_id(name)?)
-        }
-        ("cluster", role, name, "") if path.ends_with(name) => {
-            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("unknown role"))?;
-            Name::User(None, role, agent_id(name)?)
-        }
-        ("node", id, "", "") if path.ends_with(id) => Name::Node(node_id(id)?),
+        ("org", organization, "sidecar", name) => Name::Identity(Identity::Sidecar {
+            organization: organization_id(organization)?,
+            name: agent_id(name)?,
+            agents: Vec::new(),
+        }),
+        ("org", organization, role, name) => user(Some(organization), role, name)?,
+        ("cluster", role, name, "") if path.ends_with(name) => user(None, role, name)?,
+        ("node", id, "", "") if path.ends_with(id) => Name::Identity(Identity::Node(node_id(id)?)),
         _ => {
-            return Err(IdentityError::InvalidUri(
-                "the path must be org/ORG/ROLE/NAME, cluster/ROLE/NAME or node/ID",
-            ));
+            let rule = "the path must be org/ORG/ROLE/NAME, cluster/ROLE/NAME or node/ID";
+            return Err(InvalidUri(rule));
         }
     };
     match parts.next() {
         None => Ok(name),
-        Some(_) => Err(IdentityError::InvalidUri("the path has too many segments")),
+        Some(_) => Err(InvalidUri("the path has too many segments")),
     }
 }
 
@@ -209,13 +202,7 @@ impl Identity {
             .collect::<Result<Vec<_>, _>>()?;
         match names.as_slice() {
             [] => Err(IdentityError::NoUri),
-            [Name::Agent(organization, agent)] => Ok(Self::Agent(organization.clone(), agent.clone())),
-            [Name::User(organization, role, name)] => Ok(Self::User {
-                organization: organization.clone(),
-                role: *role,
-                name: name.clone(),
-            }),
-            [Name::Node(id)] => Ok(Self::Node(*id)),
+            [Name::Identity(identity)] => Ok(identity.clone()),
             [Name::Agents(..)] => Err(IdentityError::InvalidUri(
                 "an agent pattern is valid only together with a sidecar identity",
             )),
@@ -254,50 +241,48 @@ impl Identity {
 
     /// Rebuilds the identity of an API key's holder from its stored form.
     pub fn from_holder(holder: &Principal) -> Result<Self, IdentityError> {
-        match Self::for_api_key(&holder.name, &[])? {
-            Self::Sidecar {
-                organization, name, ..
-            } => Ok(Self::Sidecar {
-                organization,
-                name,
-                agents: holder.agents.clone(),
-            }),
-            agent => Ok(agent),
+        let mut identity = Self::for_api_key(&holder.name, &[])?;
+        if let Self::Sidecar { agents, .. } = &mut identity {
+            agents.clone_from(&holder.agents);
         }
+        Ok(identity)
     }
 
     /// Builds a sidecar identity from exactly one sidecar URI and the agent URIs of the same
     /// organization.
     fn sidecar(names: &[Name]) -> Result<Self, IdentityError> {
-        let mut found = None;
-        for name in names {
-            if let Name::Sidecar(organization, name) = name
-                && found.replace((organization.clone(), name.clone())).is_some()
-            {
-                return Err(IdentityError::Ambiguous);
-            }
-        }
-        let (own, sidecar) = found.ok_or(IdentityError::Ambiguous)?;
+        let mut sidecar = None;
         let mut agents = Vec::new();
         for name in names {
-            let (organization, pattern) = match name {
-                Name::Sidecar(..) => continue,
-                Name::Agent(organization, agent) => (organization, AgentPattern::Exact(agent.clone())),
-                Name::Agents(organization, prefix) => (organization, AgentPattern::Prefix(prefix.clone())),
-                Name::User(..) | Name::Node(_) => return Err(IdentityError::Ambiguous),
-            };
-            if *organization != own {
-                return Err(IdentityError::Ambiguous);
+            match name {
+                Name::Identity(identity @ Self::Sidecar { .. }) if sidecar.is_none() => {
+                    sidecar = Some(identity.clone());
+                }
+                Name::Identity(Self::Agent(organization, agent)) => {
+                    agents.push((organization, AgentPattern::Exact(agent.clone())));
+                }
+                Name::Agents(organization, prefix) => {
+                    agents.push((organization, AgentPattern::Prefix(prefix.clone())));
+                }
+                Name::Identity(_) => return Err(IdentityError::Ambiguous),
             }
-            agents.push(pattern);
+        }
+        let Some(Self::Sidecar {
+            organization, name, ..
+        }) = sidecar
+        else {
+            return Err(IdentityError::Ambiguous);
+        };
+        if agents.iter().any(|(other, _)| **other != organization) {
+            return Err(IdentityError::Ambiguous);
         }
         if agents.len() > SIDECAR_AGENTS_MAX {
             return Err(IdentityError::TooManyAgents);
         }
         Ok(Self::Sidecar {
-            organization: own,
-            name: sidecar,
-            agents,
+            organization,
+            name,
+            agents: agents.into_iter().map(|(_, pattern)| pattern).collect(),
         })
     }
 
@@ -329,23 +314,15 @@ impl Identity {
 /// Formats the identity path, such as `org/acme/agent/bot-1`, `cluster/admin/root` or `node/1`.
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.organization(), self) {
+            (Some(organization), _) => write!(f, "org/{organization}/")?,
+            (None, Self::User { .. }) => f.write_str("cluster/")?,
+            (None, _) => {}
+        }
         match self {
-            Self::Agent(organization, agent) => write!(f, "org/{organization}/agent/{agent}"),
-            Self::Sidecar {
-                organization, name, ..
-            } => write!(f, "org/{organization}/sidecar/{name}"),
-            Self::User {
-                organization: Some(organization),
-                role,
-                name,
-            } => {
-                write!(f, "org/{organization}/{}/{name}", role.as_str())
-            }
-            Self::User {
-                organization: None,
-                role,
-                name,
-            } => write!(f, "cluster/{}/{name}", role.as_str()),
+            Self::Agent(_, agent) => write!(f, "agent/{agent}"),
+            Self::Sidecar { name, .. } => write!(f, "sidecar/{name}"),
+            Self::User { role, name, .. } => write!(f, "{}/{name}", role.as_str()),
             Self::Node(id) => write!(f, "node/{id}"),
         }
     }
@@ -523,7 +500,7 @@ mod tests {
     /// A malformed SAN could contain a second identity.
     #[test]
     fn malformed_san_invalidates_certificate() {
-        let own = b"spiffe://haltgate/org/acme/agent/bot-1";
+        let valid_uri = b"spiffe://haltgate/org/acme/agent/bot-1";
         let identity = |names: &[&[u8]]| {
             // 0x86 is the DER tag of a URI in a GeneralName.
             let tagged = |tag: u8, bytes: &[u8]| [&[tag, u8::try_from(bytes.len()).unwrap()], bytes].concat();
@@ -534,8 +511,11 @@ mod tests {
             let cert = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
             Identity::from_certificate("haltgate", cert.der()).map(|identity| identity.to_string())
         };
-        assert_eq!(identity(&[own]), Ok("org/acme/agent/bot-1".to_owned()));
-        assert_eq!(identity(&[own, b"\xff\xfe"]), Err(IdentityError::Unreadable));
+        assert_eq!(identity(&[valid_uri]), Ok("org/acme/agent/bot-1".to_owned()));
+        assert_eq!(
+            identity(&[valid_uri, b"\xff\xfe"]),
+            Err(IdentityError::Unreadable)
+        );
     }
 
     #[test]

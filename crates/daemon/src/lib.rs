@@ -36,7 +36,6 @@ mod tasks;
 mod telemetry;
 mod tls;
 
-pub use config::guard::GuardSection;
 pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;
 pub use identity::api_key::ConsoleToken;

@@ -11,6 +11,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::{Config, ConfigError, LimitsSection};
+use crate::grpc::service::cluster::bootstrap_config;
+use crate::grpc::{dispatch, middleware};
+use crate::http::{oidc, probes, router, slack};
+use crate::identity::Identity;
+use crate::identity::caller::Caller;
+use crate::net::agent_runtime::AgentRuntime;
+use crate::net::connection::{STREAMS_MAX, http1, http2, serve, supervise};
+use crate::net::listener::{incoming, listen, split_agent_connections};
+use crate::net::unix;
+use crate::state::ServerState;
+use crate::tasks::signing_key::{self, KeyError};
+use crate::tasks::{metrics_collector, readiness};
+use crate::telemetry::metrics::{Metrics, Port};
+use crate::telemetry::{logging, otlp};
+use crate::tls::{Tls, TlsConnector, TlsError};
 use axum::Router;
 use cluster::{Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
 use machine::command::Principal;
@@ -20,32 +36,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 use store::Store;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tonic::service::{InterceptorLayer, Routes, RoutesBuilder};
 use tonic::{Request, Status};
 use tower::Layer as _;
-use tower::util::BoxCloneSyncService;
-
-use crate::auth::revocation::RevocationChecker;
-use crate::config::{Config, ConfigError, LimitsSection};
-use crate::grpc::dispatch;
-use crate::grpc::middleware::GrpcLayer;
-use crate::grpc::service::cluster::bootstrap_config;
-use crate::http::probes::{LimitedListener, router};
-use crate::http::{oidc, router, slack};
-use crate::identity::Identity;
-use crate::identity::caller::Caller;
-use crate::net::agent_runtime::AgentRuntime;
-use crate::net::connection::{STREAMS_MAX, http1, http2, serve};
-use crate::net::listener::{self, Connection, incoming};
-use crate::net::unix;
-use crate::state::ServerState;
-use crate::tasks::signing_key::{self, KeyError};
-use crate::tasks::{metrics_collector, readiness};
-use crate::telemetry::metrics::{Metrics, Port};
-use crate::telemetry::{logging, otlp};
-use crate::tls::{Tls, TlsConnector, TlsError};
 
 /// The number of listeners to which `limits.connections` applies: gRPC, HTTPS, the Unix socket and
 /// the peer port.
@@ -146,13 +142,12 @@ pub struct Addresses {
 pub async fn run(config: Config, on_listening: impl FnOnce()) -> Result<(), RunError> {
     // Files that this process creates must be private to its user.
     umask(Mode::RWXG | Mode::RWXO);
-    let signals =
-        signal(SignalKind::terminate()).and_then(|term| Ok((term, signal(SignalKind::interrupt())?)));
-    let (mut term, mut interrupt) = signals.map_err(internal)?;
+    let mut term = signal(SignalKind::terminate()).map_err(internal)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(internal)?;
     let running = Running::start(config).await?;
     on_listening();
     tokio::select! {
-        reason = running.ended() => return Err(RunError::Ended(reason)),
+        reason = running.node.stopped() => return Err(RunError::Ended(reason)),
         _ = term.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
     }
@@ -185,7 +180,7 @@ impl Running {
         let limits = &mut config.limits;
         limits.connections = connection_limit(limits.connections, raise_file_limit());
         let traces = otlp::init(&config.traces, config.node.id)?;
-        let metrics = Metrics::new().map_err(internal)?;
+        let metrics = Arc::new(Metrics::new().map_err(internal)?);
         let tls = Arc::new(Tls::load(&config.tls, config.node.id)?);
         metrics.certificate_expiry_seconds.set(tls.not_after());
         create_private_dir(&config.node.data_dir);
@@ -199,23 +194,20 @@ impl Running {
         let signer = signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
         // Bind before Raft starts, so that a node that cannot listen never announces itself to its
         // peers.
-        let [clients, peers, http] = [
-            bind("listen.grpc", config.listen.grpc)?,
-            bind("listen.peer", config.listen.peer)?,
-            bind("listen.http", config.listen.http)?,
-        ];
-        let https_listener = match config.listen.https {
-            Some(address) => Some(bind("listen.https", address)?),
-            None => None,
-        };
-        let unix_listener = bind_socket(config.listen.socket.as_deref()).await?;
+        let listen = &config.listen;
+        let clients = bind("listen.grpc", listen.grpc)?;
+        let peers = bind("listen.peer", listen.peer)?;
+        let http = bind("listen.http", listen.http)?;
+        let https = listen
+            .https
+            .map(|address| bind("listen.https", address))
+            .transpose()?;
+        let socket = bind_socket(listen.socket.as_deref()).await?;
         let addresses = Addresses {
-            grpc: bound_address(&clients, config.listen.grpc),
-            https: https_listener
-                .as_ref()
-                .and_then(|https_listener| https_listener.local_addr().ok()),
-            peer: bound_address(&peers, config.listen.peer),
-            http: bound_address(&http, config.listen.http),
+            grpc: clients.local_addr().unwrap_or(listen.grpc),
+            https: https.as_ref().and_then(|listener| listener.local_addr().ok()),
+            peer: peers.local_addr().unwrap_or(listen.peer),
+            http: http.local_addr().unwrap_or(listen.http),
         };
         let node = Node::start(Setup {
             member: config.member(),
@@ -229,33 +221,25 @@ impl Running {
         })
         .await?;
         let (draining, draining_rx) = watch::channel(false);
-        let (closing, closing_rx) = watch::channel(false);
-        let revocation = Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls)));
-        let state = Arc::new(ServerState::new(
-            node.clone(),
-            config,
-            metrics.clone(),
-            draining_rx,
-            revocation,
-        ));
+        let state = Arc::new(ServerState::new(node.clone(), config, metrics, draining_rx, tls));
         let mut running = Self {
             node,
             state,
             #[cfg(feature = "testing")]
             addresses,
             draining,
-            closing,
+            closing: watch::Sender::new(false),
             servers: JoinSet::new(),
             agent_runtime: AgentRuntime::start().map_err(internal)?,
             peers: JoinSet::new(),
             tasks: JoinSet::new(),
             traces,
         };
-        running.serve_peers(peers, &tls, closing_rx);
-        let http_routes = running.serve_clients(clients, &tls)?;
-        running.serve_http_api(http_routes, https_listener, unix_listener, &tls);
+        running.serve_peers(peers);
+        let http_routes = running.serve_clients(clients)?;
+        running.serve_http_api(http_routes, https, socket);
         running.serve_probes(http);
-        running.spawn_tasks(tls);
+        running.spawn_tasks();
         tracing::info!(
             node = running.state.config.node.id,
             name = running.state.config.node.name,
@@ -281,11 +265,6 @@ impl Running {
         self.state.health.readiness_failures.lock().clone()
     }
 
-    /// Waits until Raft stops unexpectedly and returns the reason. The process must then exit.
-    pub async fn ended(&self) -> String {
-        self.node.stopped().await
-    }
-
     /// Shuts down gracefully: stops accepting requests, transfers leadership and waits for
     /// in-flight requests.
     pub async fn stop(mut self) {
@@ -295,15 +274,12 @@ impl Running {
         {
             tracing::info!(%error, "could not transfer leadership before shutdown");
         }
-        if tokio::time::timeout(DRAIN_TIMEOUT, join_all(&mut self.servers))
-            .await
-            .is_err()
-        {
+        if timeout(DRAIN_TIMEOUT, join_all(&mut self.servers)).await.is_err() {
             tracing::warn!("some requests were still in flight when the shutdown timeout expired");
         }
         self.node.shutdown().await;
         self.closing.send_replace(true);
-        if tokio::time::timeout(TRANSFER_TIMEOUT, join_all(&mut self.peers))
+        if timeout(TRANSFER_TIMEOUT, join_all(&mut self.peers))
             .await
             .is_err()
         {
@@ -319,79 +295,45 @@ impl Running {
         tracing::info!("stopped");
     }
 
-    fn serve_peers(&mut self, listener: TcpListener, tls: &Arc<Tls>, closing_rx: watch::Receiver<bool>) {
-        let max = self.state.config.limits.connections;
-        let incoming = incoming(
-            listener,
-            Port::Peers,
-            Arc::clone(tls),
-            Arc::clone(&self.state.admission.revocation),
-            self.state.metrics.clone(),
-            max,
-        );
+    fn serve_peers(&mut self, listener: TcpListener) {
+        let (admission, max) = (&self.state.admission, self.state.config.limits.connections);
+        let incoming = incoming(listener, Port::Peers, admission, max);
         let interceptor = InterceptorLayer::new(peers_only(Arc::clone(&self.state)));
         let service = interceptor.layer(Routes::new(self.node.peer_service()).prepare());
-        let revocation = Arc::clone(&self.state.admission.revocation);
-        let serving = serve(incoming, http2(), service, revocation, closing_rx.clone());
-        self.peers
-            .spawn(supervise(&self.node, "the peer port", serving, closing_rx));
+        let closing = self.closing.subscribe();
+        let serving = serve("the peer port", admission, incoming, http2(), service, closing);
+        self.peers.spawn(serving);
     }
 
     /// Serves the gRPC port. Returns the HTTP routes, which call the same services.
-    fn serve_clients(&mut self, listener: TcpListener, tls: &Arc<Tls>) -> Result<Router, RunError> {
+    fn serve_clients(&mut self, listener: TcpListener) -> Result<Router, RunError> {
         let state = &self.state;
-        let limits = &state.config.limits;
-        let incoming = incoming(
-            listener,
-            Port::Clients,
-            Arc::clone(tls),
-            Arc::clone(&state.admission.revocation),
-            state.metrics.clone(),
-            limits.connections,
-        );
+        let (admission, max) = (&state.admission, state.config.limits.connections);
+        let incoming = incoming(listener, Port::Clients, admission, max);
         let reflected = wire::proto::reflected().map_err(internal)?;
-        let reflection = tonic_reflection::server::Builder::configure()
-            .register_file_descriptor_set(reflected.clone())
-            .build_v1()
-            .map_err(internal)?;
-        // Older tools support only the v1alpha reflection service.
-        let reflection_alpha = tonic_reflection::server::Builder::configure()
-            .register_file_descriptor_set(reflected)
-            .build_v1alpha()
-            .map_err(internal)?;
+        let reflection =
+            || tonic_reflection::server::Builder::configure().register_file_descriptor_set(reflected.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
-        let middleware = GrpcLayer::new(
-            state.metrics.clone(),
-            Arc::clone(&state.limits.admin),
-            self.traces.is_some(),
-        );
         let mut routes = RoutesBuilder::default();
-        routes
-            .add_service(health)
-            .add_service(reflection)
-            .add_service(reflection_alpha);
+        routes.add_service(health);
+        routes.add_service(reflection().build_v1().map_err(internal)?);
+        // Older tools support only the v1alpha reflection service.
+        routes.add_service(reflection().build_v1alpha().map_err(internal)?);
         dispatch::add_all(&mut routes, state);
-        let service = middleware.layer(routes.routes().prepare());
+        let service = middleware::wrap(routes.routes().prepare(), state, self.traces.is_some());
         let mut http = http2();
         http.http2()
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
-        let serving = |incoming: mpsc::Receiver<Connection>| {
-            let (draining, revocation) = (self.draining.subscribe(), Arc::clone(&state.admission.revocation));
-            let serving = serve(
-                incoming,
-                http.clone(),
-                service.clone(),
-                revocation,
-                draining.clone(),
-            );
-            supervise(&self.node, "the gRPC port", serving, draining)
+        let serving = |incoming| {
+            let (http, service, draining) = (http.clone(), service.clone(), self.draining.subscribe());
+            serve("the gRPC port", admission, incoming, http, service, draining)
         };
-        let (agents, others) = listener::split_agent_connections(incoming);
-        let (agent_server, other_server) = (serving(agents), serving(others));
-        self.servers.spawn_on(agent_server, self.agent_runtime.handle());
-        self.servers.spawn(other_server);
-        let http_routes = router::routes(state, BoxCloneSyncService::new(service))?;
+        let (agents, others) = split_agent_connections(incoming);
+        self.servers
+            .spawn_on(serving(agents), self.agent_runtime.handle());
+        self.servers.spawn(serving(others));
+        let http_routes = router::routes(state, service)?;
         let (state, draining) = (Arc::clone(state), self.draining.subscribe());
         self.spawn_task("readiness", async move {
             readiness::run(&state, &reporter, draining).await;
@@ -400,58 +342,36 @@ impl Running {
     }
 
     /// Serves the HTTP routes on the HTTPS port and the Unix socket, if they are configured.
-    fn serve_http_api(
-        &mut self,
-        http_routes: Router,
-        https: Option<TcpListener>,
-        socket: Option<UnixListener>,
-        tls: &Arc<Tls>,
-    ) {
-        let revocation = &self.state.admission.revocation;
-        let (metrics, max) = (&self.state.metrics, self.state.config.limits.connections);
+    fn serve_http_api(&mut self, routes: Router, https: Option<TcpListener>, socket: Option<UnixListener>) {
+        let (admission, max) = (&self.state.admission, self.state.config.limits.connections);
         if let Some(listener) = https {
-            let (tls, checker) = (Arc::clone(tls), Arc::clone(revocation));
-            let incoming = listener::incoming(listener, Port::Https, tls, checker, metrics.clone(), max);
-            let draining = self.draining.subscribe();
-            let serving = serve(
-                incoming,
-                http1(),
-                http_routes.clone(),
-                Arc::clone(revocation),
-                draining.clone(),
-            );
-            let serving = supervise(&self.node, "the HTTPS port", serving, draining);
+            let incoming = incoming(listener, Port::Https, admission, max);
+            let (routes, draining) = (routes.clone(), self.draining.subscribe());
+            let serving = serve("the HTTPS port", admission, incoming, http1(), routes, draining);
             self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
         if let Some(listener) = socket {
-            let incoming = unix::incoming(listener, metrics.clone(), max);
+            let incoming = unix::incoming(listener, Arc::clone(&self.state.metrics), max);
             let draining = self.draining.subscribe();
-            let serving = serve(
-                incoming,
-                http1(),
-                http_routes,
-                Arc::clone(revocation),
-                draining.clone(),
-            );
-            let serving = supervise(&self.node, "the Unix socket", serving, draining);
+            let serving = serve("the Unix socket", admission, incoming, http1(), routes, draining);
             self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
     }
 
     fn serve_probes(&mut self, listener: TcpListener) {
-        let routes = router(Arc::clone(&self.state));
+        let routes = probes::router(Arc::clone(&self.state));
         // This server ignores draining, so that probes can report that the node is stopping.
-        let serving = async move {
-            if let Err(error) = axum::serve(LimitedListener::new(listener), routes).await {
-                tracing::warn!(%error, "the HTTP port for probes and metrics failed");
-            }
-        };
-        self.tasks.spawn(supervise(
+        let serving = supervise(
             &self.node,
             "the HTTP port",
-            serving,
             self.draining.subscribe(),
-        ));
+            async move {
+                if let Err(error) = axum::serve(probes::LimitedListener::new(listener), routes).await {
+                    tracing::warn!(%error, "the HTTP port for probes and metrics failed");
+                }
+            },
+        );
+        self.tasks.spawn(serving);
     }
 
     /// Spawns a background task that the node requires. If the task panics, the node exits.
@@ -459,9 +379,9 @@ impl Running {
         self.tasks.spawn(self.node.supervise(name, task));
     }
 
-    fn spawn_tasks(&mut self, tls: Arc<Tls>) {
+    fn spawn_tasks(&mut self) {
         let state = Arc::clone(&self.state);
-        let metrics = state.metrics.clone();
+        let (tls, metrics) = (Arc::clone(&state.tls), Arc::clone(&state.metrics));
         self.spawn_task("the certificate reloader", async move {
             tls.run_reload_loop(&metrics).await;
         });
@@ -476,44 +396,23 @@ impl Running {
         for channel in &state.channels {
             self.tasks.spawn(Arc::clone(channel).run(self.node.clone()));
         }
-        self.spawn_task(
-            "the cluster discovery task",
-            async move { find_cluster(&state).await },
-        );
+        self.spawn_task("the cluster discovery task", find_cluster(state));
     }
-}
-
-/// Runs the server of a port. If it ends before shutdown has started, the node exits.
-fn supervise<F: Future<Output = ()> + Send + 'static>(
-    node: &Node,
-    port: &'static str,
-    serving: F,
-    stopping: watch::Receiver<bool>,
-) -> impl Future<Output = ()> + Send + 'static + use<F> {
-    let handle = node.clone();
-    node.supervise(port, async move {
-        serving.await;
-        if !*stopping.borrow() {
-            handle.fail(format!("{port} closed"));
-        }
-    })
 }
 
 /// Rejoins the cluster of which this node was a member, or bootstraps a new one if the
 /// configuration says so. Retries until the node is a member.
-async fn find_cluster(state: &ServerState) {
+async fn find_cluster(state: Arc<ServerState>) {
     let members = state.config.members();
     let mut last_error = String::new();
     loop {
-        let failed = match state.node.rejoin(&members).await {
+        let result = match state.node.rejoin(&members).await {
             Ok(RejoinOutcome::Member) => return,
-            Ok(RejoinOutcome::NoCluster) if state.config.is_bootstrap_node() => {
-                bootstrap(state, members.clone()).await
-            }
-            Ok(RejoinOutcome::NoCluster) => None,
-            Err(error) => Some(error.to_string()),
+            Ok(RejoinOutcome::NoCluster) if state.config.is_bootstrap_node() => bootstrap(&state).await,
+            Ok(RejoinOutcome::NoCluster) => Ok(()),
+            Err(error) => Err(error.to_string()),
         };
-        if let Some(reason) = failed
+        if let Err(reason) = result
             && reason != last_error
         {
             tracing::info!(reason, "waiting to join a cluster");
@@ -523,29 +422,24 @@ async fn find_cluster(state: &ServerState) {
     }
 }
 
-/// Tries to bootstrap the cluster. Returns the reason if that fails.
-async fn bootstrap(state: &ServerState, members: Vec<store::Member>) -> Option<String> {
+/// Tries to bootstrap the cluster with the configured members.
+async fn bootstrap(state: &ServerState) -> Result<(), String> {
     let by = Principal::cluster_wide(format!("node/{}", state.config.node.id));
-    match bootstrap_config(&state.config, by, members) {
-        Ok(config) => state
-            .node
-            .bootstrap(config, BOOTSTRAP_TIMEOUT)
-            .await
-            .err()
-            .map(|error| error.to_string()),
-        Err(failure) => Some(failure.to_string()),
-    }
+    let config =
+        bootstrap_config(&state.config, by, state.config.members()).map_err(|error| error.to_string())?;
+    let created = state.node.bootstrap(config, BOOTSTRAP_TIMEOUT).await;
+    created.map(drop).map_err(|error| error.to_string())
 }
 
 /// Returns an interceptor that admits only nodes and passes their identity to the peer service.
 fn peers_only(state: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
     move |mut request| {
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
-        let node = caller.and_then(|caller| match caller.identity {
-            Ok(Identity::Node(id)) => Some((caller, id)),
+        let node_id = caller.as_ref().and_then(|caller| match caller.identity {
+            Ok(Identity::Node(id)) => Some(id),
             Ok(_) | Err(_) => None,
         });
-        let Some((caller, id)) = node else {
+        let (Some(caller), Some(id)) = (caller, node_id) else {
             let reason = "the peer port accepts only node certificates";
             return Err(wire::RpcError::new(wire::Code::PermissionDenied, reason).to_status());
         };
@@ -622,20 +516,14 @@ fn connection_limit(wanted: usize, files: Option<u64>) -> usize {
 
 fn bind(key: &str, address: SocketAddr) -> Result<TcpListener, RunError> {
     let listener = format!("{key} {address}");
-    crate::net::listener::listen(address).map_err(|source| RunError::Bind { listener, source })
+    listen(address).map_err(|source| RunError::Bind { listener, source })
 }
 
 async fn bind_socket(path: Option<&Path>) -> Result<Option<UnixListener>, RunError> {
     let Some(path) = path else { return Ok(None) };
     let listener = format!("listen.socket {}", path.display());
-    let bound = unix::bind(path).await;
-    bound
-        .map(Some)
-        .map_err(|source| RunError::Bind { listener, source })
-}
-
-fn bound_address(listener: &TcpListener, configured: SocketAddr) -> SocketAddr {
-    listener.local_addr().unwrap_or(configured)
+    let failed = |source| RunError::Bind { listener, source };
+    Ok(Some(unix::bind(path).await.map_err(failed)?))
 }
 
 async fn join_all(tasks: &mut JoinSet<()>) {

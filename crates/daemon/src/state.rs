@@ -38,12 +38,14 @@ use crate::state::health::Health;
 use crate::state::proposal::{Proposal, parse_reply};
 use crate::state::rate_limits::RateLimits;
 use crate::telemetry::metrics::Metrics;
+use crate::tls::Tls;
 
 /// The components of a running node that request handlers use.
 pub struct ServerState {
     pub node: Node,
     pub config: Config,
-    pub metrics: Metrics,
+    pub metrics: Arc<Metrics>,
+    pub tls: Arc<Tls>,
     pub admission: Admission,
     pub limits: RateLimits,
     pub cluster: ClusterAccess,
@@ -63,24 +65,24 @@ impl ServerState {
     pub fn new(
         node: Node,
         config: Config,
-        metrics: Metrics,
+        metrics: Arc<Metrics>,
         draining: watch::Receiver<bool>,
-        revocation: Arc<RevocationChecker>,
+        tls: Arc<Tls>,
     ) -> Self {
         Self {
             admission: Admission {
                 node: node.clone(),
-                metrics: metrics.clone(),
+                metrics: Arc::clone(&metrics),
                 failures: Arc::default(),
-                revocation,
+                revocation: Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls))),
                 in_flight: QuotaPool::new(config.limits.in_flight),
                 stream_buffer: QuotaPool::new(STREAM_BUFFER_BYTES_MAX),
                 streams: QuotaPool::new(config.limits.streams),
             },
-            limits: RateLimits::new(&config.limits, metrics.clone()),
+            limits: RateLimits::new(&config.limits, Arc::clone(&metrics)),
             cluster: ClusterAccess {
                 node: node.clone(),
-                metrics: metrics.clone(),
+                metrics: Arc::clone(&metrics),
                 election_min_ms: config.timing.election_min_ms,
             },
             health: Health::new(draining),
@@ -95,6 +97,7 @@ impl ServerState {
             node,
             config,
             metrics,
+            tls,
         }
     }
 

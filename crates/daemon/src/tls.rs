@@ -28,7 +28,7 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     version,
 };
-use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime};
 use store::Member;
 use tokio::net::TcpStream;
@@ -136,7 +136,7 @@ impl Tls {
         // reconnections by revoking its own identities.
         let affects_peer = keys
             .difference(&revoked)
-            .any(|key| peer_keys.values().flatten().any(|own| own == key));
+            .any(|key| peer_keys.values().flatten().any(|peer_key| peer_key == key));
         revoked.clone_from(keys);
         if affects_peer {
             self.generation.fetch_add(1, Ordering::AcqRel);
@@ -146,19 +146,18 @@ impl Tls {
     /// Returns the keys by which a node can be revoked. If that node has not presented a
     /// certificate to this one, the only key is its identity path.
     pub fn node_revocation_keys(&self, node: &str) -> Vec<String> {
-        let mut known = if node == self.node_id.to_string() {
+        let keys = if node == self.node_id.to_string() {
             self.current
                 .borrow()
                 .chain
                 .first()
-                .map(|own| revocation_keys(own))
-                .unwrap_or_default()
+                .map(|leaf| revocation_keys(leaf))
         } else {
-            let peer_keys = self.peer_keys.lock();
-            peer_keys.get(node).cloned().unwrap_or_default()
+            self.peer_keys.lock().get(node).cloned()
         };
-        known.push(format!("node/{node}"));
-        known
+        let mut keys = keys.unwrap_or_default();
+        keys.push(format!("node/{node}"));
+        keys
     }
 
     /// Returns the current generation. A chain that was verified in another generation must be
@@ -191,6 +190,7 @@ impl Tls {
 
     /// Polls the files forever and reloads them when they change. Invalid files are ignored.
     pub async fn run_reload_loop(&self, metrics: &Metrics) {
+        let reloads = &metrics.certificate_reloads_total;
         let mut loaded = fingerprint(&self.section);
         let mut last_error = String::new();
         loop {
@@ -204,20 +204,14 @@ impl Tls {
                 Ok(material) => {
                     self.current.send_replace(Arc::new(material));
                     self.generation.fetch_add(1, Ordering::AcqRel);
-                    metrics
-                        .certificate_reloads_total
-                        .with_label_values(&["used"])
-                        .inc();
+                    reloads.with_label_values(&["succeeded"]).inc();
                     tracing::info!("reloaded the TLS certificates");
                     loaded = latest;
                     last_error.clear();
                 }
                 // The files may be only partly written, so the next poll tries again.
                 Err(error) => {
-                    metrics
-                        .certificate_reloads_total
-                        .with_label_values(&["ignored"])
-                        .inc();
+                    reloads.with_label_values(&["failed"]).inc();
                     let error = error.to_string();
                     if error != last_error {
                         tracing::warn!(
@@ -267,19 +261,17 @@ impl TlsMaterial {
         } = section;
         let mut roots = RootCertStore::empty();
         for authority in read_certificates(ca)? {
-            roots.add(authority).map_err(|error| malformed(ca)(&error))?;
+            roots.add(authority).map_err(malformed(ca))?;
         }
         let roots = Arc::new(roots);
         let chain = read_certificates(cert)?;
         check_owner_only(key_file)?;
-        let key =
-            PrivateKeyDer::from_pem_slice(&bytes(key_file)?).map_err(|error| malformed(key_file)(&error))?;
-        let (leaf, intermediates) = chain
-            .split_first()
-            .ok_or_else(|| malformed(cert)(&"the file contains no certificate"))?;
-        wire::cert_chain_limit::check(intermediates).map_err(|error| malformed(cert)(&error))?;
-        let identity =
-            Identity::from_certificate(trust_domain, leaf).map_err(|error| malformed(cert)(&error))?;
+        let pem = fs::read(key_file).map_err(unreadable(key_file))?;
+        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(malformed(key_file))?;
+        let no_certificate = || malformed(cert)("the file contains no certificate");
+        let (leaf, intermediates) = chain.split_first().ok_or_else(no_certificate)?;
+        wire::cert_chain_limit::check(intermediates).map_err(malformed(cert))?;
+        let identity = Identity::from_certificate(trust_domain, leaf).map_err(malformed(cert))?;
         if identity != Identity::Node(node_id) {
             return Err(TlsError::OtherNode {
                 path: cert.clone(),
@@ -288,34 +280,39 @@ impl TlsMaterial {
                 node_id,
             });
         }
-        let revoked = crl.as_deref().map_or(Ok(Vec::new()), read_crls)?;
+        // An empty, truncated or non-PEM CRL file is an error, because accepting it would reinstate
+        // revoked certificates.
+        let revoked: Vec<CertificateRevocationListDer<'static>> = match crl {
+            Some(crl) => read_pem(crl, "certificate revocation list")?,
+            None => Vec::new(),
+        };
         let verifying = || WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
-        let without_crls = verifying().build().map_err(|error| malformed(ca)(&error))?;
+        let without_crls = verifying().build().map_err(malformed(ca))?;
         let with_crls = || {
             verifying()
                 .with_crls(revoked.clone())
                 .allow_unknown_revocation_status()
         };
-        let verifier = with_crls().build().map(chain_limit::wrap);
-        let verifier = verifier.map_err(|error| malformed(ca)(&error))?;
-        let optional = with_crls().allow_unauthenticated().build().map(chain_limit::wrap);
-        let optional = optional.map_err(|error| malformed(ca)(&error))?;
+        let verifier = chain_limit::wrap(with_crls().build().map_err(malformed(ca))?);
+        let optional = with_crls().allow_unauthenticated().build();
+        let optional = chain_limit::wrap(optional.map_err(malformed(ca))?);
         // Reject a CRL under which this node's own certificate is invalid, because it would isolate
         // the node from its peers.
-        let passes =
-            |by: &dyn ClientCertVerifier| by.verify_client_cert(leaf, intermediates, UnixTime::now());
+        let passes = |verifier: &dyn ClientCertVerifier| {
+            verifier.verify_client_cert(leaf, intermediates, UnixTime::now())
+        };
         if let Some(crl) = crl
             && passes(&*without_crls).is_ok()
         {
-            passes(&*verifier).map_err(|error| malformed(crl)(&error))?;
+            passes(&*verifier).map_err(malformed(crl))?;
         }
         let serving = |verifier: &Arc<dyn ClientCertVerifier>, alpn: &[u8]| {
             let mut server = ServerConfig::builder_with_provider(provider())
                 .with_protocol_versions(&[&version::TLS13])
-                .map_err(|error| malformed(cert)(&error))?
+                .map_err(malformed(cert))?
                 .with_client_cert_verifier(Arc::clone(verifier))
                 .with_single_cert(chain.clone(), key.clone_key())
-                .map_err(|error| malformed(key_file)(&error))?;
+                .map_err(malformed(key_file))?;
             server.alpn_protocols = vec![alpn.to_vec()];
             // Session resumption is disabled, because a resumed session could outlive its
             // certificate.
@@ -324,7 +321,7 @@ impl TlsMaterial {
             Ok::<_, TlsError>(Arc::new(server))
         };
         let not_after =
-            not_after(leaf).ok_or_else(|| malformed(cert)(&"the certificate has no expiry time"))?;
+            not_after(leaf).ok_or_else(|| malformed(cert)("the certificate has no expiry time"))?;
         Ok(Self {
             server: serving(&verifier, ALPN_HTTP2)?,
             https: serving(&optional, ALPN_HTTP1)?,
@@ -338,41 +335,36 @@ impl TlsMaterial {
     }
 }
 
-fn malformed(path: &Path) -> impl Fn(&dyn std::fmt::Display) -> TlsError + '_ {
-    |error| TlsError::Malformed {
+/// Returns a function that converts an error to a [`TlsError::Malformed`] about the file `path`.
+fn malformed<E: ToString>(path: &Path) -> impl Fn(E) -> TlsError {
+    move |error| TlsError::Malformed {
         path: path.to_owned(),
         message: error.to_string(),
     }
 }
 
-/// Reads the CRLs. An empty, truncated or non-PEM file is an error, because accepting it would
-/// reinstate revoked certificates.
-fn read_crls(crl: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let crls = CertificateRevocationListDer::pem_slice_iter(&bytes(crl)?).collect::<Result<Vec<_>, _>>();
-    let crls = crls.map_err(|error| malformed(crl)(&error))?;
-    match crls.is_empty() {
-        true => Err(malformed(crl)(
-            &"the file contains no certificate revocation list",
-        )),
-        false => Ok(crls),
+fn unreadable(path: &Path) -> impl Fn(io::Error) -> TlsError {
+    move |source| TlsError::Unreadable {
+        path: path.to_owned(),
+        source,
     }
 }
 
-fn serials(list: &[u8]) -> Vec<String> {
-    let list = CertificateRevocationList::from_der(list);
-    let revoked = list.map(|(_, list)| {
-        let certificates = list.iter_revoked_certificates();
-        certificates
-            .map(|one| serial_revocation_key(one.raw_serial()))
-            .collect()
-    });
+/// Returns the revocation keys of the certificates in a DER-encoded CRL.
+fn serials(der: &[u8]) -> Vec<String> {
     // The client certificate verifier has already parsed this CRL successfully.
-    revoked.unwrap_or_default()
+    let Ok((_, crl)) = CertificateRevocationList::from_der(der) else {
+        return Vec::new();
+    };
+    let revoked = crl.iter_revoked_certificates();
+    revoked
+        .map(|entry| serial_revocation_key(entry.raw_serial()))
+        .collect()
 }
 
 impl std::fmt::Debug for TlsMaterial {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Material")
+        f.debug_struct("TlsMaterial")
             .field("not_after", &self.not_after)
             .finish_non_exhaustive()
     }
@@ -380,9 +372,8 @@ impl std::fmt::Debug for TlsMaterial {
 
 /// Returns the expiry time of a DER certificate in Unix seconds.
 pub(crate) fn not_after(der: &[u8]) -> Option<i64> {
-    X509Certificate::from_der(der)
-        .ok()
-        .map(|(_, certificate)| certificate.validity().not_after.timestamp())
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    Some(certificate.validity().not_after.timestamp())
 }
 
 /// Returns whether a certificate's extended key usage explicitly allows server authentication.
@@ -410,44 +401,31 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-fn bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(path).map_err(|source| TlsError::Unreadable {
-        path: path.to_owned(),
-        source,
-    })
-}
-
 /// Rejects a secret file that other users can access. Group access is allowed, because Kubernetes
 /// assigns a group to mounted volumes.
 pub(crate) fn check_owner_only(key: &Path) -> Result<(), TlsError> {
     const OTHERS: u32 = 0o007;
-    let metadata = fs::metadata(key).map_err(|source| TlsError::Unreadable {
-        path: key.to_owned(),
-        source,
-    })?;
-    if metadata.mode() & OTHERS == 0 {
+    if fs::metadata(key).map_err(unreadable(key))?.mode() & OTHERS == 0 {
         return Ok(());
     }
-    Err(TlsError::Malformed {
-        path: key.to_owned(),
-        message: "the file is accessible to all users of this machine; restrict it with `chmod 600`"
-            .to_owned(),
-    })
+    let reason = "the file is accessible to all users of this machine; restrict it with `chmod 600`";
+    Err(malformed(key)(reason))
 }
 
 /// Reads all certificates from a PEM file, which must contain at least one.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let malformed = |message: String| TlsError::Malformed {
-        path: path.to_owned(),
-        message,
-    };
-    let found = CertificateDer::pem_slice_iter(&bytes(path)?)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| malformed(error.to_string()))?;
-    if found.is_empty() {
-        return Err(malformed("the file contains no certificate".to_owned()));
+    read_pem(path, "certificate")
+}
+
+/// Reads all items of one kind from a PEM file, which must contain at least one.
+fn read_pem<T: PemObject>(path: &Path, kind: &str) -> Result<Vec<T>, TlsError> {
+    let pem = fs::read(path).map_err(unreadable(path))?;
+    let items: Result<Vec<T>, _> = T::pem_slice_iter(&pem).collect();
+    let items = items.map_err(malformed(path))?;
+    if items.is_empty() {
+        return Err(malformed(path)(format!("the file contains no {kind}")));
     }
-    Ok(found)
+    Ok(items)
 }
 
 /// Returns metadata that changes when any of the files changes. It follows symbolic links, because
@@ -536,12 +514,8 @@ impl ServerCertVerifier for PeerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, cert, dss, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -650,8 +624,8 @@ mod tests {
         let (revoked, _) = authority.issue("node/4");
         let refused = revoked_verifier.verify_server_cert(revoked.der(), &[], &name, &[], UnixTime::now());
         assert_eq!(refused.unwrap_err(), CertificateError::Revoked.into());
-        for (by, path, accepted) in rows {
-            let (cert, _) = by.issue(path);
+        for (issuer, path, accepted) in rows {
+            let (cert, _) = issuer.issue(path);
             let verified = verifier.verify_server_cert(cert.der(), &[], &name, &[], UnixTime::now());
             assert_eq!(verified.is_ok(), accepted, "{path}: {verified:?}");
         }

@@ -31,9 +31,9 @@ tests:
       - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+1000x90}
       - {series: 'haltgate_unavailable_total{reason="no_leader",cluster="good"}', values: 0+5x90}
       - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{reason="lost",cluster="worse-now"}', values: 0+5x80 410+10x9}
+      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="worse-now"}', values: 0+5x80 410+10x9}
       - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{reason="lost",cluster="better-now"}', values: 0+10x80 805+5x9}
+      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="better-now"}', values: 0+10x80 805+5x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsUnanswered",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateVerdictsTooLate

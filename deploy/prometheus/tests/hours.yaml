@@ -9,13 +9,13 @@ tests:
     interval: 10m
     input_series:
       - {series: 'haltgate_verdicts_total{cluster="bad"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="lost",cluster="bad"}', values: 0+30x144}
+      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="bad"}', values: 0+30x144}
       - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="lost",cluster="good"}', values: 0x138 5000x6}
+      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="good"}', values: 0x138 5000x6}
       - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="lost",cluster="worse-now"}', values: 0+10x120 1220+20x23}
+      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="worse-now"}', values: 0+10x120 1220+20x23}
       - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{reason="lost",cluster="better-now"}', values: 0+30x120 3610+10x23}
+      - {series: 'haltgate_unavailable_total{reason="leader_changed",cluster="better-now"}', values: 0+30x120 3610+10x23}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsOftenUnanswered",alertstate="firing"})', eval_time: 1d, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateVersionsDiffer
@@ -64,7 +64,7 @@ tests:
   - name: HaltgateCertificateReloadFailed
     interval: 10m
     input_series:
-      - {series: 'haltgate_certificate_reloads_total{outcome="ignored",cluster="bad"}', values: _x10 1x2}
-      - {series: 'haltgate_certificate_reloads_total{outcome="ignored",cluster="good"}', values: 1x12}
+      - {series: 'haltgate_certificate_reloads_total{outcome="failed",cluster="bad"}', values: _x10 1x2}
+      - {series: 'haltgate_certificate_reloads_total{outcome="failed",cluster="good"}', values: 1x12}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateReloadFailed",alertstate="firing"})', eval_time: 2h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}

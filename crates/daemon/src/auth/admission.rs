@@ -46,26 +46,22 @@ impl RequestContext {
     }
 
     /// Sets a new deadline, for work that must finish even after the original deadline.
-    pub fn with_timeout(self, timeout: Duration) -> Self {
-        Self {
-            deadline: Instant::now() + timeout,
-            ..self
-        }
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.deadline = Instant::now() + timeout;
+        self
     }
 
     /// Marks the response as computed. This releases the in-flight permit and sets `arrived` to the
     /// current time, so that `arrived` then measures how long the response has waited to be sent.
-    pub fn completed(self) -> Self {
-        Self {
-            arrived: Instant::now(),
-            permit: None,
-            ..self
-        }
+    pub fn completed(mut self) -> Self {
+        self.arrived = Instant::now();
+        self.permit = None;
+        self
     }
 
     /// Attaches the command signature from the request metadata, together with the connection's
     /// certificate chain. The state machine verifies the signature when it applies the command.
-    pub fn with_signature(self, metadata: &MetadataMap) -> Result<Self, RpcError> {
+    pub fn with_signature(mut self, metadata: &MetadataMap) -> Result<Self, RpcError> {
         let (Identity::User { .. }, PresentedCredential::Certificate { chain, .. }) =
             (&self.identity, &self.caller.credential)
         else {
@@ -81,24 +77,19 @@ impl RequestContext {
             left = left.checked_sub(der.len())?;
             Some(der.to_vec().into())
         });
-        let signature = Signature {
+        self.signature = Some(Box::new(Signature {
             at,
             bytes,
             certificates: certificates.collect(),
-        };
-        Ok(Self {
-            signature: Some(Box::new(signature)),
-            ..self
-        })
+        }));
+        Ok(self)
     }
 
     /// Returns the caller in the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.credential {
             PresentedCredential::ApiKey(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
-            PresentedCredential::Certificate { .. }
-            | PresentedCredential::Oidc
-            | PresentedCredential::Absent => None,
+            _ => None,
         };
         Principal {
             credential,
@@ -111,7 +102,7 @@ impl RequestContext {
 /// The access checks and concurrency quotas of a node.
 pub struct Admission {
     pub node: Node,
-    pub metrics: Metrics,
+    pub metrics: Arc<Metrics>,
     pub failures: Arc<AuthFailureLog>,
     pub revocation: Arc<RevocationChecker>,
     /// In-flight agent requests. Admin requests are exempt, so agents cannot delay them.
@@ -130,17 +121,13 @@ impl Admission {
         rpc: Rpc,
         timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
-        let caller = caller.ok_or_else(|| {
-            self.unauthenticated(
-                "certificate",
-                "the connection has no client certificate".to_owned(),
-            )
-        })?;
+        let missing = || self.unauthenticated("certificate", "the connection has no client certificate");
+        let caller = caller.ok_or_else(missing)?;
         let mut ctx = self.authorize(caller, rpc, timeout)?;
         // The permit is acquired only after the whole message has arrived, so slow senders cannot
         // exhaust the pool.
         if rpc.is_agent_rpc() {
-            ctx.permit = Some(Arc::new(self.acquire(&self.in_flight, caller, 1)?));
+            ctx.permit = Some(self.acquire(&self.in_flight, caller, 1)?);
         }
         Ok(ctx)
     }
@@ -176,31 +163,34 @@ impl Admission {
             PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",
             PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
         };
-        let identity = identity.map_err(|reason| self.unauthenticated(kind, reason.to_string()))?;
-        self.revocation
-            .check(caller)
-            .map_err(|error| self.unauthenticated(kind, error.to_string()))?;
+        let identity = identity.map_err(|reason| self.unauthenticated(kind, reason))?;
+        let checked = self.revocation.check(caller);
+        checked.map_err(|error| self.unauthenticated(kind, error))?;
         Ok(identity)
     }
 
     /// Acquires `amount` units of a quota pool, or fails if the caller's share is exhausted.
-    pub fn acquire(&self, pool: &Arc<QuotaPool>, caller: &Caller, amount: usize) -> Result<Permit, RpcError> {
-        pool.try_acquire(&caller.quota_key, amount).ok_or_else(|| {
-            self.metrics
-                .unavailable_total
-                .with_label_values(&["in_flight"])
-                .inc();
-            let reason =
-                "too many concurrent requests from this identity or organization on this node; retry later";
-            RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50)
-        })
+    pub fn acquire(
+        &self,
+        pool: &Arc<QuotaPool>,
+        caller: &Caller,
+        amount: usize,
+    ) -> Result<Arc<Permit>, RpcError> {
+        if let Some(permit) = pool.try_acquire(&caller.quota_key, amount) {
+            return Ok(Arc::new(permit));
+        }
+        let counter = &self.metrics.unavailable_total;
+        counter.with_label_values(&["in_flight"]).inc();
+        let reason =
+            "too many concurrent requests from this identity or organization on this node; retry later";
+        Err(RpcError::unavailable(reason).retry_after_ms(50))
     }
 
     /// Counts an authentication failure for the kind of credential and returns its error.
-    pub fn unauthenticated(&self, kind: &'static str, reason: String) -> RpcError {
+    pub fn unauthenticated(&self, kind: &'static str, reason: impl ToString) -> RpcError {
         let counter = &self.metrics.auth_failures_total;
         counter.with_label_values(&[kind]).inc();
-        RpcError::new(Code::Unauthenticated, reason)
+        RpcError::new(Code::Unauthenticated, reason.to_string())
     }
 
     /// Checks that the caller's role permits this RPC on `target`.
@@ -208,11 +198,8 @@ impl Admission {
         if permits(&ctx.identity, ctx.rpc, target) {
             return Ok(());
         }
-        let reason = format!(
-            "permission denied for {}: {}",
-            ctx.identity,
-            describe_allowed(ctx.rpc)
-        );
+        let allowed = describe_allowed(ctx.rpc);
+        let reason = format!("permission denied for {}: {allowed}", ctx.identity);
         Err(self.deny(ctx, "role", reason))
     }
 
@@ -228,18 +215,15 @@ impl Admission {
     /// Denies access to another organization's resource, but returns the error `not_found`, as if
     /// the resource did not exist. A caller therefore cannot discover the IDs of other tenants. The
     /// audit log records the real reason.
-    pub fn deny_as_not_found(
-        &self,
-        ctx: &RequestContext,
-        resource: &str,
-        not_found: impl Into<RpcError>,
-    ) -> RpcError {
-        self.deny(
-            ctx,
-            "organization",
-            format!("this identity may not access {resource}"),
-        );
-        not_found.into()
+    pub fn deny_as_not_found(&self, ctx: &RequestContext, resource: &str, not_found: RpcError) -> RpcError {
+        let reason = format!("this identity may not access {resource}");
+        self.deny(ctx, "organization", reason);
+        not_found
+    }
+
+    /// Denies access to a session of another organization, as if the session did not exist.
+    pub fn deny_foreign_session(&self, ctx: &RequestContext, id: &SessionId) -> RpcError {
+        self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound.into())
     }
 
     /// Checks that the caller may act as the agent that owns the session.
@@ -254,7 +238,7 @@ impl Admission {
             return Ok(());
         }
         if !principal.may_access(&session.organization) {
-            return Err(self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound));
+            return Err(self.deny_foreign_session(ctx, id));
         }
         let reason = format!("this identity may not act on session/{id}");
         Err(self.deny(ctx, "session", reason))

@@ -59,10 +59,7 @@ impl AuthFailureLog {
         tokio::spawn(async move {
             propose(&node, &by, failure).await;
             tokio::time::sleep(AGGREGATION_WINDOW).await;
-            let counts = {
-                let mut recent = log.0.lock();
-                recent.remove(&name).unwrap_or_default()
-            };
+            let counts = log.0.lock().remove(&name).unwrap_or_default();
             for failure in counts.entries() {
                 propose(&node, &by, failure).await;
             }
@@ -84,36 +81,27 @@ impl FailureCounts {
     /// Returns one entry for each distinct failure. The last entry also includes the overflow
     /// count.
     fn entries(self) -> Vec<Failure> {
-        let last = self.distinct.len().saturating_sub(1);
-        let distinct = self.distinct.into_iter().enumerate();
-        let entries = distinct.map(|(index, ((rpc, reason), times))| {
-            let others = if index == last { self.others } else { 0 };
-            let repeats = match times.saturating_sub(1) {
-                0 => String::new(),
-                more => format!(" (and {more} more like this)"),
-            };
-            let others = match others {
-                0 => String::new(),
-                others => format!(" (and {others} other failures)"),
-            };
-            (rpc, format!("{reason}{repeats}{others}"))
-        });
-        entries.collect()
+        let mut entries = Vec::new();
+        for ((rpc, mut reason), times) in self.distinct {
+            if times > 1 {
+                reason += &format!(" (and {} more like this)", times - 1);
+            }
+            entries.push((rpc, reason));
+        }
+        if let (Some((_, reason)), 1..) = (entries.last_mut(), self.others) {
+            *reason += &format!(" (and {} other failures)", self.others);
+        }
+        entries
     }
 }
 
 async fn propose(node: &Node, by: &Principal, (rpc, reason): Failure) {
-    let failure = RecordAuthFailure {
+    let command = Command::RecordAuthFailure(RecordAuthFailure {
         by: by.clone(),
         rpc: rpc.to_owned(),
         reason,
-    };
-    let recorded = node.propose(
-        Command::RecordAuthFailure(failure),
-        Priority::Call,
-        RECORD_TIMEOUT,
-    );
-    if let Err(error) = recorded.await {
+    });
+    if let Err(error) = node.propose(command, Priority::Call, RECORD_TIMEOUT).await {
         tracing::warn!(%error, "cannot record an authorization failure in the audit log");
     }
 }

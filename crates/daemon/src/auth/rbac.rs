@@ -27,47 +27,30 @@ pub enum Target<'a> {
 /// Returns whether `identity` may call `rpc` on `target` (docs/internals/specification.md, section
 /// 3).
 pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
-    let AllowedRoles {
-        agents,
-        organization,
-        cluster,
-        nodes,
-    } = allowed_roles(rpc);
-    let is_in_organization = |caller_organization: &OrganizationId| match target {
-        Target::Cluster => false,
-        Target::Organization(target) => target == caller_organization,
-        Target::CheckedLater => true,
+    let allowed = allowed_roles(rpc);
+    let has_role = match identity {
+        Identity::Agent(..) | Identity::Sidecar { .. } => allowed.agents,
+        Identity::User {
+            organization, role, ..
+        } => match organization {
+            Some(_) => allowed.organization.contains(role),
+            None => allowed.cluster.contains(role),
+        },
+        Identity::Node(_) => allowed.nodes,
     };
-    match identity {
-        Identity::Agent(caller_organization, _)
-        | Identity::Sidecar {
-            organization: caller_organization,
-            ..
-        } => agents && is_in_organization(caller_organization),
-        Identity::User {
-            organization: Some(caller_organization),
-            role,
-            ..
-        } => organization.contains(role) && is_in_organization(caller_organization),
-        Identity::User {
-            organization: None,
-            role,
-            ..
-        } => cluster.contains(role),
-        Identity::Node(_) => nodes,
-    }
+    // An identity that belongs to an organization may access only that organization.
+    let may_access_target = identity.organization().is_none_or(|organization| match target {
+        Target::Cluster => false,
+        Target::Organization(target) => target == organization,
+        Target::CheckedLater => true,
+    });
+    has_role && may_access_target
 }
 
 /// Describes the roles that may call `rpc`, for use in error messages.
 pub fn describe_allowed(rpc: Rpc) -> String {
     let row = allowed_roles(rpc);
-    let roles = |roles: &[Role]| {
-        roles
-            .iter()
-            .map(|role| role.as_str())
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
+    let roles = |roles: &[Role]| Vec::from_iter(roles.iter().map(|role| role.as_str())).join(", ");
     let mut allowed = Vec::new();
     if row.agents {
         allowed.push("an agent or sidecar (own sessions only)".to_owned());
@@ -97,63 +80,47 @@ const DENY_ALL: AllowedRoles = AllowedRoles {
     cluster: &[],
     nodes: false,
 };
+
+/// Allows users with one of the roles, whether they belong to an organization or are cluster-wide.
+const fn all_users(roles: &'static [Role]) -> AllowedRoles {
+    AllowedRoles {
+        organization: roles,
+        ..cluster_users(roles)
+    }
+}
+
+/// Allows only cluster-wide users with one of the roles.
+const fn cluster_users(cluster: &'static [Role]) -> AllowedRoles {
+    AllowedRoles { cluster, ..DENY_ALL }
+}
+
 /// Agent RPCs. Users cannot call them on an agent's behalf.
 const AGENTS: AllowedRoles = AllowedRoles {
     agents: true,
     ..DENY_ALL
 };
 /// Routine operations, such as engaging a halt (the kill switch).
-const OPERATE: AllowedRoles = AllowedRoles {
-    organization: &[Operator, Admin],
-    cluster: &[Operator, Admin],
-    ..DENY_ALL
-};
+const OPERATE: AllowedRoles = all_users(&[Operator, Admin]);
 /// Releasing a halt and revoking trust require more privilege than engaging a halt.
-const RELEASE: AllowedRoles = AllowedRoles {
-    organization: &[Admin],
-    cluster: &[Admin],
-    ..DENY_ALL
-};
+const RELEASE: AllowedRoles = all_users(&[Admin]);
 /// Only approvers may decide approval requests. Admins are excluded for separation of duties.
-const APPROVE: AllowedRoles = AllowedRoles {
-    organization: &[Approver],
-    cluster: &[Approver],
-    ..DENY_ALL
-};
-const READ: AllowedRoles = AllowedRoles {
-    organization: &[Operator, Approver, Auditor, Admin],
-    cluster: &[Operator, Approver, Auditor, Admin],
-    ..DENY_ALL
-};
+const APPROVE: AllowedRoles = all_users(&[Approver]);
+const READ: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);
 const AUDIT: AllowedRoles = AllowedRoles {
     organization: &[Auditor],
-    cluster: &[Auditor, Admin],
-    ..DENY_ALL
+    ..cluster_users(&[Auditor, Admin])
 };
 /// Reading the data of all organizations.
-const CLUSTER_AUDIT: AllowedRoles = AllowedRoles {
-    cluster: &[Auditor, Admin],
-    ..DENY_ALL
-};
-const CLUSTER_READ: AllowedRoles = AllowedRoles {
-    cluster: &[Operator, Auditor, Admin],
-    ..DENY_ALL
-};
-const CLUSTER_OPERATE: AllowedRoles = AllowedRoles {
-    cluster: &[Operator, Admin],
-    ..DENY_ALL
-};
+const CLUSTER_AUDIT: AllowedRoles = cluster_users(&[Auditor, Admin]);
+const CLUSTER_READ: AllowedRoles = cluster_users(&[Operator, Auditor, Admin]);
+const CLUSTER_OPERATE: AllowedRoles = cluster_users(&[Operator, Admin]);
 /// Operations that could weaken the audit log or change which credentials are trusted.
-const CLUSTER_ADMIN: AllowedRoles = AllowedRoles {
-    cluster: &[Admin],
-    ..DENY_ALL
-};
+const CLUSTER_ADMIN: AllowedRoles = cluster_users(&[Admin]);
 /// Creating a cluster. A node certificate is also accepted, but the handler allows it only on the
 /// node to which the certificate belongs.
 const CLUSTER_INIT: AllowedRoles = AllowedRoles {
-    cluster: &[Admin],
     nodes: true,
-    ..DENY_ALL
+    ..cluster_users(&[Admin])
 };
 
 macro_rules! role_table {
@@ -188,10 +155,8 @@ pub fn account_target(account: &AccountId) -> Target<'_> {
 
 /// Returns the target of a request that issues an API key to `holder`.
 pub fn holder_target(holder: &Principal) -> Target<'_> {
-    holder
-        .organization
-        .as_ref()
-        .map_or(Target::Cluster, Target::Organization)
+    let organization = holder.organization.as_ref();
+    organization.map_or(Target::Cluster, Target::Organization)
 }
 
 /// Returns the target of a request that changes a guard. Only cluster-wide roles may change guards
@@ -234,7 +199,7 @@ mod tests {
 
     /// Returns the rows of the role table in section 3 of the specification: the RPCs, the
     /// organization roles and the cluster-wide roles.
-    fn specified() -> Vec<[String; 3]> {
+    fn specified_roles() -> Vec<[String; 3]> {
         let spec = std::fs::read_to_string(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../../docs/internals/specification.md"
@@ -247,69 +212,75 @@ mod tests {
         rows.take_while(|line| line.starts_with('|'))
             .map(|line| {
                 let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
-                let same = if cells[2] == "the same" {
+                let cluster_roles = if cells[2] == "the same" {
                     cells[1]
                 } else {
                     cells[2]
                 };
-                [cells[0], cells[1], same].map(str::to_owned)
+                [cells[0], cells[1], cluster_roles].map(str::to_owned)
             })
             .collect()
     }
 
     /// Returns whether a table cell names an RPC, in the form `Halts.Engage`,
     /// `Halts.Engage/Release` or, for agent RPCs, `Redeem`.
-    fn names(cell: &str, service: &str, method: &str) -> bool {
+    fn names_rpc(cell: &str, service: &str, method: &str) -> bool {
         cell.split('`').any(|named| match named.split_once('.') {
-            Some((of, methods)) => of == service && methods.split('/').any(|one| one == method),
+            Some((named_service, methods)) => {
+                named_service == service && methods.split('/').any(|named_method| named_method == method)
+            }
             None => named == method && service == "ShackleDaemon",
         })
     }
 
     /// Returns whether a table cell names a role. Remarks after a colon or semicolon are ignored.
-    fn has(cell: &str, role: &str) -> bool {
+    fn names_role(cell: &str, role: &str) -> bool {
         let roles = cell.split([':', ';']).next().unwrap_or_default();
         roles.split(|c: char| !c.is_alphabetic()).any(|word| word == role)
     }
 
     #[test]
     fn role_table_matches_specification() {
-        let (own, other) = (
+        let (own_organization, other_organization) = (
             OrganizationId::parse("acme").unwrap(),
             OrganizationId::parse("globex").unwrap(),
         );
-        let rows = specified();
+        let rows = specified_roles();
         for rpc in Rpc::ALL {
             let (service, method) = rpc.path().rsplit_once('/').unwrap();
             let service = service.rsplit('.').next().unwrap();
             let row = rows
                 .iter()
-                .find(|row| names(&row[0], service, method))
+                .find(|row| names_rpc(&row[0], service, method))
                 .or_else(|| {
                     rows.iter()
                         .find(|row| row[0].split('`').any(|named| named == service))
                 });
-            let [_, inside, everywhere] =
+            let [_, organization_roles, cluster_roles] =
                 row.unwrap_or_else(|| panic!("section 3 of the specification does not list {rpc:?}"));
             for caller in CALLERS {
                 let identity =
                     Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{caller}")].into_iter());
-                let (reach, role) = caller.split_once('/').unwrap();
+                let (prefix, role) = caller.split_once('/').unwrap();
                 let role = role.split('/').nth_back(1).unwrap_or("node");
-                let may = match reach {
-                    "org" => [has(inside, role), false],
-                    "cluster" => [has(everywhere, role); 2],
-                    _ => [everywhere.contains("the node itself"); 2],
+                let expected = match prefix {
+                    "org" => [names_role(organization_roles, role), false],
+                    "cluster" => [names_role(cluster_roles, role); 2],
+                    _ => [cluster_roles.contains("the node itself"); 2],
                 };
                 let identity = identity.unwrap();
                 let permitted = |target| permits(&identity, *rpc, target);
-                let answers = [
-                    permitted(Target::Organization(&own)),
+                let actual = [
+                    permitted(Target::Organization(&own_organization)),
                     permitted(Target::CheckedLater),
-                    permitted(Target::Organization(&other)),
+                    permitted(Target::Organization(&other_organization)),
                     permitted(Target::Cluster),
                 ];
-                assert_eq!(answers, [may[0], may[0], may[1], may[1]], "{caller} {rpc:?}");
+                assert_eq!(
+                    actual,
+                    [expected[0], expected[0], expected[1], expected[1]],
+                    "{caller} {rpc:?}"
+                );
             }
         }
     }

@@ -21,7 +21,7 @@ use crate::tls::{Tls, unix_now};
 /// Checks callers against expiry times, the current CAs and the cluster's revocation list.
 pub struct RevocationChecker {
     node: Node,
-    tls: Arc<Tls>,
+    pub tls: Arc<Tls>,
     revoked: Mutex<Revoked>,
 }
 
@@ -118,17 +118,6 @@ impl RevocationChecker {
         credential.map(drop).ok_or(otherwise)
     }
 
-    /// Returns the expiry time of this node's certificate in Unix seconds.
-    pub fn own_not_after(&self) -> i64 {
-        self.tls.not_after()
-    }
-
-    /// Returns the keys by which a node can be revoked, as far as this node has seen its
-    /// certificate.
-    pub fn node_revocation_keys(&self, node: &str) -> Vec<String> {
-        self.tls.node_revocation_keys(node)
-    }
-
     /// Returns the revocation list that this node has applied, and passes changes on to the TLS
     /// layer.
     fn revoked(&self) -> Result<Arc<BTreeSet<String>>, CredentialError> {
@@ -137,10 +126,8 @@ impl RevocationChecker {
         if cache.halt_epoch != Some(epoch) {
             let keys = Arc::new(self.node.reader().at(|view| query::revocation_keys(view))??);
             self.tls.set_revoked(&keys);
-            *cache = Revoked {
-                halt_epoch: Some(epoch),
-                keys,
-            };
+            cache.keys = keys;
+            cache.halt_epoch = Some(epoch);
         }
         Ok(Arc::clone(&cache.keys))
     }

@@ -14,10 +14,11 @@ use crate::tls::read_certificates;
 
 /// Returns the trust store for a cluster that this node bootstraps or restores.
 pub fn initial(config: &Config) -> Result<TrustStore, ConfigError> {
-    let known = read_certificates(&config.tls.ca).map_err(|error| ConfigError::invalid("tls.ca", error))?;
+    let certificates =
+        read_certificates(&config.tls.ca).map_err(|error| ConfigError::invalid("tls.ca", error))?;
     let authorities = TrustStore {
         trust_domain: config.tls.trust_domain.clone(),
-        certificates: known.iter().map(|der| der.to_vec().into()).collect(),
+        certificates: certificates.iter().map(|der| der.to_vec().into()).collect(),
         required: config.cluster.require_signed_commands,
         signing_exempt: config.cluster.signing_exempt.clone(),
     };
@@ -30,8 +31,8 @@ pub fn initial(config: &Config) -> Result<TrustStore, ConfigError> {
 /// If a CA is only in `tls.ca`, its users can connect and stop agents, but their signatures are
 /// rejected. If a CA is only in the trust store, signatures of its users are still accepted.
 pub fn differs_from(config: &Config, replicated: &TrustStore) -> bool {
-    read_certificates(&config.tls.ca).is_ok_and(|known| {
-        BTreeSet::from_iter(known.iter().map(|der| &der[..]))
+    read_certificates(&config.tls.ca).is_ok_and(|certificates| {
+        BTreeSet::from_iter(certificates.iter().map(|der| &der[..]))
             != BTreeSet::from_iter(replicated.certificates.iter().map(|der| &der[..]))
     })
 }

@@ -49,8 +49,7 @@ pub(crate) fn overlay(
             GUARD => wire::guard_config::keys().get(key).copied(),
             _ => keys
                 .iter()
-                .find(|(known, _)| *known == key)
-                .map(|(_, is_text)| *is_text),
+                .find_map(|&(name, is_text)| (name == key).then_some(is_text)),
         };
         let value = match is_text {
             Some(true) => Value::String(text),
@@ -58,17 +57,13 @@ pub(crate) fn overlay(
                 .ok_or_else(|| invalid(format!("{text:?} is not a valid value for {section}.{key}")))?,
             None => return Err(invalid(format!("unknown setting {section}.{key}"))),
         };
-        let mut keys = &mut *table;
+        let not_a_table = || invalid(format!("{section} is not a table in the configuration file"));
+        let mut target = &mut *table;
         for part in section.split('.') {
-            let entry = keys.entry(part).or_insert_with(|| Value::Table(Table::new()));
-            let Value::Table(inner) = entry else {
-                return Err(invalid(format!(
-                    "{section} is not a table in the configuration file"
-                )));
-            };
-            keys = inner;
+            let entry = target.entry(part).or_insert_with(|| Value::Table(Table::new()));
+            target = entry.as_table_mut().ok_or_else(not_a_table)?;
         }
-        keys.insert(key.to_owned(), value);
+        target.insert(key.to_owned(), value);
         overlaid = true;
     }
     Ok(overlaid)
@@ -76,9 +71,6 @@ pub(crate) fn overlay(
 
 /// Parses a single TOML value, such as a number, a Boolean, an array or an inline table.
 fn literal(text: &str) -> Option<Value> {
-    let line: Table = format!("value = {text}").parse().ok()?;
-    match line.len() {
-        1 => line.into_iter().next().map(|(_, value)| value),
-        _ => None,
-    }
+    let mut line: Table = format!("value = {text}").parse().ok()?;
+    line.remove("value").filter(|_| line.is_empty())
 }

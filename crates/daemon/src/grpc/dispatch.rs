@@ -18,7 +18,6 @@ use wire::rpc::Rpc;
 use crate::auth::admission::RequestContext;
 use crate::config::PRE_EXEC_STREAM_WEIGHT;
 use crate::grpc::service::{self, ResponseStream};
-use crate::identity::caller::Caller;
 use crate::state::ServerState;
 
 /// Implements all services of the gRPC port.
@@ -26,28 +25,26 @@ use crate::state::ServerState;
 struct GrpcService(Arc<ServerState>);
 
 impl GrpcService {
-    fn admit<M>(&self, request: Request<M>, rpc: Rpc) -> Result<(RequestContext, M), Status> {
-        let limits = &self.0.config.limits;
-        let timeout = request_timeout(request.metadata(), limits.deadline_ms, limits.deadline_max_ms);
-        let caller = request.extensions().get::<Arc<Caller>>();
-        let ctx = self.0.admit(caller, rpc, timeout);
-        match ctx.and_then(|ctx| ctx.with_signature(request.metadata())) {
-            Ok(ctx) => Ok((ctx, request.into_inner())),
-            Err(failure) => Err(self.0.cluster.status(failure)),
-        }
-    }
-
-    /// Returns the permit that a response holds until it has been sent.
+    /// Admits a request. Returns its context and the permit that the response holds until it has
+    /// been sent.
     ///
-    /// For a unary call, `streams` is 0, and the result is the request's in-flight permit. For a
+    /// For a unary call, `streams` is 0, and the permit is the request's in-flight permit. For a
     /// streaming call, this acquires `streams` units from the quota of open streams.
-    fn permit(&self, ctx: &RequestContext, streams: usize) -> Result<Option<Arc<Permit>>, RpcError> {
-        if streams == 0 {
-            return Ok(ctx.permit.clone());
-        }
-        let admission = &self.0.admission;
-        let permit = admission.acquire(&admission.streams, &ctx.caller, streams)?;
-        Ok(Some(Arc::new(permit)))
+    fn admit<M>(
+        &self,
+        request: &Request<M>,
+        rpc: Rpc,
+        streams: usize,
+    ) -> Result<(RequestContext, Option<Arc<Permit>>), RpcError> {
+        let (limits, admission) = (&self.0.config.limits, &self.0.admission);
+        let timeout = request_timeout(request.metadata(), limits.deadline_ms, limits.deadline_max_ms);
+        let ctx = self.0.admit(request.extensions().get(), rpc, timeout)?;
+        let ctx = ctx.with_signature(request.metadata())?;
+        let permit = match streams {
+            0 => ctx.permit.clone(),
+            _ => Some(admission.acquire(&admission.streams, &ctx.caller, streams)?),
+        };
+        Ok((ctx, permit))
     }
 }
 
@@ -69,7 +66,8 @@ macro_rules! services {
     };
 }
 
-/// Generates one method of a service trait, in the form that `async_trait` would produce.
+/// Generates one method of a service trait, in the form that `async_trait` would produce. `one` is
+/// a unary RPC, `many` is a server-streaming RPC, and `both` is a bidirectional stream.
 macro_rules! method {
     (one $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
         method! { $rpc, $file::$function, $request => $reply, 0 }
@@ -92,12 +90,10 @@ macro_rules! method {
             Self: 'f,
         {
             Box::pin(async move {
-                let (ctx, message) = self.admit(request, Rpc::$rpc)?;
-                let permit = self
-                    .permit(&ctx, $streams)
-                    .map_err(|failure| self.0.cluster.status(failure))?;
-                let response = service::$file::$function(&self.0, &ctx, message).await;
-                let mut response = Response::new(response.map_err(|failure| self.0.cluster.status(failure))?);
+                let to_status = |failure| self.0.cluster.status(failure);
+                let (ctx, permit) = self.admit(&request, Rpc::$rpc, $streams).map_err(to_status)?;
+                let response = service::$file::$function(&self.0, &ctx, request.into_inner()).await;
+                let mut response = Response::new(response.map_err(to_status)?);
                 // The middleware moves the permit into the response body.
                 response.extensions_mut().insert(permit);
                 Ok(response)
@@ -121,17 +117,13 @@ fn request_timeout(metadata: &MetadataMap, default_ms: u64, max_ms: u64) -> Dura
     }
 }
 
-/// Returns the timeout that the client set, if any.
+/// Returns the timeout that the client set, if any. The `grpc-timeout` header consists of up to
+/// eight digits and a unit.
 pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
-    let value = headers.get("grpc-timeout")?.to_str().ok()?;
-    parse_timeout(value)
-}
-
-/// Parses a `grpc-timeout` header, which consists of up to eight digits and a unit.
-fn parse_timeout(text: &str) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let unit = text.chars().last()?;
     let digits = text.strip_suffix(unit)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+    if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
     let amount: u64 = digits.parse().ok()?;

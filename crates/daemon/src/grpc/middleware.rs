@@ -4,19 +4,20 @@
 //! metrics and traces. It adds Haltgate's error detail to the errors that tonic generates itself.
 //! It also delays the responses of a client that causes too many errors (tarpitting).
 
-use std::pin::Pin;
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use cluster::{Permit, QuotaKey, QuotaPool};
 use futures::future::Either;
+use gateway::Rpcs;
 use opentelemetry::trace::FutureExt as _;
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::{Request, Response};
 use tonic::metadata::MetadataValue;
+use tonic::service::Routes;
 use tonic::{Code as Grpc, Status};
-use tower::{Layer, Service};
+use tower::{Service as _, service_fn};
 use wire::error::{METADATA_KEY, code_from_grpc};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
@@ -24,11 +25,10 @@ use wire::{Code, RpcError};
 use crate::grpc::dispatch::grpc_timeout;
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
-use crate::limits::admin_rate::AdminRateLimiter;
 use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
 use crate::limits::token_bucket::RateLimiter;
-use crate::telemetry::metrics::Metrics;
+use crate::state::ServerState;
 use crate::telemetry::otlp;
 
 /// The longest time from a request's headers to the response headers, including the time to receive
@@ -44,174 +44,101 @@ const ERRORS_PER_SECOND: u32 = 100;
 /// sampled, and all spans share one short export queue.
 const TRACES_PER_SECOND: u32 = 100;
 
-/// The layer that wraps the gRPC services in [`GrpcMiddleware`].
-#[derive(Debug, Clone)]
-pub struct GrpcLayer {
-    metrics: Metrics,
+/// Wraps the gRPC services in the middleware.
+pub fn wrap(routes: Routes, state: &Arc<ServerState>, is_tracing: bool) -> Rpcs {
+    let middleware = Arc::new(Middleware {
+        routes,
+        state: Arc::clone(state),
+        traces: is_tracing.then(|| RateLimiter::new(TRACES_PER_SECOND)),
+        incoming: QuotaPool::new(INCOMING_BYTES_MAX),
+        outgoing: QuotaPool::new(OUTGOING_BYTES_MAX),
+        errors: RateLimiter::new(ERRORS_PER_SECOND),
+    });
+    Rpcs::new(service_fn(move |request| Arc::clone(&middleware).handle(request)))
+}
+
+struct Middleware {
+    routes: Routes,
+    state: Arc<ServerState>,
     /// The rate limit for traced requests, or `None` if tracing is disabled.
-    traces: Option<Arc<RateLimiter<QuotaKey>>>,
+    traces: Option<RateLimiter<QuotaKey>>,
     /// The memory for incomplete request messages.
     incoming: Arc<QuotaPool>,
     /// The memory for unsent responses.
     outgoing: Arc<QuotaPool>,
-    errors: Arc<RateLimiter<QuotaKey>>,
-    admin_rate: Arc<AdminRateLimiter>,
+    errors: RateLimiter<QuotaKey>,
 }
 
-impl GrpcLayer {
-    pub fn new(metrics: Metrics, admin_rate: Arc<AdminRateLimiter>, traces: bool) -> Self {
-        Self {
-            metrics,
-            traces: traces.then(|| Arc::new(RateLimiter::new(TRACES_PER_SECOND))),
-            incoming: QuotaPool::new(INCOMING_BYTES_MAX),
-            outgoing: QuotaPool::new(OUTGOING_BYTES_MAX),
-            errors: Arc::new(RateLimiter::new(ERRORS_PER_SECOND)),
-            admin_rate,
-        }
-    }
-}
-
-impl<S> Layer<S> for GrpcLayer {
-    type Service = GrpcMiddleware<S>;
-
-    fn layer(&self, inner: S) -> GrpcMiddleware<S> {
-        GrpcMiddleware {
-            inner,
-            layer: self.clone(),
-        }
-    }
-}
-
-#[derive(Debug, Clone)]
-pub struct GrpcMiddleware<S> {
-    inner: S,
-    layer: GrpcLayer,
-}
-
-impl<S> Service<Request<Body>> for GrpcMiddleware<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>>,
-    S::Future: Send + 'static,
-    S::Error: Send + 'static,
-{
-    type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, S::Error>> + Send>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let GrpcLayer {
-            metrics,
-            traces,
-            incoming,
-            outgoing,
-            errors,
-            admin_rate,
-        } = self.layer.clone();
-        let path = request.uri().path().to_owned();
+impl Middleware {
+    async fn handle(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
+        let rpc = Rpc::from_route(request.uri().path());
+        let label = rpc_label(request.uri().path());
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
-        let quota_key = caller.as_ref().map(|caller| caller.quota_key.clone());
-        let request = match caller {
-            Some(caller) => {
-                request.map(|body| limit_body(body, &path, &caller, incoming, admin_rate, &metrics))
-            }
-            None => request,
-        };
-        let timeout = grpc_timeout(request.headers())
-            .map_or(REQUEST_TIMEOUT_MAX, |timeout| timeout.min(REQUEST_TIMEOUT_MAX));
+        if let Some(caller) = &caller {
+            request = request.map(|body| self.limit_body(body, rpc, caller));
+        }
+        let timeout = grpc_timeout(request.headers()).unwrap_or(REQUEST_TIMEOUT_MAX);
+        let timeout = timeout.min(REQUEST_TIMEOUT_MAX);
         let started = Instant::now();
-        let may_be_traced =
-            |traces: Arc<RateLimiter<QuotaKey>>| traces.take(quota_key.clone()?, started).ok();
-        let span = traces
-            .and_then(may_be_traced)
-            .map(|()| otlp::start_span(rpc_label(&path), request.headers()));
-        let future = self.inner.call(request);
+        let is_traced = match (&self.traces, &caller) {
+            (Some(traces), Some(caller)) => traces.take(caller.quota_key.clone(), started).is_ok(),
+            _ => false,
+        };
+        let span = is_traced.then(|| otlp::start_span(label, request.headers()));
+        // `Routes` is always ready, so there is no need to call `poll_ready` first.
+        let future = self.routes.clone().call(request);
         let future = match &span {
             Some(span) => Either::Left(future.with_context(span.clone())),
             None => Either::Right(future),
         };
-        Box::pin(async move {
-            // The timeout also bounds how long a slow sender can hold resources.
-            let mut response = match tokio::time::timeout(timeout, future).await {
-                Ok(result) => result?,
-                Err(_elapsed) => {
-                    let failure = RpcError::new(Code::DaemonUnavailable, "request timed out");
-                    failure.to_status().into_http()
-                }
-            };
-            let status = Status::from_header_map(response.headers());
-            if let Some(status) = &status
-                && status.code() != Grpc::Ok
-                && !has_detail(response.headers())
-            {
-                response = with_detail(status).into_http();
-            }
-            let rpc = rpc_label(&path);
-            metrics
-                .rpc_seconds
-                .with_label_values(&[rpc])
-                .observe(started.elapsed().as_secs_f64());
-            let grpc = Status::from_header_map(response.headers()).map_or(Grpc::Ok, |status| status.code());
-            metrics
-                .rpc_total
-                .with_label_values(&[rpc, status_label(grpc)])
-                .inc();
-            if let Some(span) = span {
-                otlp::end_span(&span, grpc);
-            }
-            let Some(quota_key) = quota_key else {
-                return Ok(response);
-            };
-            if is_client_error(grpc) {
-                let delay = errors.reserve(quota_key.clone(), Instant::now());
-                // Respond before the client's deadline, because a client may treat a timeout as a
-                // node failure.
-                tokio::time::sleep(delay.min(timeout.saturating_sub(started.elapsed()) / 2)).await;
-            }
-            let permit = response.extensions_mut().remove::<Option<Arc<Permit>>>();
-            Ok(response.map(|body| {
-                Body::new(LimitedResponseBody::new(
-                    body,
-                    outgoing,
-                    quota_key,
-                    permit.flatten(),
-                ))
-            }))
-        })
+        // The timeout also bounds how long a slow sender can hold resources.
+        let mut response = match tokio::time::timeout(timeout, future).await {
+            Ok(result) => result?,
+            Err(_elapsed) => RpcError::unavailable("request timed out").to_status().into_http(),
+        };
+        if let Some(status) = Status::from_header_map(response.headers())
+            && status.code() != Grpc::Ok
+            && !response.headers().contains_key(METADATA_KEY)
+        {
+            response = with_detail(&status).into_http();
+        }
+        let grpc = Status::from_header_map(response.headers()).map_or(Grpc::Ok, |status| status.code());
+        let metrics = &self.state.metrics;
+        let latency = metrics.rpc_seconds.with_label_values(&[label]);
+        latency.observe(started.elapsed().as_secs_f64());
+        let completed = metrics.rpc_total.with_label_values(&[label, status_label(grpc)]);
+        completed.inc();
+        if let Some(span) = span {
+            otlp::end_span(&span, grpc);
+        }
+        let Some(caller) = caller else { return Ok(response) };
+        if is_client_error(grpc) {
+            let delay = self.errors.reserve(caller.quota_key.clone(), Instant::now());
+            // Respond before the client's deadline, because a client may treat a timeout as a node
+            // failure.
+            tokio::time::sleep(delay.min(timeout.saturating_sub(started.elapsed()) / 2)).await;
+        }
+        let permit: Option<Arc<Permit>> = response.extensions_mut().remove().unwrap_or(None);
+        let (pool, quota_key) = (Arc::clone(&self.outgoing), caller.quota_key.clone());
+        Ok(response.map(|body| Body::new(LimitedResponseBody::new(body, pool, quota_key, permit))))
     }
-}
 
-/// Applies the memory limits to a request body, and the byte rate limit if the caller is a tenant
-/// user.
-fn limit_body(
-    body: Body,
-    path: &str,
-    caller: &Caller,
-    pool: Arc<QuotaPool>,
-    admin_rate: Arc<AdminRateLimiter>,
-    metrics: &Metrics,
-) -> Body {
-    let rpc = Rpc::from_route(path);
-    // A stream may be idle between its messages for any length of time.
-    let is_unary = rpc != Some(Rpc::PreExecStream);
-    let mut body = LimitedRequestBody::new(body, pool, caller.quota_key.clone(), is_unary);
-    if let Ok(Identity::User {
-        organization: Some(organization),
-        ..
-    }) = &caller.identity
-        && rpc.is_some()
-    {
-        let (user, organization) = (caller.quota_key.name(), organization.clone());
-        let rejected = metrics.rate_limited_total.clone();
-        body.check_length(move |bytes| {
-            let result = admin_rate.check_message(&user, &organization, bytes, Instant::now());
-            result.inspect_err(|_| rejected.with_label_values(&["bytes"]).inc())
-        });
+    /// Applies the memory limits to a request body, and the byte rate limit if the caller is a user
+    /// who belongs to an organization.
+    fn limit_body(&self, body: Body, rpc: Option<Rpc>, caller: &Caller) -> Body {
+        // A stream may be idle between its messages for any length of time.
+        let is_unary = rpc != Some(Rpc::PreExecStream);
+        let pool = Arc::clone(&self.incoming);
+        let mut body = LimitedRequestBody::new(body, pool, caller.quota_key.clone(), is_unary);
+        if let Ok(user @ Identity::User { .. }) = &caller.identity
+            && let Some(organization) = user.organization().cloned()
+            && rpc.is_some()
+        {
+            let (state, user) = (Arc::clone(&self.state), caller.quota_key.name());
+            body.check_length(move |bytes| state.limits.check_admin_message(&user, &organization, bytes));
+        }
+        Body::new(body)
     }
-    Body::new(body)
 }
 
 /// Returns whether a status is the client's fault, so that a retry would fail again. Transient
@@ -227,16 +154,13 @@ const fn is_client_error(grpc: Grpc) -> bool {
     )
 }
 
-fn has_detail(headers: &HeaderMap) -> bool {
-    headers.contains_key(METADATA_KEY)
-}
-
 /// Adds Haltgate's error detail to a status that tonic generated, and maps it to the code in the
 /// specification.
 pub fn with_detail(status: &Status) -> Status {
-    let undecodable = status.code() == Grpc::Internal && status.message().contains("failed to decode");
     let failure = match status.code() {
-        Grpc::Internal if undecodable => RpcError::new(Code::InvalidRequest, status.message()),
+        Grpc::Internal if status.message().contains("failed to decode") => {
+            RpcError::new(Code::InvalidRequest, status.message())
+        }
         Grpc::OutOfRange => RpcError::new(Code::MessageTooLarge, status.message()),
         // Keep the status code, because probes and tools rely on it.
         other => {

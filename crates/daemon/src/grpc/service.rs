@@ -18,8 +18,47 @@ mod pre_exec_stream;
 pub mod sessions;
 mod tickets;
 
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+
+use crate::limits::fair_scheduler;
+
+/// The number of messages that a stream buffers for a slow client.
+const SEND_BUFFER_MAX: usize = 64;
 
 /// The response of a server-streaming RPC. A stream reports errors with the same statuses as a
 /// unary RPC.
 pub type ResponseStream<T> = std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;
+
+/// The sending half of a [`ResponseStream`].
+type Sender<T> = mpsc::Sender<Result<T, Status>>;
+
+/// Spawns the task that produces the messages of a response stream. If the task fails, its error
+/// ends the stream.
+fn spawn_stream<T, F>(produce: impl FnOnce(Sender<T>) -> F) -> ResponseStream<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
+    let task = produce(sender.clone());
+    fair_scheduler::spawn(async move {
+        if let Err(status) = task.await {
+            let _sent = sender.send(Err(status)).await;
+        }
+    });
+    Box::pin(ReceiverStream::new(receiver))
+}
+
+/// Encodes the cursor of a list that is ordered by organization and ID. The token is empty after
+/// the last page.
+fn organization_page_token(next: Option<(decision::OrganizationId, impl std::fmt::Display)>) -> String {
+    next.map_or(String::new(), |(organization, id)| format!("{organization}/{id}"))
+}
+
+/// Sends one message of a response stream. Fails if the client has disconnected.
+async fn send<T>(sender: &Sender<T>, message: T) -> Result<(), Status> {
+    let sent = sender.send(Ok(message)).await;
+    sent.map_err(|_closed| Status::cancelled("the client disconnected"))
+}

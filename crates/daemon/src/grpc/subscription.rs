@@ -11,14 +11,12 @@ use machine::Event;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, watch};
 use tonic::Status;
-use wire::{Code, RpcError};
+use wire::RpcError;
 
 use crate::auth::admission::RequestContext;
 use crate::identity::caller::Caller;
 use crate::state::ServerState;
 
-/// The number of messages that a stream buffers for a slow client.
-pub const SEND_BUFFER_MAX: usize = 64;
 /// How often an idle stream checks the leader and the caller's credential. It is also how long a
 /// stream tolerates the absence of a leader.
 pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +56,7 @@ impl StreamLiveness {
             self.leaderless_since = None;
         } else if self.leaderless_since.get_or_insert_with(Instant::now).elapsed() >= LIVENESS_INTERVAL {
             let reason = "this node has no leader and could miss halts; reconnect to another node";
-            return Err(RpcError::new(Code::DaemonUnavailable, reason).to_status());
+            return Err(RpcError::unavailable(reason).to_status());
         }
         let authenticated = self.state.admission.authenticate(&self.caller);
         authenticated.map_err(|failure| self.state.cluster.status(failure))?;
@@ -77,45 +75,30 @@ impl Subscription {
         }
     }
 
-    /// Waits for the next batch of events. Returns `None` if the stream must read the state again.
+    /// Waits for the next batch of events. An empty batch means that events may have been missed,
+    /// so the stream must read the state again.
     ///
     /// # Errors
     /// Returns the stream's final status if the node is stopping, the client has disconnected or
     /// the liveness check fails.
-    pub async fn next<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Option<Arc<Vec<Event>>>, Status> {
+    pub async fn next<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Arc<Vec<Event>>, Status> {
+        let stopping = || RpcError::unavailable("this node is stopping; reconnect to another node");
         loop {
-            let received = self.receive(sender).await?;
+            let batch = tokio::select! {
+                received = self.events.recv() => match received {
+                    Ok(events) => Some(events),
+                    Err(RecvError::Lagged(_)) => Some(Arc::default()),
+                    Err(RecvError::Closed) => return Err(stopping().into()),
+                },
+                () = tokio::time::sleep(LIVENESS_INTERVAL) => None,
+                _ = self.draining.wait_for(|draining| *draining) => return Err(stopping().into()),
+                () = sender.closed() => return Err(Status::cancelled("the client disconnected")),
+            };
             self.liveness.check()?;
-            if received.is_some() || self.last_wakeup.elapsed() >= RESYNC_INTERVAL {
+            if batch.is_some() || self.last_wakeup.elapsed() >= RESYNC_INTERVAL {
                 self.last_wakeup = Instant::now();
-                return Ok(received.flatten());
+                return Ok(batch.unwrap_or_default());
             }
-        }
-    }
-
-    /// Returns `None` if nothing happened within [`LIVENESS_INTERVAL`], and `Some(None)` if events
-    /// may have been missed.
-    async fn receive<T>(
-        &mut self,
-        sender: &mpsc::Sender<T>,
-    ) -> Result<Option<Option<Arc<Vec<Event>>>>, Status> {
-        let stopping = || {
-            RpcError::new(
-                Code::DaemonUnavailable,
-                "this node is stopping; reconnect to another node",
-            )
-            .to_status()
-        };
-        tokio::select! {
-            events = self.events.recv() => match events {
-                Ok(events) if events.is_empty() => Ok(Some(None)),
-                Ok(events) => Ok(Some(Some(events))),
-                Err(RecvError::Lagged(_)) => Ok(Some(None)),
-                Err(RecvError::Closed) => Err(stopping()),
-            },
-            () = tokio::time::sleep(LIVENESS_INTERVAL) => Ok(None),
-            _ = self.draining.wait_for(|draining| *draining) => Err(stopping()),
-            () = sender.closed() => Err(Status::cancelled("the client disconnected")),
         }
     }
 }

@@ -20,8 +20,8 @@ use decision::Timestamp;
 use gateway::RpcClient;
 use machine::command::{Command, TouchConsoleSession};
 use machine::row::{CONSOLE_IDLE_TIMEOUT, CONSOLE_TOUCH_INTERVAL, Credential};
+use wire::RpcError;
 use wire::rpc::Rpc;
-use wire::{Code, RpcError};
 
 use crate::auth::rbac::{Target, permits};
 use crate::config::ConfigError;
@@ -30,7 +30,6 @@ use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
 use crate::identity::api_key::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::identity::quota_key;
 
 /// The timeout for extending a console session. If it expires, the next request tries again.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,29 +51,16 @@ async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request,
         return next.run(request).await;
     }
     let (mut parts, body) = request.into_parts();
-    let provider = http.state.config.console.provider();
-    match http.user(&parts).await {
-        Ok((caller, user)) => {
-            parts.extensions.insert(Arc::new(user));
-            let queue = http.queues.for_caller(&caller);
-            let request = http.limit_body(Request::from_parts(parts, body), caller);
-            // Run the request on the main runtime instead of the agent runtime, so that a user who
-            // is stopping agents does not wait behind their calls.
-            let response = http.user_runtime.spawn(queue.run(next.run(request)));
-            response.await.unwrap_or_else(|_panicked| {
-                console::sign_in_page(
-                    &RpcError::new(
-                        Code::Internal,
-                        "cannot render the page because of an internal error",
-                    ),
-                    provider,
-                )
-            })
-        }
-        Err(failure) => {
-            console::reload_cross_site(&parts).unwrap_or_else(|| console::sign_in_page(&failure, provider))
-        }
-    }
+    let sign_in_page = |failure| console::sign_in_page(&failure, http.state.config.console.provider());
+    let (caller, user) = match http.user(&parts).await {
+        Ok(authenticated) => authenticated,
+        Err(failure) => return console::reload_cross_site(&parts).unwrap_or_else(|| sign_in_page(failure)),
+    };
+    parts.extensions.insert(Arc::new(user));
+    let queue = http.queues.for_caller(&caller);
+    let request = http.limit_body(Request::from_parts(parts, body), caller);
+    let response = http.render_page(queue.run(next.run(request))).await;
+    response.unwrap_or_else(sign_in_page)
 }
 
 impl HttpState {
@@ -99,9 +85,8 @@ impl HttpState {
         let caller = caller.unwrap_or(connection);
         let identity = self.state.admission.authenticate(&caller)?;
         let Identity::User { .. } = identity else {
-            return Err(
-                self.unauthenticated("only users can access the console, not agents, sidecars or nodes")
-            );
+            let reason = "only users can access the console, not agents, sidecars or nodes";
+            return Err(self.unauthenticated(reason));
         };
         if login == Login::Browser && link.is_none() && is_interactive(request) {
             self.extend_session(&caller);
@@ -109,7 +94,7 @@ impl HttpState {
         let is_permitted = |rpc: &&Rpc| permits(identity, **rpc, Target::CheckedLater);
         let user = AuthenticatedUser {
             name: identity.to_string(),
-            organization: identity.organization().map(|own| own.as_str().to_owned()),
+            organization: identity.organization().map(|id| id.as_str().to_owned()),
             allowed_rpcs: Rpc::ALL.iter().filter(is_permitted).copied().collect(),
             login,
             signed_in_ago: self.signed_in_ago(&caller),
@@ -133,23 +118,18 @@ impl HttpState {
         if console.is_link != is_link {
             return Ok(None);
         }
-        let identity =
-            Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(&reason.to_string()))?;
+        let identity = Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(reason))?;
         let certificate = connection.identity.as_ref().ok();
         if certificate.is_some_and(|presented| presented.to_string() != holder.name) {
             let reason = "the client certificate and the console session belong to different users; close the browser and use only one of them";
             return Err(self.unauthenticated(reason));
         }
-        Ok(Some(Arc::new(Caller {
-            address: connection.address,
-            quota_key: quota_key::for_identity(&identity),
-            credential: PresentedCredential::Console(
-                token.id().clone(),
-                Box::new(browser_key(token.secret())),
-            ),
-            revocation_keys: console.revocation_keys.into_iter().chain([holder.name]).collect(),
-            identity: Ok(identity),
-        })))
+        let credential =
+            PresentedCredential::Console(token.id().clone(), Box::new(browser_key(token.secret())));
+        let mut caller = Caller::new(identity, connection.address, credential);
+        // Revoking the certificate that opened the session also ends the session.
+        caller.revocation_keys.splice(..0, console.revocation_keys);
+        Ok(Some(Arc::new(caller)))
     }
 
     /// Returns the time since the user signed in. This uses the system clock, because the timestamp
@@ -183,23 +163,18 @@ impl HttpState {
         {
             return;
         }
-        let (node, touch) = (self.state.node.clone(), TouchConsoleSession { id: id.clone() });
+        let node = self.state.node.clone();
+        let command = Command::TouchConsoleSession(TouchConsoleSession { id: id.clone() });
         tokio::spawn(async move {
-            let result = node
-                .propose(
-                    Command::TouchConsoleSession(touch),
-                    Priority::Call,
-                    EXTEND_TIMEOUT,
-                )
-                .await;
-            if let Err(reason) = result {
+            if let Err(reason) = node.propose(command, Priority::Call, EXTEND_TIMEOUT).await {
                 tracing::debug!(%reason, "cannot extend a console session");
             }
         });
     }
 
-    fn unauthenticated(&self, reason: &str) -> RpcError {
-        self.state.admission.unauthenticated("console", reason.to_owned())
+    /// Counts a failed authentication of a console user and returns its error.
+    pub fn unauthenticated(&self, reason: impl ToString) -> RpcError {
+        self.state.admission.unauthenticated("console", reason)
     }
 }
 

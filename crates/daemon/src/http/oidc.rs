@@ -34,9 +34,9 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use wire::RpcError;
 use wire::proto::haltgate::admin::v1::CredentialsOpenConsoleRequest;
 use wire::rpc::Rpc;
-use wire::{Code, RpcError};
 
 use crate::config::{ConfigError, OidcSection};
 use crate::grpc::service::credentials::open_console;
@@ -44,7 +44,6 @@ use crate::http::oidc::id_token::{Claims, IdTokenError};
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::api_key::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::identity::quota_key;
 use crate::identity::{Identity, IdentityError};
 use crate::tls;
 
@@ -167,18 +166,9 @@ pub fn routes(http: &Arc<HttpState>) -> Result<Router, ConfigError> {
 
 async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Response {
     let http = Arc::clone(&provider.http);
-    // Run the login on the main runtime instead of the agent runtime, so that a slow identity
-    // provider cannot delay agents.
-    let task = http.user_runtime.spawn(async move {
-        let (parts, _) = request.into_parts();
-        provider.handle(&parts).await
-    });
-    let result = task.await.unwrap_or_else(|_panicked| {
-        Err(RpcError::new(
-            Code::Internal,
-            "cannot render the page because of an internal error",
-        ))
-    });
+    let (parts, _) = request.into_parts();
+    let result = http.render_page(async move { provider.handle(&parts).await });
+    let result = result.await.and_then(|response| response);
     result.unwrap_or_else(|failure| {
         let mut response = console::sign_in_page(&failure, http.state.config.console.provider());
         console::set_login_cookie(&mut response, None);
@@ -227,27 +217,19 @@ struct TokenResponse {
 impl Provider {
     async fn handle(&self, request: &Parts) -> Result<Response, RpcError> {
         let state = &self.http.state;
-        let reject = |reason: String| state.admission.unauthenticated("console", reason);
+        let reject = |error: LoginError| self.http.unauthenticated(error);
         let connection = request.extensions.get::<Arc<Caller>>();
-        let connection = connection.ok_or_else(|| reject(NO_CALLER.to_owned()))?;
+        let connection = connection.ok_or_else(|| self.http.unauthenticated(NO_CALLER))?;
         let _permit = state.admission.acquire(&self.logins, connection, 1)?;
         if request.uri.path() != CALLBACK {
-            return self
-                .start_login()
-                .await
-                .map_err(|error| reject(error.to_string()));
+            return self.start_login().await.map_err(reject);
         }
-        let identity = self
-            .finish_login(request)
-            .await
-            .map_err(|error| reject(error.to_string()))?;
-        let caller = Arc::new(Caller {
-            address: connection.address,
-            quota_key: quota_key::for_identity(&identity),
-            credential: PresentedCredential::Oidc,
-            revocation_keys: vec![identity.to_string()],
-            identity: Ok(identity),
-        });
+        let identity = self.finish_login(request).await.map_err(reject)?;
+        let caller = Arc::new(Caller::new(
+            identity,
+            connection.address,
+            PresentedCredential::Oidc,
+        ));
         let ctx = state.admit(Some(&caller), Rpc::CredentialsOpenConsole, LINK_TIMEOUT)?;
         let link = open_console(state, &ctx, CredentialsOpenConsoleRequest::default()).await?;
         let mut response = console::continue_sign_in(&link.secret);
@@ -333,11 +315,9 @@ impl Provider {
     /// Records a failed login in the audit log.
     fn audit(&self, error: &LoginError) {
         let by = Principal::cluster_wide(format!("oidc/{}", self.section.host()));
-        let admission = &self.http.state.admission;
-        let rpc = Rpc::CredentialsOpenConsole;
-        admission
-            .failures
-            .record(&admission.node, by, rpc, error.to_string());
+        let (state, rpc) = (&self.http.state, Rpc::CredentialsOpenConsole);
+        let failures = &state.admission.failures;
+        failures.record(&state.node, by, rpc, error.to_string());
     }
 
     /// Builds the request and the form that exchange an authorization code for an ID token.
@@ -361,15 +341,12 @@ impl Provider {
             tracing::error!(%error, "cannot read the OIDC client secret; OIDC logins will fail");
             LoginError::ClientSecret
         })?;
-        match secret {
-            Some(secret) => {
-                let id_and_secret = format!("{}:{}", encoded(id), encoded(&secret));
-                let credentials = format!("Basic {}", Base64::encode_string(id_and_secret.as_bytes()));
-                builder = builder.header(header::AUTHORIZATION, credentials);
-            }
-            None => {
-                form.append_pair("client_id", id);
-            }
+        if let Some(secret) = secret {
+            let id_and_secret = format!("{}:{}", encoded(id), encoded(&secret));
+            let credentials = format!("Basic {}", Base64::encode_string(id_and_secret.as_bytes()));
+            builder = builder.header(header::AUTHORIZATION, credentials);
+        } else {
+            form.append_pair("client_id", id);
         }
         Ok((builder, form.finish()))
     }
@@ -381,10 +358,8 @@ impl Provider {
             return Ok(metadata);
         }
         let issuer = &self.section.issuer;
-        let url = format!(
-            "{}/.well-known/openid-configuration",
-            issuer.trim_end_matches('/')
-        );
+        let base_url = issuer.trim_end_matches('/');
+        let url = format!("{base_url}/.well-known/openid-configuration");
         let discovery: DiscoveryDocument = self.fetch(Request::get(url), String::new()).await?;
         if discovery.issuer != *issuer {
             let (configured, reported) = (issuer.clone(), sanitize(&discovery.issuer));
@@ -433,8 +408,8 @@ impl Provider {
 fn claim_values<'c>(claims: &'c Claims, claim: &str) -> Vec<&'c str> {
     let is_trusted = claim != "email" || claims.get("email_verified") == Some(&Value::Bool(true));
     match claims.get(claim).filter(|_| is_trusted) {
-        Some(Value::String(one)) => vec![one],
-        Some(Value::Array(all)) => all.iter().filter_map(Value::as_str).collect(),
+        Some(Value::String(value)) => vec![value],
+        Some(Value::Array(values)) => values.iter().filter_map(Value::as_str).collect(),
         _ => Vec::new(),
     }
 }

@@ -32,14 +32,13 @@ pub fn router(state: Arc<ServerState>) -> Router {
 }
 
 /// The liveness probe, which succeeds as long as Raft is running.
-async fn livez(State(state): State<Arc<ServerState>>) -> Response {
+async fn livez(State(state): State<Arc<ServerState>>) -> (StatusCode, String) {
     match state.node.status().stopped {
-        None => (StatusCode::OK, "ok\n").into_response(),
+        None => (StatusCode::OK, "ok\n".to_owned()),
         Some(reason) => (
             StatusCode::SERVICE_UNAVAILABLE,
             format!("Raft has stopped: {reason}\n"),
-        )
-            .into_response(),
+        ),
     }
 }
 
@@ -50,13 +49,11 @@ async fn readyz(State(state): State<Arc<ServerState>>) -> Response {
     if state.emergency.is_engaged() && lines.is_empty() {
         lines.push(emergency_stop::ENGAGED_MESSAGE.to_owned());
     }
-    let status = match lines.is_empty() {
-        true => {
-            lines.push("ready".to_owned());
-            StatusCode::OK
-        }
-        false => StatusCode::SERVICE_UNAVAILABLE,
-    };
+    let mut status = StatusCode::SERVICE_UNAVAILABLE;
+    if lines.is_empty() {
+        lines.push("ready".to_owned());
+        status = StatusCode::OK;
+    }
     // During joint consensus, decisions need a quorum of both the old and the new members.
     if state.node.status().membership_changing {
         lines.push("a membership change is in progress".to_owned());

@@ -15,15 +15,15 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use channels::{ButtonAction, Channel, ChannelConfig, Transport};
-use gateway::{Problem, RequestMeta, RpcClient};
+use gateway::{CallerClient, Problem, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::ApprovalDecision::{Approve, Reject};
 use wire::{Code, RpcError};
 
 use crate::config::ConfigError;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::identity::quota_key;
 use crate::tls::{check_owner_only, unix_now};
 
 /// The size limit of a request. Slack's payloads have a few KiB.
@@ -56,28 +56,24 @@ pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
 pub fn routes(http: &Arc<HttpState>, rpc_client: RpcClient) -> Router {
     let allows_decisions =
         |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
-    match http.state.channels.iter().any(allows_decisions) {
-        true => Router::new()
-            .route("/slack", post(handle_click))
-            .with_state((Arc::clone(http), rpc_client)),
-        false => Router::new(),
+    if !http.state.channels.iter().any(allows_decisions) {
+        return Router::new();
     }
+    let router = Router::new().route("/slack", post(handle_click));
+    router.with_state((Arc::clone(http), rpc_client))
 }
 
 /// Handles a button click. Slack waits only three seconds for the response, so the decision runs in
 /// the background and reports its result in Slack.
 async fn handle_click(State((http, rpc_client)): State<SlackState>, request: Request) -> Response {
     let Some(connection) = request.extensions().get::<Arc<Caller>>().cloned() else {
-        return Problem(RpcError::new(Code::Internal, NO_CALLER)).into_response();
+        return Problem(RpcError::internal(NO_CALLER)).into_response();
     };
     let (parts, body) = http.limit_body(request, Arc::clone(&connection)).into_parts();
     let body = to_bytes(body, PAYLOAD_BYTES_MAX).await.unwrap_or_default();
     let header = |name| {
-        parts
-            .headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default()
+        let value = parts.headers.get(name);
+        value.and_then(|value| value.to_str().ok()).unwrap_or_default()
     };
     let (at, signature) = (header("x-slack-request-timestamp"), header("x-slack-signature"));
     let now = u64::try_from(unix_now()).unwrap_or(0);
@@ -87,15 +83,11 @@ async fn handle_click(State((http, rpc_client)): State<SlackState>, request: Req
     };
     let Some((channel, action)) = http.state.channels.iter().find_map(verify) else {
         let reason = "invalid Slack signature: it matches no channel's signing secret, or the request is more than five minutes old";
-        return Problem(http.state.admission.unauthenticated("slack", reason.to_owned())).into_response();
+        return Problem(http.state.admission.unauthenticated("slack", reason)).into_response();
     };
-    let runtime = http.user_runtime.clone();
-    runtime.spawn(async move {
+    http.user_runtime.spawn(async move {
         let decided = decide(&rpc_client, &connection, parts, &action).await;
-        let text = match &decided {
-            Ok(text) => text,
-            Err(failure) => &failure.message,
-        };
+        let text = decided.as_ref().unwrap_or_else(|failure| &failure.message);
         if let Some(slack) = channel.slack() {
             slack.respond(&action, text, decided.is_ok()).await;
         }
@@ -118,23 +110,15 @@ async fn decide(
     })?;
     let identity = Identity::parse_user(user);
     let identity = identity.map_err(|reason| RpcError::new(Code::Unauthenticated, reason.to_string()))?;
-    parts.extensions.insert(Arc::new(Caller {
-        address: connection.address,
-        quota_key: quota_key::for_identity(&identity),
-        credential: PresentedCredential::Absent,
-        revocation_keys: vec![user.clone()],
-        identity: Ok(identity),
-    }));
-    let Ok(meta) = RequestMeta::from_request_parts(&mut parts, &()).await;
+    let caller = Caller::new(identity, connection.address, PresentedCredential::Absent);
+    parts.extensions.insert(Arc::new(caller));
+    let Ok(client) = CallerClient::from_request_parts(&mut parts, rpc_client).await;
     let (decision, summary) = match action.decision.as_str() {
         "approve" => (
-            admin::ApprovalDecision::Approve,
+            Approve,
             "approved this call. It will run once when the agent retries it.",
         ),
-        _ => (
-            admin::ApprovalDecision::Reject,
-            "rejected this call. It will not run.",
-        ),
+        _ => (Reject, "rejected this call. It will not run."),
     };
     let request = admin::ApprovalsDecideRequest {
         request_id: action.request_id.clone(),
@@ -144,14 +128,14 @@ async fn decide(
         note: "decided with a button in Slack".to_owned(),
         ..admin::ApprovalsDecideRequest::default()
     };
-    let before = last_decision(rpc_client, &meta, &action.approval).await;
-    rpc_client.call(&meta, request).await?;
+    let before = last_decision(&client, &action.approval).await;
+    client.call(request).await?;
     // The RPC also succeeds if the same decision was already made. Compare the states so that the
     // message names the right user.
-    let after = last_decision(rpc_client, &meta, &action.approval).await;
+    let after = last_decision(&client, &action.approval).await;
     match &after {
-        Some((by, _)) if by != user || after == before => {
-            let reason = format!("approval {} was already decided by {by}", action.approval);
+        Some((decided_by, _)) if decided_by != user || after == before => {
+            let reason = format!("approval {} was already decided by {decided_by}", action.approval);
             Err(RpcError::new(Code::RequestConflict, reason))
         }
         _ => Ok(format!("{user} {summary}")),
@@ -159,10 +143,10 @@ async fn decide(
 }
 
 /// Returns the user who last decided an approval request, and the time of that decision.
-async fn last_decision(rpc_client: &RpcClient, meta: &RequestMeta, approval: &str) -> Option<(String, i64)> {
+async fn last_decision(client: &CallerClient, approval: &str) -> Option<(String, i64)> {
     let request = admin::ApprovalsGetRequest {
         approval_id: approval.to_owned(),
     };
-    let found = rpc_client.call(meta, request).await.ok()?.approval?;
+    let found = client.call(request).await.ok()?.approval?;
     Some((found.decided_by, found.decided_at_ns))
 }

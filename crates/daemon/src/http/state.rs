@@ -53,6 +53,18 @@ impl HttpState {
         }
     }
 
+    /// Renders a console page on the main runtime instead of the agent runtime. A user who is
+    /// stopping agents then does not wait behind their calls, and a slow identity provider cannot
+    /// delay agents.
+    pub async fn render_page<T: Send + 'static>(
+        &self,
+        page: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, RpcError> {
+        let rendered = self.user_runtime.spawn(page).await;
+        rendered
+            .map_err(|_panicked| RpcError::internal("cannot render the page because of an internal error"))
+    }
+
     /// Attaches `caller` to the request and charges the body to its quota.
     pub fn limit_body(&self, mut request: Request, caller: Arc<Caller>) -> Request {
         let (pool, key) = (Arc::clone(&self.body_quota), caller.quota_key.clone());
@@ -71,15 +83,13 @@ impl HttpState {
         if let Some(local) = self.state.cluster.read_local(read)? {
             return Ok(Some(local));
         }
-        if let Err(wait) = self
-            .unknown_credentials
-            .take(connection.quota_key.name(), Instant::now())
-        {
+        let network = connection.quota_key.name();
+        if let Err(wait) = self.unknown_credentials.take(network, Instant::now()) {
             let reason = "too many requests with unknown API keys from this address";
             return Err(RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait)));
         }
         let read = self.state.node.read(LOOKUP_TIMEOUT, read).await;
         read.map_err(|error| self.state.cluster.unavailable(&error))?
-            .map_err(|fault| RpcError::new(Code::DaemonUnavailable, fault.to_string()))
+            .map_err(RpcError::unavailable)
     }
 }

@@ -21,17 +21,10 @@ const SESSION_ID_LENGTH: usize = 32;
 
 /// An API key, including its secret. The secret is revealed only once, to the user who issues the
 /// key, and `Debug` omits it.
+#[derive(Debug)]
 pub struct ApiKey {
     pub id: CredentialId,
-    secret: String,
-}
-
-impl fmt::Debug for ApiKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ApiKey")
-            .field("id", &self.id)
-            .finish_non_exhaustive()
-    }
+    secret: Secret,
 }
 
 impl ApiKey {
@@ -39,10 +32,8 @@ impl ApiKey {
         loop {
             // Parsing cannot fail, because every alphanumeric string of this length is a valid ID.
             if let Ok(id) = CredentialId::parse(&random_base62(ID_LENGTH)) {
-                return Self {
-                    id,
-                    secret: random_base62(SECRET_LENGTH),
-                };
+                let secret = Secret(random_base62(SECRET_LENGTH));
+                return Self { id, secret };
             }
         }
     }
@@ -50,38 +41,28 @@ impl ApiKey {
     /// Parses a key that a caller presented. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (id, secret) = text.strip_prefix(PREFIX)?.split_once('_')?;
-        let is_secret =
-            secret.len() == SECRET_LENGTH && secret.bytes().all(|byte| byte.is_ascii_alphanumeric());
         Some(Self {
             id: CredentialId::parse(id).ok()?,
-            secret: secret.to_owned(),
+            secret: Secret::parse(secret)?,
         })
-        .filter(|_| is_secret)
     }
 
     /// Returns the complete key, including the secret.
     pub fn expose(&self) -> String {
-        format!("{PREFIX}{}_{}", self.id, self.secret)
+        format!("{PREFIX}{}_{}", self.id, self.secret.0)
     }
 
     /// Returns the digest of the secret, which is the form that the cluster stores.
     pub fn digest(&self) -> Digest {
-        Digest::sha256(self.secret.as_bytes())
+        Digest::sha256(self.secret.0.as_bytes())
     }
 }
 
 /// The 256-bit random secret of a console login link or browser session.
+#[derive(Debug)]
 pub struct ConsoleToken {
     id: CredentialId,
-    secret: String,
-}
-
-impl fmt::Debug for ConsoleToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConsoleToken")
-            .field("id", &self.id)
-            .finish_non_exhaustive()
-    }
+    secret: Secret,
 }
 
 impl ConsoleToken {
@@ -96,13 +77,10 @@ impl ConsoleToken {
 
     /// Parses a token from a login link or a cookie. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        let is_secret = text.len() == SECRET_LENGTH && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let secret = Secret::parse(text)?;
         let digest = Digest::sha256(text.as_bytes()).to_string();
         let id = CredentialId::parse(digest.get(..SESSION_ID_LENGTH)?).ok()?;
-        is_secret.then(|| Self {
-            id,
-            secret: text.to_owned(),
-        })
+        Some(Self { id, secret })
     }
 
     /// Returns the ID of the console session, which is derived from the digest.
@@ -112,12 +90,28 @@ impl ConsoleToken {
 
     /// Returns the secret that the browser presents.
     pub fn secret(&self) -> &str {
-        &self.secret
+        &self.secret.0
     }
 
     /// Returns the digest of the secret, which is the form that the cluster stores.
     pub fn digest(&self) -> Digest {
-        Digest::sha256(self.secret.as_bytes())
+        Digest::sha256(self.secret.0.as_bytes())
+    }
+}
+
+/// The secret part of a credential, which `Debug` does not print.
+struct Secret(String);
+
+impl Secret {
+    fn parse(text: &str) -> Option<Self> {
+        let is_valid = text.len() == SECRET_LENGTH && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        is_valid.then(|| Self(text.to_owned()))
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<redacted>")
     }
 }
 

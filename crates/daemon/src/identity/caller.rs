@@ -8,7 +8,7 @@ use cluster::QuotaKey;
 use decision::CredentialId;
 use rustls_pki_types::CertificateDer;
 
-use crate::identity::{Identity, IdentityError};
+use crate::identity::{Identity, IdentityError, quota_key};
 
 /// The client that sent a request. It is stored in the request's extensions.
 #[derive(Debug)]
@@ -47,6 +47,17 @@ pub enum PresentedCredential {
 }
 
 impl Caller {
+    /// Creates an authenticated caller whose only revocation key is its identity path.
+    pub fn new(identity: Identity, address: IpAddr, credential: PresentedCredential) -> Self {
+        Self {
+            address,
+            quota_key: quota_key::for_identity(&identity),
+            credential,
+            revocation_keys: vec![identity.to_string()],
+            identity: Ok(identity),
+        }
+    }
+
     pub fn is_agent(&self) -> bool {
         matches!(self.identity, Ok(Identity::Agent(..) | Identity::Sidecar { .. }))
     }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use decision::OrganizationId;
+use wire::RpcError;
 use wire::rpc::Rpc;
-use wire::{Code, RpcError};
 
 use crate::limits::token_bucket::{RateLimiter, rate_limited, retry_after_ms};
 
@@ -121,7 +121,7 @@ fn retry_later(wait: Duration, kind: &str) -> RpcError {
     let reason = format!(
         "too many {kind} from this user or organization; retry in {wait_ms} ms and reduce the request rate"
     );
-    RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(wait_ms)
+    RpcError::unavailable(reason).retry_after_ms(wait_ms)
 }
 
 #[cfg(test)]

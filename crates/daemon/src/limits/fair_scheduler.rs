@@ -58,9 +58,9 @@ struct Bypass {
 impl FairQueues {
     /// Creates the queues for the current Tokio runtime.
     pub fn new() -> Self {
-        let all = Handle::current().metrics().num_workers();
+        let workers = Handle::current().metrics().num_workers();
         Self {
-            threads: all.saturating_sub(1).max(1),
+            threads: workers.saturating_sub(1).max(1),
             map: Mutex::default(),
         }
     }
@@ -184,35 +184,35 @@ mod tests {
     #[test]
     fn busy_tenant_leaves_one_thread_free() {
         // The number of worker threads and the number of identities that Eve uses.
-        for (threads, names) in [(2, 1), (2, 16), (4, 1), (4, 16)] {
+        for (threads, identities) in [(2, 1), (2, 16), (4, 1), (4, 16)] {
             let runtime = Builder::new_multi_thread().worker_threads(threads).build();
             let runtime = runtime.unwrap();
             let _guard = runtime.enter();
             let queues = FairQueues::new();
-            let (begun, begins) = mpsc::channel();
-            let (over, is_over) = mpsc::channel::<()>();
-            let is_over = Arc::new(Mutex::new(is_over));
+            let (started_tx, started_rx) = mpsc::channel();
+            let (finish_tx, finish_rx) = mpsc::channel::<()>();
+            let finish_rx = Arc::new(Mutex::new(finish_rx));
             for number in 0..16 {
-                let (begun, is_over) = (begun.clone(), Arc::clone(&is_over));
+                let (started_tx, finish_rx) = (started_tx.clone(), Arc::clone(&finish_rx));
                 let step = async move {
-                    let _sent = begun.send("eve");
-                    let _over = is_over.lock().recv();
+                    let _sent = started_tx.send("eve");
+                    let _finished = finish_rx.lock().recv();
                 };
-                let eve = queues.for_key(&key("acme", &format!("eve-{}", number % names)));
+                let eve = queues.for_key(&key("acme", &format!("eve-{}", number % identities)));
                 // Spawn the task in the way that a connection spawns its requests.
                 tokio::spawn(eve.run(async { FairExecutor.execute(step) }));
             }
             for _ in 1..threads {
                 assert_eq!(
-                    begins.recv_timeout(TIMEOUT),
+                    started_rx.recv_timeout(TIMEOUT),
                     Ok("eve"),
                     "Eve gets all threads but one"
                 );
             }
             let ada = queues.for_key(&key("globex", "ada"));
-            tokio::spawn(ada.run(async move { begun.send("ada") }));
-            assert_eq!(begins.recv_timeout(TIMEOUT), Ok("ada"), "{threads} threads");
-            drop(over);
+            tokio::spawn(ada.run(async move { started_tx.send("ada") }));
+            assert_eq!(started_rx.recv_timeout(TIMEOUT), Ok("ada"), "{threads} threads");
+            drop(finish_tx);
         }
     }
 
@@ -241,14 +241,14 @@ mod tests {
     async fn response_is_written_without_queueing_again() {
         let fleet = FairQueues::new().for_key(&key("acme", "fleet"));
         let mut backlog = Box::pin(Arc::clone(&fleet.0[0]).acquire_owned());
-        let (answer, answered) = oneshot::channel();
+        let (response_tx, response_rx) = oneshot::channel();
         let connection = fleet.run(async {
             FairExecutor.execute(async move {
                 // The next waiter acquires the slot and never releases it.
                 assert!(backlog.as_mut().now_or_never().is_none());
-                drop(answer.send(backlog));
+                drop(response_tx.send(backlog));
             });
-            answered.await.is_ok()
+            response_rx.await.is_ok()
         });
         // Use a separate task, because the timeout would poll the future once more on expiry.
         let written = tokio::time::timeout(TIMEOUT, tokio::spawn(connection)).await;

@@ -23,15 +23,13 @@ const OVERLOADED_WINDOWS_MIN: u32 = 5;
 /// just as long to write to disk.
 const IN_FLIGHT_FLOOR: usize = 96;
 
-type Queues = HashMap<Option<OrganizationId>, Queue>;
-
 /// Tracks the unary calls that are waiting for a verdict on this node.
 #[derive(Debug)]
 pub struct LoadShedder {
     /// The target for the waiting time of a call. Zero disables shedding.
     window: Duration,
     /// The organizations that have calls in flight or were recently shed.
-    queues: Mutex<Queues>,
+    queues: Mutex<HashMap<Option<OrganizationId>, Queue>>,
 }
 
 #[derive(Debug)]
@@ -84,9 +82,12 @@ impl LoadShedder {
         queue.advance(self.window, now);
         if queue.in_flight >= queue.max {
             queue.stats.limit_exceeded = true;
-            let own = queue.by_identity.get(&identity).map_or(1, |own| own + 1);
+            let identity_calls = queue
+                .by_identity
+                .get(&identity)
+                .map_or(1, |identity_calls| identity_calls + 1);
             if queue.overloaded_windows >= OVERLOADED_WINDOWS_MIN
-                && own >= queue.in_flight / queue.by_identity.len().max(1)
+                && identity_calls >= queue.in_flight / queue.by_identity.len().max(1)
             {
                 return None;
             }
@@ -122,13 +123,11 @@ impl Queue {
             return;
         }
         let finished = std::mem::take(&mut self.stats);
-        self.overloaded_windows =
-            match finished.limit_exceeded && elapsed < window.saturating_mul(OVERLOADED_WINDOWS_MIN) {
-                true => self
-                    .overloaded_windows
-                    .saturating_add(u32::from(finished.any_ended)),
-                false => 0,
-            };
+        if finished.limit_exceeded && elapsed < window.saturating_mul(OVERLOADED_WINDOWS_MIN) {
+            self.overloaded_windows = self.overloaded_windows.saturating_add(finished.any_ended.into());
+        } else {
+            self.overloaded_windows = 0;
+        }
         self.max = finished.decided.max(IN_FLIGHT_FLOOR);
         self.window_start = now;
     }
@@ -150,7 +149,7 @@ impl Drop for InFlightGuard<'_> {
         queue.stats.any_ended = true;
         queue.stats.decided += usize::from(self.is_decided);
         match queue.by_identity.get_mut(&self.identity) {
-            Some(own) if *own > 1 => *own -= 1,
+            Some(calls) if *calls > 1 => *calls -= 1,
             _ => drop(queue.by_identity.remove(&self.identity)),
         }
         // Keep the state of an overloaded queue even if it is empty, because one log entry can
@@ -214,7 +213,7 @@ mod tests {
                 .unwrap()
                 .mark_decided();
             if load.identities == 1 && rejected == Some(ms) {
-                assert!(shedder.enter(acme.as_ref(), "neighbour".into(), now).is_some());
+                assert!(shedder.enter(acme.as_ref(), "neighbor".into(), now).is_some());
             }
             queue.retain(|(arrived, _)| ms - arrived < load.timeout);
             for (arrived, waiting) in queue.drain(..(load.decided)(ms).min(queue.len())) {

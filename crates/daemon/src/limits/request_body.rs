@@ -61,10 +61,8 @@ impl UnaryLengthCheck {
         };
         // tonic would decode every additional message, which would bypass the length check.
         if self.bytes > length.saturating_add(HEADER_BYTES) {
-            return Err(RpcError::new(
-                Code::InvalidRequest,
-                "this RPC accepts only one message",
-            ));
+            let reason = "this RPC accepts only one message";
+            return Err(RpcError::new(Code::InvalidRequest, reason));
         }
         self.check.take().map_or(Ok(()), |check| check(length))
     }
@@ -143,6 +141,40 @@ impl LimitedRequestBody {
             bytes: 0,
         });
     }
+
+    /// Checks the length of the message and charges a chunk of it to the caller's quota.
+    fn charge(&mut self, data: &[u8]) -> Result<(), RpcError> {
+        if let Some(unary) = &mut self.unary {
+            unary.take(data)?;
+        }
+        let (bytes, message_ended) = match &mut self.progress {
+            Some(progress) => progress.take(data),
+            None => (data.len(), false),
+        };
+        if message_ended {
+            // The completed message no longer counts against the quota, and the next one gets its
+            // own timeout.
+            self.permits.clear();
+            self.deadline = None;
+        }
+        if bytes > 0 {
+            let reason = "too much incomplete request data from this identity or organization on this node; retry later";
+            let exhausted = || RpcError::unavailable(reason).retry_after_ms(50);
+            let permit = self.pool.try_acquire(&self.quota_key, bytes);
+            self.permits.push(permit.ok_or_else(exhausted)?);
+        }
+        Ok(())
+    }
+
+    /// Polls the deadline of the current message. On a stream, the timer starts when a message
+    /// first stalls partway.
+    fn has_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.deadline.is_none() && self.progress.as_ref().is_some_and(FrameProgress::is_partial) {
+            self.deadline = Some(Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT)));
+        }
+        let deadline = self.deadline.as_mut();
+        deadline.is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready())
+    }
 }
 
 impl http_body::Body for LimitedRequestBody {
@@ -154,50 +186,19 @@ impl http_body::Body for LimitedRequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        let frame = match Pin::new(&mut this.body).poll_frame(cx) {
-            Poll::Ready(Some(Ok(frame))) => frame,
-            Poll::Ready(other) => return Poll::Ready(other),
-            Poll::Pending => {
-                if this.progress.as_ref().is_some_and(FrameProgress::is_partial) {
-                    this.deadline
-                        .get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT)));
+        match Pin::new(&mut this.body).poll_frame(cx) {
+            Poll::Ready(Some(Ok(frame))) => {
+                if let Some(data) = frame.data_ref() {
+                    this.charge(data)?;
                 }
-                let deadline = this.deadline.as_mut();
-                if deadline.is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
-                    let reason = "timed out while receiving the request body";
-                    return Poll::Ready(Some(Err(
-                        RpcError::new(Code::DaemonUnavailable, reason).to_status()
-                    )));
-                }
-                return Poll::Pending;
+                Poll::Ready(Some(Ok(frame)))
             }
-        };
-        let Some(data) = frame.data_ref() else {
-            return Poll::Ready(Some(Ok(frame)));
-        };
-        if let Some(Err(failure)) = this.unary.as_mut().map(|unary| unary.take(data)) {
-            return Poll::Ready(Some(Err(failure.to_status())));
-        }
-        let mut bytes = data.len();
-        if let Some(progress) = &mut this.progress {
-            let ended;
-            (bytes, ended) = progress.take(data);
-            if ended {
-                // The completed message no longer counts against the quota, and the next one gets
-                // its own timeout.
-                this.permits.clear();
-                this.deadline = None;
+            Poll::Pending if this.has_timed_out(cx) => {
+                let failure = RpcError::unavailable("timed out while receiving the request body");
+                Poll::Ready(Some(Err(failure.to_status())))
             }
+            other => other,
         }
-        if bytes > 0 {
-            let Some(permit) = this.pool.try_acquire(&this.quota_key, bytes) else {
-                let reason = "too much incomplete request data from this identity or organization on this node; retry later";
-                let failure = RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50);
-                return Poll::Ready(Some(Err(failure.to_status())));
-            };
-            this.permits.push(permit);
-        }
-        Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -251,10 +252,10 @@ mod tests {
             )
             .then_some(message)
         };
-        let kept: Vec<LimitedRequestBody> = (0..16).filter_map(|_| start("a")).collect();
-        assert_eq!(kept.len(), 8, "one identity gets half of the pool");
+        let admitted: Vec<LimitedRequestBody> = (0..16).filter_map(|_| start("a")).collect();
+        assert_eq!(admitted.len(), 8, "one identity gets half of the pool");
         assert!(start("b").is_some());
-        drop(kept);
+        drop(admitted);
         assert_eq!(pool.used(), 0);
     }
 
@@ -263,7 +264,7 @@ mod tests {
         for piece in [1, 2, 5, 9] {
             let mut message =
                 LimitedRequestBody::new(Body::empty(), QuotaPool::new(1), QuotaKey::new(None, "a"), true);
-            message.check_length(|length| Err(RpcError::new(Code::DaemonUnavailable, length.to_string())));
+            message.check_length(|length| Err(RpcError::unavailable(length)));
             let mut unary = message.unary.unwrap();
             let pieces = [0, 0, 0, 0, 4, 7, 7, 7, 7].chunks(piece).chain([[0].as_slice()]);
             let errors = Vec::from_iter(pieces.filter_map(|data| Some(unary.take(data).err()?.message)));

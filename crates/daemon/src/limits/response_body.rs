@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::HeaderMap;
-use wire::{Code, RpcError};
+use wire::RpcError;
 
 /// The memory for unsent responses. It fits sixteen of the largest list responses.
 pub const OUTGOING_BYTES_MAX: usize = 256 << 20;
@@ -78,19 +78,19 @@ impl http_body::Body for LimitedResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let data = match frame.map(|frame| frame.map(Frame::into_data)) {
-            Some(Ok(Ok(data))) => data,
-            Some(Ok(Err(other))) => return Poll::Ready(Some(Ok(other))),
-            Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-            None => return Poll::Ready(None),
+        let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)?) else {
+            return Poll::Ready(None);
+        };
+        let data = match frame.into_data() {
+            Ok(data) => data,
+            Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
         };
         if let Some(charged) = self.charge(data) {
             return Poll::Ready(Some(Ok(Frame::data(charged))));
         }
         self.body = Body::empty();
         let reason = "too much unread response data for this identity or organization on this node; read the open responses and retry";
-        let failure = RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50);
+        let failure = RpcError::unavailable(reason).retry_after_ms(50);
         let mut trailers = HeaderMap::new();
         failure.to_status().add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))

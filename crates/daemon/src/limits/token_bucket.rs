@@ -18,7 +18,6 @@ const KEYS_MAX: usize = 65_536;
 pub struct RateLimiter<K> {
     /// Tokens per second, or `None` if the limit is disabled.
     rate: Option<u32>,
-    keys_max: usize,
     buckets: Mutex<Generations<K, Bucket>>,
 }
 
@@ -34,14 +33,13 @@ impl<K: Hash + Eq> BoundedSet<K> {
     }
 
     pub fn insert(&self, key: K) {
-        let mut known = self.0.lock();
-        known.entry(key, KEYS_MAX, ());
+        self.0.lock().entry(key, ());
     }
 }
 
 impl<K> Default for BoundedSet<K> {
     fn default() -> Self {
-        Self(Mutex::new(Generations::default()))
+        Self(Mutex::new(Generations::new(KEYS_MAX)))
     }
 }
 
@@ -51,14 +49,28 @@ impl<K> Default for BoundedSet<K> {
 struct Generations<K, V> {
     young: HashMap<K, V>,
     old: HashMap<K, V>,
+    keys_max: usize,
 }
 
-impl<K, V> Default for Generations<K, V> {
-    fn default() -> Self {
+impl<K, V> Generations<K, V> {
+    fn new(keys_max: usize) -> Self {
         Self {
             young: HashMap::new(),
             old: HashMap::new(),
+            keys_max,
         }
+    }
+
+    /// Returns the value of `key`, which is `initial` if the key is not in the map.
+    fn entry(&mut self, key: K, initial: V) -> &mut V
+    where
+        K: Hash + Eq,
+    {
+        if self.young.len() >= self.keys_max && !self.young.contains_key(&key) {
+            self.old = std::mem::take(&mut self.young);
+        }
+        let value = self.old.remove(&key).unwrap_or(initial);
+        self.young.entry(key).or_insert(value)
     }
 }
 
@@ -75,14 +87,9 @@ const TOKEN: i64 = 1_000_000_000;
 impl<K: Hash + Eq> RateLimiter<K> {
     /// Creates a limiter. A rate of 0 disables it.
     pub fn new(per_second: u32) -> Self {
-        Self::bounded(per_second, KEYS_MAX)
-    }
-
-    fn bounded(per_second: u32, keys_max: usize) -> Self {
         Self {
             rate: (per_second > 0).then_some(per_second),
-            keys_max,
-            buckets: Mutex::new(Generations::default()),
+            buckets: Mutex::new(Generations::new(KEYS_MAX)),
         }
     }
 
@@ -143,22 +150,14 @@ impl<K: Hash + Eq> RateLimiter<K> {
             refilled_at: now,
         };
         let mut buckets = self.buckets.lock();
-        let bucket = buckets.entry(key, self.keys_max, fresh);
-        let since = now.saturating_duration_since(bucket.refilled_at).as_nanos();
-        let since = i64::try_from(since).unwrap_or(i64::MAX);
-        bucket.tokens = bucket
-            .tokens
-            .saturating_add(since.saturating_mul(i64::from(rate)))
-            .min(full);
+        let bucket = buckets.entry(key, fresh);
+        let elapsed_ns = now.saturating_duration_since(bucket.refilled_at).as_nanos();
+        let refill = i64::try_from(elapsed_ns)
+            .unwrap_or(i64::MAX)
+            .saturating_mul(rate.into());
+        bucket.tokens = bucket.tokens.saturating_add(refill).min(full);
         bucket.refilled_at = bucket.refilled_at.max(now);
         Some(f(bucket, rate))
-    }
-
-    /// Returns the number of stored keys.
-    #[cfg(test)]
-    fn keys(&self) -> usize {
-        let buckets = self.buckets.lock();
-        buckets.young.len() + buckets.old.len()
     }
 }
 
@@ -178,16 +177,6 @@ pub fn retry_after_ms(wait: Duration) -> u64 {
 fn refill_time(tokens: i64, rate: u32) -> Duration {
     let missing = tokens.min(0).unsigned_abs();
     Duration::from_nanos(missing.div_ceil(u64::from(rate)))
-}
-
-impl<K: Hash + Eq, V> Generations<K, V> {
-    fn entry(&mut self, key: K, keys_max: usize, fresh: V) -> &mut V {
-        if self.young.len() >= keys_max && !self.young.contains_key(&key) {
-            self.old = std::mem::take(&mut self.young);
-        }
-        let known = self.old.remove(&key);
-        self.young.entry(key).or_insert(known.unwrap_or(fresh))
-    }
 }
 
 #[cfg(test)]
@@ -253,12 +242,14 @@ mod tests {
     #[test]
     fn key_flood_evicts_only_unused_keys() {
         let now = Instant::now();
-        let limit = RateLimiter::bounded(1, 100);
+        let limit = RateLimiter::new(1);
+        limit.buckets.lock().keys_max = 100;
         assert_eq!(limit.take(0, now), Ok(()));
         for key in 1..10_000 {
             assert_eq!(limit.take(key, now), Ok(()));
             assert!(limit.take(0, now).is_err(), "a key in use keeps its bucket");
-            assert!(limit.keys() <= 200);
+            let buckets = limit.buckets.lock();
+            assert!(buckets.young.len() + buckets.old.len() <= 200);
         }
     }
 }

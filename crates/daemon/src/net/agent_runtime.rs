@@ -72,15 +72,15 @@ mod tests {
 
     #[tokio::test]
     async fn shutdown_drops_stalled_tasks() {
-        let (mut threads, store) = (AgentRuntime::start().unwrap(), Arc::new(()));
+        let (mut runtime, store) = (AgentRuntime::start().unwrap(), Arc::new(()));
         for _ in 0..10_000 {
-            let held = Arc::clone(&store);
-            threads.handle().spawn(async move {
-                let _held = held;
+            let reference = Arc::clone(&store);
+            runtime.handle().spawn(async move {
+                let _reference = reference;
                 std::future::pending::<()>().await;
             });
         }
-        threads.shutdown(Duration::from_secs(60)).await;
+        runtime.shutdown(Duration::from_secs(60)).await;
         assert_eq!(Arc::strong_count(&store), 1);
     }
 }

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::Node;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -19,6 +20,7 @@ use tonic::codegen::Bytes;
 use tonic::codegen::http::{Request, Response};
 use tower::{Service, ServiceExt as _};
 
+use crate::auth::admission::Admission;
 use crate::auth::revocation::RevocationChecker;
 use crate::limits::fair_scheduler::{FairExecutor, FairQueues};
 use crate::net::listener::Connection;
@@ -64,46 +66,60 @@ pub fn http2() -> Http {
     http
 }
 
-/// Serves each incoming connection. When the node starts draining, this stops accepting requests
-/// and waits for those in flight.
-pub async fn serve<I, S, B>(
+/// Returns the task that serves the incoming connections of `port`. When `draining` becomes true,
+/// the task stops accepting requests and waits for those in flight.
+pub fn serve<I, S, B>(
+    port: &'static str,
+    admission: &Admission,
     mut incoming: mpsc::Receiver<Connection<I>>,
     http: Http,
     service: S,
-    revocation: Arc<RevocationChecker>,
     mut draining: watch::Receiver<bool>,
-) where
+) -> impl Future<Output = ()> + Send + use<I, S, B>
+where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let (mut open, queues) = (JoinSet::new(), FairQueues::new());
-    loop {
-        let connection = tokio::select! {
-            connection = incoming.recv() => connection,
-            Some(_ended) = open.join_next() => continue,
-            _ = draining.wait_for(|draining| *draining) => None,
-        };
-        let Some(connection) = connection else { break };
-        let (http, service) = (http.clone(), service.clone());
-        let queue = queues.for_caller(&connection.caller);
-        let serving = serve_connection(
-            connection,
-            http,
-            service,
-            Arc::clone(&revocation),
-            draining.clone(),
-        );
-        open.spawn(queue.run(serving));
-    }
-    drop(incoming);
-    // The listener failed, so the node must exit. Do not wait for connections that may stay open
-    // forever.
-    if !*draining.borrow() {
-        return;
-    }
-    while open.join_next().await.is_some() {}
+    let revocation = Arc::clone(&admission.revocation);
+    supervise(&admission.node, port, draining.clone(), async move {
+        let (mut open, queues) = (JoinSet::new(), FairQueues::new());
+        loop {
+            let connection = tokio::select! {
+                connection = incoming.recv() => connection,
+                Some(_ended) = open.join_next() => continue,
+                _ = draining.wait_for(|draining| *draining) => None,
+            };
+            let Some(connection) = connection else { break };
+            let (http, service, revocation) = (http.clone(), service.clone(), Arc::clone(&revocation));
+            let queue = queues.for_caller(&connection.caller);
+            let serving = serve_connection(connection, http, service, revocation, draining.clone());
+            open.spawn(queue.run(serving));
+        }
+        drop(incoming);
+        // If the node is not draining, the listener has failed and the node must exit. Do not wait
+        // for connections that may stay open forever.
+        if *draining.borrow() {
+            while open.join_next().await.is_some() {}
+        }
+    })
+}
+
+/// Runs the server of a port. If it ends before `stopping` becomes true, the node exits.
+pub fn supervise<F: Future<Output = ()> + Send + 'static>(
+    node: &Node,
+    port: &'static str,
+    stopping: watch::Receiver<bool>,
+    serving: F,
+) -> impl Future<Output = ()> + Send + 'static + use<F> {
+    let handle = node.clone();
+    node.supervise(port, async move {
+        serving.await;
+        if !*stopping.borrow() {
+            handle.fail(format!("{port} closed"));
+        }
+    })
 }
 
 /// Serves one connection until it closes.
@@ -119,16 +135,12 @@ async fn serve_connection<I, S, B>(
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let Connection {
-        stream,
-        caller,
-        permit,
-    } = connection;
+    let caller = connection.caller;
     let handle = |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&caller));
         service.clone().oneshot(request.map(Body::new))
     };
-    let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service_fn(handle)));
+    let mut serving = pin!(http.serve_connection(TokioIo::new(connection.stream), service_fn(handle)));
     let (mut was_invalid, mut is_draining) = (false, false);
     loop {
         tokio::select! {
@@ -151,5 +163,5 @@ async fn serve_connection<I, S, B>(
             }
         }
     }
-    drop(permit);
+    drop(connection.permit);
 }

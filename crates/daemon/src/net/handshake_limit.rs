@@ -132,11 +132,8 @@ impl Handshakes {
                 && !other.progress.hello_received.load(Ordering::Relaxed)
         };
         let lacks_client_finished = |other: &PendingHandshake| {
-            other
-                .progress
-                .responded
-                .get()
-                .is_some_and(|at| *at + CLIENT_FINISHED_GRACE <= now)
+            let responded = other.progress.responded.get();
+            responded.is_some_and(|at| *at + CLIENT_FINISHED_GRACE <= now)
         };
         let oldest = |has_stalled: &dyn Fn(&PendingHandshake) -> bool| {
             let mut all = self.pending.iter();
@@ -157,7 +154,11 @@ mod tests {
 
     /// Starts a handshake that never completes. The returned closure reports whether it is still
     /// running.
-    async fn stall(all: &mut Handshakes, from: &str, sends_hello: bool) -> impl FnMut() -> bool + use<> {
+    async fn stall(
+        handshakes: &mut Handshakes,
+        from: &str,
+        sends_hello: bool,
+    ) -> impl FnMut() -> bool + use<> {
         let (alive, mut watch) = oneshot::channel::<()>();
         let handshake = |permit: super::HandshakePermit| async move {
             let _alive = alive;
@@ -166,48 +167,48 @@ mod tests {
             }
             pending().await
         };
-        all.start(from.parse().unwrap(), handshake).await;
+        handshakes.start(from.parse().unwrap(), handshake).await;
         tokio::task::yield_now().await;
         move || watch.try_recv() == Err(TryRecvError::Empty)
     }
 
-    async fn is_admitted(all: &mut Handshakes, from: &str, sends_hello: bool) -> bool {
-        let mut is_running = stall(all, from, sends_hello).await;
+    async fn is_admitted(handshakes: &mut Handshakes, from: &str, sends_hello: bool) -> bool {
+        let mut is_running = stall(handshakes, from, sends_hello).await;
         is_running()
     }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_handshake_is_evicted_by_same_network() {
-        let mut all = Handshakes::new(4_096);
+        let mut handshakes = Handshakes::new(4_096);
         // All addresses of one IPv6 /64 share a quota.
-        let mut far = stall(&mut all, "2001:db8::1", true).await;
-        let mut silent = stall(&mut all, "2001:db8::2", false).await;
+        let mut distant_client = stall(&mut handshakes, "2001:db8::1", true).await;
+        let mut idle_client = stall(&mut handshakes, "2001:db8::2", false).await;
         for host in 2..HANDSHAKES_MAX / 2 {
-            assert!(is_admitted(&mut all, &format!("2001:db8::{host:x}"), true).await);
+            assert!(is_admitted(&mut handshakes, &format!("2001:db8::{host:x}"), true).await);
         }
         assert!(
-            !is_admitted(&mut all, "2001:db8::3", true).await,
+            !is_admitted(&mut handshakes, "2001:db8::3", true).await,
             "no handshake has stalled yet"
         );
         tokio::time::advance(Duration::from_millis(10)).await;
-        assert!(is_admitted(&mut all, "2001:db8::3", true).await);
-        assert!(!silent() && far());
+        assert!(is_admitted(&mut handshakes, "2001:db8::3", true).await);
+        assert!(!idle_client() && distant_client());
         assert!(
-            !is_admitted(&mut all, "2001:db8::3", true).await,
+            !is_admitted(&mut handshakes, "2001:db8::3", true).await,
             "a client that sent its ClientHello gets one round trip"
         );
         tokio::time::advance(Duration::from_millis(240)).await;
-        assert!(is_admitted(&mut all, "2001:db8::3", true).await);
-        assert!(!far());
+        assert!(is_admitted(&mut handshakes, "2001:db8::3", true).await);
+        assert!(!distant_client());
         for other in ["2001:db8:0:1::1", "::ffff:192.0.2.1"] {
-            assert!(is_admitted(&mut all, other, false).await, "{other}");
+            assert!(is_admitted(&mut handshakes, other, false).await, "{other}");
         }
     }
 
     #[tokio::test]
     async fn handshake_waiting_for_server_is_not_evicted() {
         // With two permits, one network can hold only one.
-        let mut all = Handshakes::new(2);
+        let mut handshakes = Handshakes::new(2);
         let (alive, mut watch) = oneshot::channel::<()>();
         let (responded, has_responded) = oneshot::channel();
         let handshake = |permit: super::HandshakePermit| async move {
@@ -219,9 +220,9 @@ mod tests {
             };
             permit.respond(slowly).await
         };
-        all.start("192.0.2.1".parse().unwrap(), handshake).await;
+        handshakes.start("192.0.2.1".parse().unwrap(), handshake).await;
         has_responded.await.unwrap();
-        assert!(!is_admitted(&mut all, "192.0.2.1", true).await);
+        assert!(!is_admitted(&mut handshakes, "192.0.2.1", true).await);
         assert_eq!(watch.try_recv(), Err(TryRecvError::Empty));
     }
 }

@@ -11,16 +11,15 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use cluster::{Permit, QuotaPool};
-use rustls_pki_types::CertificateDer;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use crate::auth::admission::Admission;
 use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::identity::quota_key;
-use crate::identity::{Identity, IdentityError};
+use crate::identity::{Identity, IdentityError, quota_key};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
@@ -53,16 +52,24 @@ pub struct Connection<S = TlsStream<TcpStream>> {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     _permit: Permit,
-    _gauge: GaugeGuard,
+    open_connections: prometheus::IntGauge,
 }
 
 impl ConnectionPermit {
     /// `port` is the metric label of the listener.
     pub fn new(permit: Permit, metrics: &Metrics, port: &str) -> Self {
+        let open_connections = metrics.connections.with_label_values(&[port]);
+        open_connections.inc();
         Self {
             _permit: permit,
-            _gauge: GaugeGuard::new(metrics, port),
+            open_connections,
         }
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.open_connections.dec();
     }
 }
 
@@ -82,9 +89,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 pub fn incoming(
     listener: TcpListener,
     port: Port,
-    tls: Arc<Tls>,
-    revocation: Arc<RevocationChecker>,
-    metrics: Metrics,
+    admission: &Admission,
     max: usize,
 ) -> mpsc::Receiver<Connection> {
     let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
@@ -92,9 +97,8 @@ pub fn incoming(
         quotas: ConnectionQuotas::new(port, max),
         warned: BoundedSet::default(),
         port,
-        tls,
-        revocation,
-        metrics,
+        revocation: Arc::clone(&admission.revocation),
+        metrics: Arc::clone(&admission.metrics),
     });
     tokio::spawn(acceptor.accept(listener, Handshakes::new(max), sender));
     receiver
@@ -116,9 +120,8 @@ struct Acceptor {
     /// The identities for which the `serverAuth` warning has been logged.
     warned: BoundedSet<String>,
     port: Port,
-    tls: Arc<Tls>,
     revocation: Arc<RevocationChecker>,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
 }
 
 impl Acceptor {
@@ -143,14 +146,11 @@ impl Acceptor {
             };
             let (acceptor, sender) = (Arc::clone(&self), sender.clone());
             let handshake = |handshake_permit| async move {
-                match acceptor.establish(tcp, address, handshake_permit).await {
-                    // If the queue is full, drop the connection. The client will reconnect.
-                    Ok(connection) => {
-                        if sender.try_send(connection).is_err() {
-                            acceptor.count_failure(Rejection::Full);
-                        }
-                    }
-                    Err(reason) => acceptor.count_failure(reason),
+                let established = acceptor.establish(tcp, address, handshake_permit).await;
+                // If the queue is full, drop the connection. The client will reconnect.
+                let enqueue = |connection| sender.try_send(connection).map_err(|_| Rejection::Full);
+                if let Err(rejection) = established.and_then(enqueue) {
+                    acceptor.count_failure(rejection);
                 }
             };
             if handshakes.start(address.ip(), handshake).await {
@@ -166,11 +166,8 @@ impl Acceptor {
         from: SocketAddr,
         handshake_permit: HandshakePermit,
     ) -> Result<Connection, Rejection> {
-        let result = tokio::time::timeout(
-            HANDSHAKE_TIMEOUT,
-            handshake(tcp, from.ip(), &self.tls, self.port, &handshake_permit),
-        )
-        .await;
+        let handshake = handshake(tcp, from.ip(), &self.revocation.tls, self.port, &handshake_permit);
+        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
         drop(handshake_permit);
         let (stream, caller) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
@@ -220,7 +217,7 @@ impl Acceptor {
             Rejection::Timeout => "timeout",
             Rejection::Tls => "tls",
             Rejection::Revoked => "revoked",
-            Rejection::NoIdentity => "nameless",
+            Rejection::NoIdentity => "no_identity",
             Rejection::Full => "full",
         };
         let failures = &self.metrics.handshake_failures_total;
@@ -256,14 +253,8 @@ impl ConnectionQuotas {
     fn permit(&self, identity: &Identity) -> Option<Permit> {
         let pool = match identity {
             Identity::Agent(..) | Identity::Sidecar { .. } => &self.agents,
-            Identity::User {
-                organization: Some(_),
-                ..
-            } => &self.users,
-            Identity::User {
-                organization: None, ..
-            }
-            | Identity::Node(_) => &self.cluster,
+            _ if identity.organization().is_some() => &self.users,
+            _ => &self.cluster,
         };
         pool.try_acquire(&quota_key::for_identity(identity), 1)
     }
@@ -278,14 +269,11 @@ pub fn split_agent_connections(
     let (to_others, others) = mpsc::channel(ACCEPT_QUEUE_MAX);
     tokio::spawn(async move {
         while let Some(connection) = incoming.recv().await {
-            let to = if connection.caller.is_agent() {
-                &to_agents
-            } else {
-                &to_others
-            };
+            let is_agent = connection.caller.is_agent();
+            let queue = if is_agent { &to_agents } else { &to_others };
             // Never block, because one full queue must not delay the other. A dropped client
             // reconnects.
-            if let Err(mpsc::error::TrySendError::Closed(_)) = to.try_send(connection) {
+            if let Err(mpsc::error::TrySendError::Closed(_)) = queue.try_send(connection) {
                 return;
             }
         }
@@ -307,30 +295,23 @@ async fn handshake(
     let stream = handshake_permit
         .respond(|| hello.into_stream(tls.server(port)))
         .await?;
-    let chain: Vec<CertificateDer<'static>> = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .unwrap_or_default()
-        .iter()
-        .map(|certificate| certificate.clone().into_owned())
-        .collect();
-    let certificate = chain.first();
-    let identity = match certificate {
-        Some(certificate) => Identity::from_certificate(tls.trust_domain(), certificate),
-        None => Err(IdentityError::Missing),
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let (identity, credential, mut revocation_keys) = match chain.first() {
+        Some(leaf) => (
+            Identity::from_certificate(tls.trust_domain(), leaf),
+            PresentedCredential::Certificate {
+                not_after: not_after(leaf).unwrap_or(0),
+                chain: chain.to_vec(),
+                verified_at: AtomicU64::new(generation),
+            },
+            audit::signed_command::revocation_keys(leaf),
+        ),
+        None => (
+            Err(IdentityError::Missing),
+            PresentedCredential::Absent,
+            Vec::new(),
+        ),
     };
-    let credential = match certificate {
-        Some(certificate) => PresentedCredential::Certificate {
-            not_after: not_after(certificate).unwrap_or(0),
-            chain: chain.clone(),
-            verified_at: AtomicU64::new(generation),
-        },
-        None => PresentedCredential::Absent,
-    };
-    let mut revocation_keys = certificate
-        .map(|certificate| audit::signed_command::revocation_keys(certificate))
-        .unwrap_or_default();
     revocation_keys.extend(identity.as_ref().ok().map(ToString::to_string));
     let caller = Arc::new(Caller {
         quota_key: match &identity {
@@ -343,24 +324,6 @@ async fn handshake(
         revocation_keys,
     });
     Ok((stream, caller))
-}
-
-/// Counts one open connection in the metrics until it is dropped.
-#[derive(Debug)]
-struct GaugeGuard(prometheus::IntGauge);
-
-impl GaugeGuard {
-    fn new(metrics: &Metrics, port: &str) -> Self {
-        let gauge = metrics.connections.with_label_values(&[port]);
-        gauge.inc();
-        Self(gauge)
-    }
-}
-
-impl Drop for GaugeGuard {
-    fn drop(&mut self) {
-        self.0.dec();
-    }
 }
 
 #[cfg(test)]

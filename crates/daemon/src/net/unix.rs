@@ -40,7 +40,7 @@ pub async fn bind(path: &Path) -> io::Result<UnixListener> {
 /// Accepts connections until the receiver is dropped. At most `max` are open at once.
 pub fn incoming(
     listener: UnixListener,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
     max: usize,
 ) -> mpsc::Receiver<Connection<UnixStream>> {
     let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
@@ -65,16 +65,14 @@ pub fn incoming(
                 revocation_keys: Vec::new(),
             });
             // If there is no capacity, drop the connection. The client will reconnect.
-            let capacity = pool
-                .try_acquire(&caller.quota_key, 1)
-                .zip(sender.try_reserve().ok());
-            let Some((permit, next)) = capacity else {
+            let permit = pool.try_acquire(&caller.quota_key, 1);
+            let (Some(permit), Ok(queue_slot)) = (permit, sender.try_reserve()) else {
                 let failures = &metrics.handshake_failures_total;
                 failures.with_label_values(&[PORT_LABEL, "full"]).inc();
                 continue;
             };
             let permit = ConnectionPermit::new(permit, &metrics, PORT_LABEL);
-            next.send(Connection {
+            queue_slot.send(Connection {
                 stream,
                 caller,
                 permit,

@@ -10,15 +10,14 @@ use std::collections::BTreeMap;
 
 use cluster::{Entropy as _, SystemEntropy};
 use decision::inspect::Inspectors;
-use decision::{Reason, Verdict};
-use machine::Overlay;
-use machine::command::{PreExec, RuleFacts};
-use machine::guard::evaluate;
+use decision::{AgentId, OrganizationId, Reason, Verdict};
+use machine::command::{PreExec, Principal, Register, RuleFacts};
+use machine::guard::evaluate::evaluate_arguments;
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows, Session};
-use machine::{Batch, GuardPath, Position};
+use machine::{Batch, GuardPath, Overlay, Position};
+use wire::RpcError;
 use wire::agent::{ParsedPreExec, RuleInput};
-use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
@@ -67,10 +66,7 @@ pub async fn dry_run(
 /// Returns the verdict of a call that was evaluated and applied against the same state, so that its
 /// rules cannot be stale.
 pub fn expect_verdict(outcome: PreExecOutcome) -> Result<VerdictReply, RpcError> {
-    outcome.map_err(|_| {
-        let reason = "the policy rules changed during a speculative evaluation";
-        RpcError::new(Code::Internal, reason)
-    })
+    outcome.map_err(|_| RpcError::internal("the policy rules changed during a speculative evaluation"))
 }
 
 /// Evaluates the policy rules of a parsed request. If an inspector (an analyzer of tool arguments)
@@ -99,13 +95,24 @@ pub fn evaluate_call<R: Rows>(
     };
     let tags = BTreeMap::from_iter(input.tags.clone());
     let path = GuardPath::for_session(rows, &session)?;
-    Ok(evaluate::evaluate_arguments(
-        &path,
-        &session,
-        call,
-        (&tags, input.params.as_ref()),
-        inspectors,
-    ))
+    let arguments = (&tags, input.params.as_ref());
+    Ok(evaluate_arguments(&path, &session, call, arguments, inspectors))
+}
+
+/// Returns the command with which an agent opens a new session with default settings.
+pub fn new_session(organization: &OrganizationId, agent: &AgentId) -> Register {
+    Register {
+        by: Principal::agent(organization, agent),
+        organization: organization.clone(),
+        agent: agent.clone(),
+        resume: None,
+        request: None,
+        metadata: BTreeMap::new(),
+        guard: None,
+        session_key: None,
+        shared_session: false,
+        software: None,
+    }
 }
 
 /// Returns a random nonzero nonce.

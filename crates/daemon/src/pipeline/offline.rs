@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use decision::inspect::Inspectors;
 use decision::{AgentId, OrganizationId, SessionId, Signals, Verdict};
 use machine::command::{Init, Principal};
-use machine::row::{Fault, Key, Row};
+use machine::row::{Key, Row};
 use machine::{Batch, Command, Guard, Overlay, PauseScope, Position, Reply, VERSION};
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, RpcError, ValidationError, agent};
+use wire::{RpcError, ValidationError, agent};
 
 use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict};
 use crate::state::proposal::Proposal;
@@ -54,15 +54,13 @@ impl OfflineSession {
             commands: vec![Command::Init(init)],
         };
         let mut rows = Overlay::over(&NO_ROWS);
-        let mut applied =
-            machine::apply(&mut rows, Position { term: 0, index: 0 }, &batch).map_err(internal)?;
-        if let Some(Reply::Refused(refusal)) = applied.replies.pop() {
+        let applied = machine::apply(&mut rows, Position { term: 0, index: 0 }, &batch);
+        if let Some(Reply::Refused(refusal)) = applied.map_err(RpcError::internal)?.replies.pop() {
             return Err(refusal.into());
         }
         let (register, _) = agent::register(&proto::RegisterRequest::default(), by.clone())?;
-        let session = apply_speculatively(&mut rows, 0, register)
-            .map_err(internal)??
-            .session;
+        let registered = apply_speculatively(&mut rows, 0, register).map_err(RpcError::internal)??;
+        let session = registered.session;
         Ok(Self {
             rows,
             by,
@@ -85,19 +83,12 @@ impl OfflineSession {
             nonce: call_number,
             ..call
         };
-        let agent::ParsedPreExec {
-            mut call,
-            rule_input: input,
-            ..
-        } = agent::pre_exec(&message, self.by.clone())?;
-        call.rules =
-            evaluate_call(&self.rows, &call, &input, &mut Inspectors::default()).map_err(internal)?;
-        let signals = call
-            .rules
-            .iter()
-            .flat_map(|facts| &facts.inspected)
-            .map(|inspected| inspected.signals)
-            .collect();
+        let parsed = agent::pre_exec(&message, self.by.clone())?;
+        let mut call = parsed.call;
+        let rules = evaluate_call(&self.rows, &call, &parsed.rule_input, &mut Inspectors::default());
+        call.rules = rules.map_err(RpcError::internal)?;
+        let inspections = call.rules.iter().flat_map(|facts| &facts.inspected);
+        let signals = inspections.map(|inspection| inspection.signals).collect();
         let reply = expect_verdict(self.apply(call)?)?;
         if reply.verdict == Verdict::Allow {
             let report = proto::PostExecNotification {
@@ -112,10 +103,6 @@ impl OfflineSession {
     }
 
     fn apply<P: Proposal>(&mut self, proposal: P) -> Result<P::Output, RpcError> {
-        apply_speculatively(&mut self.rows, self.calls, proposal).map_err(internal)?
+        apply_speculatively(&mut self.rows, self.calls, proposal).map_err(RpcError::internal)?
     }
-}
-
-fn internal(fault: Fault) -> RpcError {
-    RpcError::new(Code::Internal, fault.to_string())
 }

@@ -42,7 +42,15 @@ pub async fn pre_exec(
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
     state.emergency.check()?;
-    let request = parse(state.config.limits.pre_exec_bytes, ctx, &message)?;
+    let max = state.config.limits.pre_exec_bytes;
+    if message.encoded_len() > max {
+        let reason =
+            format!("the PreExec request exceeds {max} bytes; send the digest of the parameters instead");
+        return Err(RpcError::new(Code::MessageTooLarge, reason));
+    }
+    // The parameters stay on this node. The parsed command contains only data that may be written
+    // to the log.
+    let request = wire::agent::pre_exec(&message, ctx.principal())?;
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
     let reply = if request.dry_run {
@@ -65,34 +73,16 @@ pub async fn pre_exec(
     Ok(response)
 }
 
-/// Checks the size of the message and parses it. The parameters stay on this node, and the
-/// resulting command contains only data that may be written to the log.
-fn parse<'m>(
-    max: usize,
-    ctx: &RequestContext,
-    message: &'m proto::PreExecRequest,
-) -> Result<ParsedPreExec<'m>, RpcError> {
-    if message.encoded_len() > max {
-        let reason =
-            format!("the PreExec request exceeds {max} bytes; send the digest of the parameters instead");
-        return Err(RpcError::new(Code::MessageTooLarge, reason));
-    }
-    Ok(wire::agent::pre_exec(message, ctx.principal())?)
-}
-
 /// Applies load shedding to a unary call. Streams are slowed by backpressure instead.
 fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
     if ctx.rpc == Rpc::PreExecStream {
         return Ok(None);
     }
-    let in_flight = state.limits.shedder.enter(
-        ctx.identity.organization(),
-        ctx.caller.quota_key.name(),
-        Instant::now(),
-    );
-    in_flight
-        .map(Some)
-        .ok_or_else(|| state.cluster.unavailable(&Unavailable::Overloaded))
+    let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
+    match state.limits.shedder.enter(organization, identity, Instant::now()) {
+        None => Err(state.cluster.unavailable(&Unavailable::Overloaded)),
+        admitted => Ok(admitted),
+    }
 }
 
 /// Evaluates the policy rules and commits the call, retrying if the rules changed in between.
@@ -117,23 +107,21 @@ async fn decide(
             rules,
             ..request.call.clone()
         };
-        match state.propose(ctx, call).await? {
+        let position = match state.propose(ctx, call).await? {
             Ok(reply) => return Ok(reply),
-            Err(position) => {
-                state.rules_in_use.store(true, Ordering::Relaxed);
-                if !state.cluster.wait_applied(ctx, position.log_index).await {
-                    break;
-                }
-                rules = state
-                    .cluster
-                    .read_local(|view| evaluate::evaluate_rules(&state.metrics, view, request))?;
-            }
+            Err(position) => position,
+        };
+        state.rules_in_use.store(true, Ordering::Relaxed);
+        if !state.cluster.wait_applied(ctx, position.log_index).await {
+            break;
         }
+        rules = state
+            .cluster
+            .read_local(|view| evaluate::evaluate_rules(&state.metrics, view, request))?;
     }
-    Err(RpcError::new(
-        Code::DaemonUnavailable,
-        "the policy rules of this session kept changing while the call was evaluated; retry the call",
-    ))
+    let reason =
+        "the policy rules of this session kept changing while the call was evaluated; retry the call";
+    Err(RpcError::unavailable(reason))
 }
 
 /// Withholds an ALLOW if a halt was engaged after it was committed.
@@ -180,14 +168,12 @@ pub async fn revalidate(
     state.emergency.check()?;
     state.admission.authenticate(&ctx.caller)?;
     let session = SessionId::parse(&response.session_id)
-        .map_err(|_| RpcError::new(Code::Internal, "the response has an invalid session ID"))?;
-    match halted_since(state, ctx, &session, response.halt_epoch).await? {
-        false => Ok(()),
-        true => {
-            state.metrics.withheld_allows_total.inc();
-            Err(halted_in_flight())
-        }
+        .map_err(|_| RpcError::internal("the response has an invalid session ID"))?;
+    if halted_since(state, ctx, &session, response.halt_epoch).await? {
+        state.metrics.withheld_allows_total.inc();
+        return Err(halted_in_flight());
     }
+    Ok(())
 }
 
 /// How long after a request's arrival the node trusts its local state for the final halt check. The
@@ -221,28 +207,26 @@ pub async fn halted_since(
 }
 
 pub fn halted_in_flight() -> RpcError {
-    RpcError::new(
-        Code::DaemonUnavailable,
-        "a halt was engaged while the response was in flight; the call must not run",
-    )
+    RpcError::unavailable("a halt was engaged while the response was in flight; the call must not run")
 }
 
 /// Stores the parameters of a pending call outside the Raft log, so that approvers can see them. If
 /// they were lost, a retry of the call stores them again.
 async fn store_pending_params(node: &Node, ctx: &RequestContext, reply: &VerdictReply, params: &[u8]) {
-    let (Some(approval), Some(organization)) = (reply.approval_id.clone(), ctx.principal().organization)
-    else {
-        return;
-    };
-    if reply.verdict != Verdict::Hitl
-        || params.is_empty()
-        || reply.replayed && node.pending_params().contains(&approval)
+    if let (Verdict::Hitl, Some(approval)) = (reply.verdict, &reply.approval_id)
+        && let Some(organization) = ctx.identity.organization()
+        && !params.is_empty()
+        && !(reply.replayed && node.pending_params().contains(approval))
     {
-        return;
+        node.pending_params()
+            .put(
+                organization.clone(),
+                approval.clone(),
+                ParamsKind::Call,
+                params.to_vec(),
+            )
+            .await;
     }
-    node.pending_params()
-        .put(organization, approval, ParamsKind::Call, params.to_vec())
-        .await;
 }
 
 /// Returns the expiry time of the call's approval request in Unix nanoseconds, or 0 if there is
@@ -252,11 +236,7 @@ async fn approval_expiry(
     ctx: &RequestContext,
     reply: &VerdictReply,
 ) -> Result<i64, RpcError> {
-    let Some(id) = reply
-        .approval_id
-        .as_ref()
-        .filter(|_| reply.verdict == Verdict::Hitl)
-    else {
+    let (Verdict::Hitl, Some(id)) = (reply.verdict, &reply.approval_id) else {
         return Ok(0);
     };
     cluster.wait_applied(ctx, reply.position.log_index).await;
@@ -281,8 +261,6 @@ fn count(metrics: &Metrics, reply: &VerdictReply) {
     if reply.replayed {
         metrics.replays_total.inc();
     }
-    metrics
-        .verdicts_total
-        .with_label_values(&[reply.verdict.as_str(), reply.reason.kind()])
-        .inc();
+    let labels = [reply.verdict.as_str(), reply.reason.kind()];
+    metrics.verdicts_total.with_label_values(&labels).inc();
 }

@@ -1,5 +1,7 @@
 //! Reads the replicated state and converts cluster failures to RPC errors.
 
+use std::sync::Arc;
+
 use cluster::{MemberError, Node, Unavailable};
 use machine::row::Fault;
 use store::StateView;
@@ -12,7 +14,7 @@ use crate::telemetry::metrics::Metrics;
 /// The view of the cluster that request handlers use.
 pub struct ClusterAccess {
     pub node: Node,
-    pub metrics: Metrics,
+    pub metrics: Arc<Metrics>,
     /// The retry delay that is suggested to clients while there is no leader.
     pub election_min_ms: u64,
 }
@@ -66,19 +68,12 @@ impl ClusterAccess {
 
     /// Counts a cluster failure and converts it to an error with a suitable retry delay.
     pub fn unavailable(&self, unavailable: &Unavailable) -> RpcError {
-        self.metrics
-            .unavailable_total
-            .with_label_values(&[unavailable.as_str()])
-            .inc();
+        let counter = &self.metrics.unavailable_total;
+        counter.with_label_values(&[unavailable.as_str()]).inc();
         let retry_after_ms = match unavailable {
             Unavailable::Overloaded | Unavailable::NoClock => 50,
             Unavailable::NoLeader | Unavailable::NoQuorum => self.election_min_ms,
-            Unavailable::Deadline
-            | Unavailable::LeaderChanged
-            | Unavailable::TooLarge { .. }
-            | Unavailable::Storage(_)
-            | Unavailable::OutOfService(_)
-            | Unavailable::Stopped(_) => 0,
+            _ => 0,
         };
         let code = match unavailable {
             Unavailable::TooLarge { .. } => Code::MessageTooLarge,
@@ -91,27 +86,22 @@ impl ClusterAccess {
     pub fn membership_error(&self, error: &MemberError) -> RpcError {
         let code = match error {
             MemberError::AlreadyInCluster { .. } | MemberError::Rejected(_) => Code::FailedPrecondition,
-            MemberError::Unreachable { .. } => Code::DaemonUnavailable,
+            MemberError::Unreachable { .. } | MemberError::Store(_) => Code::DaemonUnavailable,
             MemberError::Unknown(_) => Code::NotFound,
             MemberError::Unavailable(unavailable) => return self.unavailable(unavailable),
-            MemberError::Store(_) => Code::DaemonUnavailable,
         };
         RpcError::new(code, error.to_string())
     }
 
     /// Converts an error to a gRPC status that includes the address of the current leader.
     pub fn status(&self, failure: RpcError) -> Status {
-        failure.with_leader(self.leader()).to_status()
-    }
-
-    fn leader(&self) -> Option<Leader> {
         let status = self.node.status();
-        let (_, member) = status.leader?;
-        Some(Leader {
+        let leader = status.leader.map(|(_, member)| Leader {
             node_id: node_id(&member),
             grpc_addr: member.client,
             term: status.term,
-        })
+        });
+        failure.with_leader(leader).to_status()
     }
 }
 
@@ -126,5 +116,5 @@ pub fn log_index(view: &StateView<'_>) -> u64 {
 }
 
 pub fn storage_error(error: impl std::fmt::Display) -> RpcError {
-    RpcError::new(Code::DaemonUnavailable, format!("storage error: {error}"))
+    RpcError::unavailable(format!("storage error: {error}"))
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use wire::{Code, RpcError};
+use wire::RpcError;
 
 /// This file exists in the data directory while the stop is engaged.
 const MARKER_FILE: &str = "EMERGENCY_STOP";
@@ -81,10 +81,8 @@ impl EmergencyStop {
     /// Fails if the stop is engaged.
     pub fn check(&self) -> Result<(), RpcError> {
         if self.is_engaged() {
-            return Err(RpcError::new(
-                Code::DaemonUnavailable,
-                "the emergency stop of this node is engaged, so no call is allowed",
-            ));
+            let reason = "the emergency stop of this node is engaged, so no call is allowed";
+            return Err(RpcError::unavailable(reason));
         }
         Ok(())
     }
@@ -153,35 +151,34 @@ impl EmergencyStop {
     }
 
     async fn handle_connection(&self, stream: UnixStream) -> io::Result<()> {
-        let (from, mut to) = stream.into_split();
+        let (reader, mut writer) = stream.into_split();
         let mut line = String::new();
-        tokio::io::BufReader::new(tokio::io::AsyncReadExt::take(from, 64))
+        tokio::io::BufReader::new(tokio::io::AsyncReadExt::take(reader, 64))
             .read_line(&mut line)
             .await?;
-        let reply = match ControlCommand::parse(line.trim_end()) {
-            Some(command) => match self.execute(command) {
-                Ok(engaged) => reply_line(engaged).to_owned(),
-                Err(error) => format!("error {error}\n"),
-            },
+        let reply = match ControlCommand::parse(line.trim_end()).map(|command| self.execute(command)) {
+            Some(Ok(true)) => "stopped\n".to_owned(),
+            Some(Ok(false)) => "running\n".to_owned(),
+            Some(Err(error)) => format!("error {error}\n"),
             None => "error unknown command\n".to_owned(),
         };
         // The command has taken effect even if the client has disconnected.
-        let _gone = to.write_all(reply.as_bytes()).await;
+        let _sent = writer.write_all(reply.as_bytes()).await;
         Ok(())
     }
 }
 
-const fn reply_line(engaged: bool) -> &'static str {
-    if engaged { "stopped\n" } else { "running\n" }
+fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Binds the control socket. An existing socket must be stale, because this node holds the lock of
 /// the data directory.
 fn bind(socket: &Path) -> io::Result<UnixListener> {
-    match fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
+    remove_if_exists(socket)?;
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, Permissions::from_mode(0o600))?;
     Ok(listener)
@@ -214,30 +211,24 @@ fn sync_directory(file: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the node reports an error or does not respond, or if the marker file cannot be changed.
 pub fn send_command(data_dir: &Path, command: ControlCommand) -> io::Result<(bool, bool)> {
-    let socket = data_dir.join(SOCKET);
-    match std::os::unix::net::UnixStream::connect(&socket) {
-        Ok(mut stream) => {
-            stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
-            stream.write_all(format!("{}\n", command.as_str()).as_bytes())?;
-            let mut line = String::new();
-            let read = BufReader::new(stream).read_line(&mut line);
-            read.map_err(|error| explain_timeout(error, data_dir, command))?;
-            match line.as_str() {
-                "stopped\n" => Ok((true, true)),
-                "running\n" => Ok((false, true)),
-                other => Err(io::Error::other(other.trim_end().to_owned())),
-            }
+    use io::ErrorKind::{ConnectionRefused, NotFound};
+
+    let mut stream = match std::os::unix::net::UnixStream::connect(data_dir.join(SOCKET)) {
+        Ok(stream) => stream,
+        Err(error) if matches!(error.kind(), NotFound | ConnectionRefused) => {
+            return Ok((EmergencyStop::open(data_dir).execute(command)?, false));
         }
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
-            ) =>
-        {
-            let engaged = EmergencyStop::open(data_dir).execute(command)?;
-            Ok((engaged, false))
-        }
-        Err(error) => Err(error),
+        Err(error) => return Err(error),
+    };
+    stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
+    stream.write_all(format!("{}\n", command.as_str()).as_bytes())?;
+    let mut line = String::new();
+    let read = BufReader::new(stream).read_line(&mut line);
+    read.map_err(|error| explain_timeout(error, data_dir, command))?;
+    match line.as_str() {
+        "stopped\n" => Ok((true, true)),
+        "running\n" => Ok((false, true)),
+        other => Err(io::Error::other(other.trim_end().to_owned())),
     }
 }
 
@@ -253,10 +244,7 @@ pub fn redirect_socket(from: &Path, to: &Path) -> io::Result<()> {
         // Another node is running there. It uses the same ports, so this node will fail to start.
         return Ok(());
     }
-    match fs::remove_file(&socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
+    remove_if_exists(&socket)?;
     std::os::unix::fs::symlink(to.join(SOCKET), socket)
 }
 

@@ -14,7 +14,7 @@ use machine::reply::{
 };
 use machine::row::{Account, SessionStatus};
 use machine::{AccountId, Command, Guard, Reply};
-use wire::{Code, RpcError};
+use wire::RpcError;
 
 use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
 
@@ -33,16 +33,12 @@ pub trait Proposal: Sized {
 
 /// Converts the state machine's reply to the result of proposal `P`.
 pub fn parse_reply<P: Proposal>(reply: Option<Reply>) -> Result<P::Output, RpcError> {
-    match reply {
-        Some(Reply::Refused(refusal)) => Err(refusal.into()),
-        // A mismatched reply is a bug. Fail closed.
-        reply => reply.and_then(P::output).ok_or_else(|| {
-            RpcError::new(
-                Code::Internal,
-                "the state machine's reply does not match the command",
-            )
-        }),
+    if let Some(Reply::Refused(refusal)) = reply {
+        return Err(refusal.into());
     }
+    // A mismatched reply is a bug. Fail closed.
+    let mismatch = || RpcError::internal("the state machine's reply does not match the command");
+    reply.and_then(P::output).ok_or_else(mismatch)
 }
 
 /// Implements [`Proposal`]. Each row has the form `Type => Variant { pattern => result } -> Output,

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use decision::SessionId;
+use decision::{OrganizationId, SessionId};
 use wire::RpcError;
 use wire::rpc::Rpc;
 
@@ -19,18 +19,18 @@ use crate::telemetry::metrics::Metrics;
 
 /// The rate limiters and the load shedder of a node.
 pub struct RateLimits {
-    pub admin: Arc<AdminRateLimiter>,
+    admin: AdminRateLimiter,
     pub shedder: LoadShedder,
     identities: RateLimiter<Arc<str>>,
     sessions: RateLimiter<(Arc<str>, SessionId)>,
     registrations: RateLimiter<(IpAddr, Arc<str>)>,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
 }
 
 impl RateLimits {
-    pub fn new(limits: &LimitsSection, metrics: Metrics) -> Self {
+    pub fn new(limits: &LimitsSection, metrics: Arc<Metrics>) -> Self {
         Self {
-            admin: Arc::default(),
+            admin: AdminRateLimiter::default(),
             shedder: LoadShedder::new(Duration::from_millis(limits.overload_wait_ms)),
             identities: RateLimiter::new(limits.calls_per_second_per_identity),
             sessions: RateLimiter::new(limits.calls_per_second_per_session),
@@ -42,13 +42,8 @@ impl RateLimits {
     /// Charges an agent request to the caller's identity.
     pub fn check_identity(&self, ctx: &RequestContext) -> Result<(), RpcError> {
         let subject = "this identity (`limits.calls_per_second_per_identity`)";
-        self.take(
-            ctx,
-            "identity",
-            subject,
-            &self.identities,
-            ctx.caller.quota_key.name(),
-        )
+        let key = ctx.caller.quota_key.name();
+        self.take(ctx, "identity", subject, &self.identities, key)
     }
 
     /// Charges a PreExec request to its session.
@@ -62,7 +57,7 @@ impl RateLimits {
     pub fn check_registration(&self, ctx: &RequestContext) -> Result<(), RpcError> {
         let subject = "new sessions (`limits.registers_per_second_per_address`)";
         let key = (ctx.caller.address, ctx.caller.quota_key.name());
-        self.take(ctx, "registers", subject, &self.registrations, key)
+        self.take(ctx, "registrations", subject, &self.registrations, key)
     }
 
     /// Waits until the identity and session limits allow one request of a `PreExecStream`.
@@ -74,14 +69,30 @@ impl RateLimits {
         }
     }
 
+    /// Charges the bytes of a message to a tenant user and to that user's organization.
+    pub fn check_admin_message(
+        &self,
+        user: &Arc<str>,
+        organization: &OrganizationId,
+        bytes: usize,
+    ) -> Result<(), RpcError> {
+        let result = self
+            .admin
+            .check_message(user, organization, bytes, Instant::now());
+        result.inspect_err(|_| {
+            self.metrics
+                .rate_limited_total
+                .with_label_values(&["bytes"])
+                .inc()
+        })
+    }
+
     /// Charges an admin command to a tenant user. A stop command may wait briefly instead of failing.
     pub async fn check_admin_command(&self, ctx: &RequestContext) -> Result<(), RpcError> {
-        let (user, now) = (ctx.caller.quota_key.name(), Instant::now());
+        let (user, timeout, now) = (ctx.caller.quota_key.name(), ctx.time_left(), Instant::now());
         let certificates = ctx.signature.iter().flat_map(|signature| &signature.certificates);
         let bytes = certificates.map(|der| der.len()).sum();
-        let wait = self
-            .admin
-            .check_command(user, ctx.rpc, bytes, ctx.time_left(), now);
+        let wait = self.admin.check_command(user, ctx.rpc, bytes, timeout, now);
         let label = if ctx.rpc.is_stop() { "admin_stop" } else { "admin" };
         let rejected = &self.metrics.rate_limited_total;
         let wait = wait.inspect_err(|_| rejected.with_label_values(&[label]).inc())?;

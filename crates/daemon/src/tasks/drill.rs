@@ -4,7 +4,7 @@
 //! measures how long each node takes to deny a call. [`self_test`] runs the same steps on a
 //! discarded copy of the local state, and a node is not ready unless it passes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,16 +13,15 @@ use decision::params::json::Value;
 use decision::{
     AgentId, Digest, NanoUsd, OrganizationId, Reason, RequestId, SessionId, ToolName, Verdict, hex,
 };
-use machine::Overlay;
 use machine::command::{EndSession, Engage, Params, PreExec, Principal, Register, Release};
 use machine::row::{CALL_WINDOW, Fault, HaltMode, Read as _, Rows};
-use machine::{Command, Reply, Scope};
+use machine::{Command, Overlay, Reply, Scope};
 use wire::agent::RuleInput;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
-use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict};
+use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict, new_session};
 use crate::state::ServerState;
 use crate::state::cluster_access::node_id;
 
@@ -59,13 +58,13 @@ pub async fn drill(
 ) -> Result<proto::HaltsDrillResponse, RpcError> {
     let (state, ctx) = (Arc::clone(state), ctx.clone());
     let task = tokio::spawn(async move { run(&state, &ctx).await });
-    task.await
-        .map_err(|error| RpcError::new(Code::Internal, error.to_string()))?
+    task.await.map_err(RpcError::internal)?
 }
 
 async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::HaltsDrillResponse, RpcError> {
-    let probe = probe()?;
-    let session = state.propose(ctx, register(&probe)?).await?.session;
+    let register = register_probe()?;
+    let probe = register.by.clone();
+    let session = state.propose(ctx, register).await?.session;
     let started = Instant::now();
     // Engage the halt as a member of the probe organization. If a cluster-wide user engaged it,
     // releasing it would require that user's signature, which this node cannot create.
@@ -81,10 +80,7 @@ async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::Ha
     // Clean up regardless of the outcome and of the request's deadline.
     let ctx = &ctx.clone().with_timeout(DRILL_TIMEOUT);
     let released = state.propose(ctx, release(probe.clone(), &session)?).await;
-    let ended = EndSession {
-        by: probe.clone(),
-        session: session.clone(),
-    };
+    let ended = EndSession { by: probe, session };
     state.propose(ctx, ended).await?;
     let ((halt, engaged_after), _, nodes) = (engaged?, released?, nodes?);
     let passed = passed(&nodes);
@@ -132,33 +128,25 @@ async fn probe_nodes(
                 .probe(known.raft_id, known.member.clone(), &call, CALL_TIMEOUT)
                 .await;
             result.reachable = response.outcome.is_ok();
-            let reply = match response.outcome {
-                Ok(Reply::Verdict(reply)) => reply,
+            match response.outcome {
+                Ok(Reply::Verdict(reply)) => {
+                    result.answer = format!("{} {}", reply.verdict, reply.reason);
+                    // The node itself must have applied the halt, not only the leader that decided
+                    // the call.
+                    if is_halted(&reply) && response.halt_epoch >= reply.position.halt_epoch {
+                        result.denied_after_us = micros(started.elapsed());
+                        break;
+                    }
+                }
                 // A guard changed concurrently, or this node has not applied the new session yet.
                 Ok(Reply::Reevaluate(_)) => {
-                    result.answer = "the policy rules changed during the drill".to_owned();
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
+                    result.answer = "the policy rules changed during the drill".to_owned()
                 }
                 Ok(other) => {
                     result.answer = format!("{other:?}");
                     break;
                 }
-                Err(reason) => {
-                    result.answer = reason.to_string();
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-            };
-            result.answer = format!("{} {}", reply.verdict, reply.reason);
-            // Any halt counts, because an existing wider halt takes precedence over the drill's
-            // own.
-            let denies = reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_));
-            // The node itself must have applied the halt, not only the leader that decided the
-            // call.
-            if denies && response.halt_epoch >= reply.position.halt_epoch {
-                result.denied_after_us = micros(started.elapsed());
-                break;
+                Err(reason) => result.answer = reason.to_string(),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -172,8 +160,9 @@ async fn probe_nodes(
 pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
     rows.cluster()?.ok_or(SelfTestError::NoCluster)?;
     let mut overlay = Overlay::over(rows);
-    let probe = probe()?;
-    let session = match apply_speculatively(&mut overlay, 0, register(&probe)?)? {
+    let register = register_probe()?;
+    let probe = register.by.clone();
+    let session = match apply_speculatively(&mut overlay, 0, register)? {
         // A cluster in drain mode refuses new sessions. That must not keep a node from becoming
         // ready.
         Err(failure) if failure.code == Code::FailedPrecondition => return Ok(()),
@@ -183,46 +172,28 @@ pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
     apply_speculatively(&mut overlay, 0, engage(root, &session)?)??;
     let call = with_rules(&overlay, call(&probe, &session, 1)?)?;
     let reply = expect_verdict(apply_speculatively(&mut overlay, 0, call)??)?;
-    if reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)) {
+    if is_halted(&reply) {
         return Ok(());
     }
-    let reason = format!(
-        "a halted session got the verdict {} {}",
-        reply.verdict, reply.reason
-    );
-    Err(RpcError::new(Code::Internal, reason).into())
+    let (verdict, reason) = (reply.verdict, reply.reason);
+    Err(RpcError::internal(format!("a halted session got the verdict {verdict} {reason}")).into())
+}
+
+/// Returns whether a call was denied because of a halt. Any halt counts, because an existing wider
+/// halt takes precedence over that of the drill.
+fn is_halted(reply: &machine::reply::VerdictReply) -> bool {
+    reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_))
 }
 
 fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX).max(1)
 }
 
-/// Converts a failure to parse a hard-coded name, which would be a bug, to an internal error.
-fn parsed_constant<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, RpcError> {
-    parsed.map_err(|error| RpcError::new(Code::Internal, error.to_string()))
-}
-
-fn probe() -> Result<Principal, RpcError> {
-    let organization = parsed_constant(OrganizationId::parse(PROBE_ORGANIZATION))?;
-    Ok(Principal::agent(
-        &organization,
-        &parsed_constant(AgentId::parse(AGENT))?,
-    ))
-}
-
-fn register(probe: &Principal) -> Result<Register, RpcError> {
-    Ok(Register {
-        by: probe.clone(),
-        organization: parsed_constant(OrganizationId::parse(PROBE_ORGANIZATION))?,
-        agent: parsed_constant(AgentId::parse(AGENT))?,
-        resume: None,
-        request: None,
-        metadata: BTreeMap::new(),
-        guard: None,
-        session_key: None,
-        shared_session: false,
-        software: None,
-    })
+/// Returns the command that opens a session for the probe agent.
+fn register_probe() -> Result<Register, RpcError> {
+    let organization = OrganizationId::parse(PROBE_ORGANIZATION).map_err(RpcError::internal)?;
+    let agent = AgentId::parse(AGENT).map_err(RpcError::internal)?;
+    Ok(new_session(&organization, &agent))
 }
 
 fn engage(by: Principal, session: &SessionId) -> Result<Engage, RpcError> {
@@ -253,9 +224,9 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         by: probe.clone(),
         session: session.clone(),
         call_number: number,
-        tool: parsed_constant(ToolName::parse(AGENT))?,
+        tool: ToolName::parse(AGENT).map_err(RpcError::internal)?,
         digest: Some(Digest::sha256(&number.to_be_bytes())),
-        params: Params::Clear,
+        params: Params::Inspectable,
         estimate: Some(NanoUsd::ZERO),
         nonce: number,
         request: None,
@@ -286,7 +257,7 @@ fn request(session: &SessionId, step: &str) -> Result<machine::command::Request,
     let digest = Digest::sha256(format!("{session} {step}").as_bytes());
     let id = hex(digest.as_bytes().get(..16).unwrap_or_default());
     Ok(machine::command::Request {
-        id: parsed_constant(RequestId::parse(&id))?,
+        id: RequestId::parse(&id).map_err(RpcError::internal)?,
         payload: digest,
     })
 }

@@ -13,6 +13,7 @@ use machine::Event;
 use machine::command::Principal;
 use machine::query::{self, Page};
 use machine::row::{Fault, Key, Rows as _};
+use parking_lot::Mutex;
 use store::StateView;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
@@ -32,17 +33,13 @@ const EXPIRY_WARNING: DurationNs = DurationNs::from_secs(7 * 86_400);
 
 /// Refreshes the gauges that are cheap to compute. This runs on every scrape.
 pub fn refresh_gauges(state: &ServerState) {
-    let (metrics, status, progress) = (&state.metrics, state.node.status(), state.node.progress());
+    let (metrics, node) = (&state.metrics, &state.node);
+    let (status, progress) = (node.status(), node.progress());
     let voters = status.members.iter().filter(|member| member.voter).count();
     let learners = status.members.len().saturating_sub(voters);
-    metrics
-        .raft_members
-        .with_label_values(&["voter"])
-        .set(gauge(voters));
-    metrics
-        .raft_members
-        .with_label_values(&["learner"])
-        .set(gauge(learners));
+    for (kind, count) in [("voter", voters), ("learner", learners)] {
+        metrics.raft_members.with_label_values(&[kind]).set(gauge(count));
+    }
     metrics.raft_has_leader.set(i64::from(status.leader.is_some()));
     metrics.raft_is_leader.set(i64::from(status.is_leader()));
     metrics.raft_term.set(gauge(status.term));
@@ -51,67 +48,45 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics.raft_applied_index.set(gauge(progress.applied_index));
     metrics.raft_snapshot_index.set(gauge(status.snapshot));
     metrics.raft_purged_index.set(gauge(status.purged));
-    let health = state.node.health();
-    metrics
-        .raft_uncommitted_seconds
-        .set(health.uncommitted_for().as_secs_f64());
-    metrics
-        .snapshot_failures
-        .set(gauge(state.node.snapshots().failures()));
-    let disk = state.node.disk_space();
+    let uncommitted = node.health().uncommitted_for();
+    metrics.raft_uncommitted_seconds.set(uncommitted.as_secs_f64());
+    metrics.snapshot_failures.set(gauge(node.snapshots().failures()));
+    let (disk, is_low) = (node.disk_space(), node.check_disk_space().is_err());
     metrics.disk_free_bytes.set(gauge(disk.free_bytes));
     metrics.disk_bytes.set(gauge(disk.total_bytes));
     metrics.disk_min_free_bytes.set(gauge(disk.min_free_bytes));
-    metrics
-        .disk_space_low
-        .set(i64::from(state.node.check_disk_space().is_err()));
-    metrics.out_of_service.reset();
-    if let Err(reason) = state.node.check_in_service() {
-        metrics
-            .out_of_service
-            .with_label_values(&[reason.as_str()])
-            .set(1);
+    metrics.disk_space_low.set(i64::from(is_low));
+    let out_of_service = &metrics.out_of_service;
+    out_of_service.reset();
+    if let Err(reason) = node.check_in_service() {
+        out_of_service.with_label_values(&[reason.as_str()]).set(1);
     }
+    let (failing, deliveries) = (
+        &metrics.channel_failing_seconds,
+        &metrics.channel_deliveries_total,
+    );
     for channel in &state.channels {
-        let failing = channel
-            .failing()
-            .map_or(0, |failing| failing.since.elapsed().as_secs());
-        let age = metrics
-            .channel_failing_seconds
-            .with_label_values(&[channel.name()]);
-        age.set(gauge(failing));
+        let name = channel.name();
+        let age = channel.failing().map(|failure| failure.since.elapsed().as_secs());
+        failing.with_label_values(&[name]).set(gauge(age.unwrap_or(0)));
         for (outcome, attempts) in channel.take_counts() {
-            let family = &metrics.channel_deliveries_total;
-            family
-                .with_label_values(&[channel.name(), outcome])
-                .inc_by(attempts);
+            deliveries.with_label_values(&[name, outcome]).inc_by(attempts);
         }
     }
-    let age = |since: Option<Instant>| since.map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
-    metrics
-        .drill_age_seconds
-        .set(age(*state.health.last_drill.lock()));
-    metrics
-        .backup_age_seconds
-        .set(age(*state.health.last_backup.lock()));
+    let age = |since: &Mutex<Option<Instant>>| since.lock().map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
+    metrics.drill_age_seconds.set(age(&state.health.last_drill));
+    metrics.backup_age_seconds.set(age(&state.health.last_backup));
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
-    metrics
-        .audit_missing_entries
-        .set(gauge(state.node.missing_entries()));
-    metrics
-        .log_time_seconds
-        .set(gauge(DurationNs::from_nanos(progress.log_time.nanos()).secs()));
-    metrics
-        .clock_skew_seconds
-        .set(state.node.clock_skew().map_or(f64::NAN, seconds));
-    metrics
-        .log_time_ahead_seconds
-        .set(Duration::from_nanos(state.node.log_time_ahead().nanos()).as_secs_f64());
-    metrics
-        .calls_in_flight
-        .set(gauge(state.admission.in_flight.used()));
-    if let Ok(Some(chain)) = state.node.reader().chain() {
+    metrics.audit_missing_entries.set(gauge(node.missing_entries()));
+    let log_time = DurationNs::from_nanos(progress.log_time.nanos());
+    metrics.log_time_seconds.set(gauge(log_time.secs()));
+    let skew = node.clock_skew().map_or(f64::NAN, signed_seconds);
+    metrics.clock_skew_seconds.set(skew);
+    metrics.log_time_ahead_seconds.set(seconds(node.log_time_ahead()));
+    let in_flight = state.admission.in_flight.used();
+    metrics.calls_in_flight.set(gauge(in_flight));
+    if let Ok(Some(chain)) = node.reader().chain() {
         metrics.audit_sealed_sequence.set(gauge(chain.sealed_to));
     }
 }
@@ -138,21 +113,15 @@ fn collect_storage(node: &Node, metrics: &Metrics) {
     for (database, backlog) in node.reader().backlogs() {
         let stalled = metrics.storage_stalled.with_label_values(&[database]);
         stalled.set(i64::from(backlog.stalled));
-        let pending = &metrics.storage_compaction_pending_bytes;
-        pending
-            .with_label_values(&[database])
-            .set(gauge(backlog.compaction_bytes));
-    }
-}
-
-fn collect_console(cluster: &ClusterAccess, metrics: &Metrics) {
-    if let Ok(sessions) = cluster.read_local(console_sessions) {
-        metrics.console_sessions.set(gauge(sessions));
+        let pending = metrics
+            .storage_compaction_pending_bytes
+            .with_label_values(&[database]);
+        pending.set(gauge(backlog.compaction_bytes));
     }
 }
 
 /// Counts console sessions, excluding unused login links.
-fn console_sessions(view: &StateView<'_>) -> Result<usize, Fault> {
+fn collect_console(view: &StateView<'_>, metrics: &Metrics) -> Result<(), Fault> {
     let [first, last] =
         [String::new(), char::MAX.to_string()].map(|user| Key::ConsoleIndex(user, CredentialId::below_all()));
     let mut found = Vec::new();
@@ -161,51 +130,37 @@ fn console_sessions(view: &StateView<'_>) -> Result<usize, Fault> {
             found.extend(query::credential(view, &id)?.and_then(|row| row.console));
         }
     }
-    Ok(found.iter().filter(|console| !console.is_link).count())
+    found.retain(|console| !console.is_link);
+    metrics.console_sessions.set(gauge(found.len()));
+    Ok(())
 }
 
 /// Counts the engaged halts by mode.
-fn collect_halts(cluster: &ClusterAccess, metrics: &Metrics) {
-    let first = Page {
-        limit: MAX_SCANNED_ROWS,
-        after: None,
-    };
-    let principal = Principal::cluster_wide("metrics");
-    let Ok(halts) = cluster.read_local(|view| query::halts(view, &principal, first)) else {
-        return;
-    };
+fn collect_halts(view: &StateView<'_>, metrics: &Metrics) -> Result<(), Fault> {
+    let halts = query::halts(view, &Principal::cluster_wide("metrics"), page(None))?;
     for mode in [HaltMode::Drain, HaltMode::Pause, HaltMode::Halt] {
         let count = halts.items.iter().filter(|(_, halt)| halt.mode == mode).count();
         let family = &metrics.halts_active;
         family.with_label_values(&[mode.as_str()]).set(gauge(count));
     }
+    Ok(())
 }
 
 /// Counts the open approval requests and measures the age of the oldest.
-fn collect_approvals(cluster: &ClusterAccess, metrics: &Metrics) {
-    let Ok(opened) = cluster.read_local(open_approvals) else {
-        return;
-    };
-    let now = cluster.node.progress().log_time;
-    metrics.approvals_open.set(gauge(opened.len()));
-    let waited = now.since(opened.into_iter().min().unwrap_or(now));
-    metrics
-        .approvals_oldest_seconds
-        .set(Duration::from_nanos(waited.nanos()).as_secs_f64());
+fn collect_approvals(view: &StateView<'_>, metrics: &Metrics, now: Timestamp) -> Result<(), Fault> {
+    let mut open = query::approvals(view, &Principal::cluster_wide("metrics"), false, page(None))?.items;
+    open.retain(|(_, approval)| approval.status.is_open());
+    metrics.approvals_open.set(gauge(open.len()));
+    let oldest = open.iter().map(|(_, approval)| approval.opened_at).min();
+    let waited = now.since(oldest.unwrap_or(now));
+    metrics.approvals_oldest_seconds.set(seconds(waited));
+    Ok(())
 }
 
-/// Returns the time at which each open approval request was created.
-fn open_approvals(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
-    let first = Page {
-        limit: MAX_SCANNED_ROWS,
-        after: None,
-    };
-    let listed = query::approvals(view, &Principal::cluster_wide("metrics"), false, first)?;
-    let opened = listed
-        .items
-        .iter()
-        .filter(|(_, approval)| approval.status.is_open());
-    Ok(opened.map(|(_, approval)| approval.opened_at).collect())
+/// Returns the request for the page of a scan that follows the cursor `after`.
+fn page<T>(after: Option<T>) -> Page<T> {
+    let limit = MAX_SCANNED_ROWS;
+    Page { limit, after }
 }
 
 /// Counts the API keys that expire soon and must be replaced.
@@ -214,11 +169,7 @@ fn collect_api_keys(cluster: &ClusterAccess, metrics: &Metrics) {
     let soon = cluster.node.progress().log_time.plus(EXPIRY_WARNING);
     let (mut after, mut expiring) = (None, 0_usize);
     loop {
-        let page = Page {
-            limit: MAX_SCANNED_ROWS,
-            after,
-        };
-        let Ok(keys) = cluster.read_local(|view| query::credentials(view, &principal, page)) else {
+        let Ok(keys) = cluster.read_local(|view| query::credentials(view, &principal, page(after))) else {
             return;
         };
         let matching = keys.items.iter().filter(|(_, key)| key.expires_at < soon);
@@ -233,11 +184,9 @@ fn collect_api_keys(cluster: &ClusterAccess, metrics: &Metrics) {
 
 /// Updates the counters and the expensive gauges until the store closes.
 pub async fn run(state: &ServerState) {
-    let metrics = &state.metrics;
-    metrics
-        .build_info
-        .with_label_values(&[env!("CARGO_PKG_VERSION")])
-        .set(1);
+    let (metrics, cluster) = (&state.metrics, &state.cluster);
+    let version = env!("CARGO_PKG_VERSION");
+    metrics.build_info.with_label_values(&[version]).set(1);
     // Initialize each series to 0. Otherwise Prometheus would miss its first increase.
     for decision in ["approve", "reject", "modify", "defer", "escalate"] {
         let _zero = metrics.approvals_decided_total.with_label_values(&[decision]);
@@ -252,13 +201,15 @@ pub async fn run(state: &ServerState) {
     loop {
         tokio::select! {
             _ = collect.tick() => {
-                collect_approvals(&state.cluster, metrics);
-                collect_halts(&state.cluster, metrics);
-                collect_console(&state.cluster, metrics);
+                // If a read fails, its gauges keep their previous values.
+                let now = state.node.progress().log_time;
+                let _approvals = cluster.read_local(|view| collect_approvals(view, metrics, now));
+                let _halts = cluster.read_local(|view| collect_halts(view, metrics));
+                let _console = cluster.read_local(|view| collect_console(view, metrics));
                 collect_storage(&state.node, metrics);
                 collect_process(metrics);
             }
-            _ = key_scan.tick() => collect_api_keys(&state.cluster, metrics),
+            _ = key_scan.tick() => collect_api_keys(cluster, metrics),
             batch = events.recv() => match batch {
                 Ok(batch) => batch.iter().for_each(|event| count(metrics, event)),
                 // The counters are best effort. The audit log is the complete record.
@@ -281,12 +232,11 @@ pub async fn run(state: &ServerState) {
 
 fn count(metrics: &Metrics, event: &Event) {
     match event {
-        Event::Approval { .. } | Event::CircuitReset { .. } | Event::GuardsMoved => {}
+        Event::Approval { .. } | Event::CircuitReset { .. } | Event::ApplicableHaltsChanged => {}
         Event::Settled { uncharged } => {
             metrics.holds_settled_total.inc();
-            metrics
-                .uncharged_usd_total
-                .inc_by(wire::money::to_dollars(*uncharged));
+            let dollars = wire::money::to_dollars(*uncharged);
+            metrics.uncharged_usd_total.inc_by(dollars);
         }
         Event::HoldExpired => metrics.holds_expired_total.inc(),
         Event::Tripped { .. } => metrics.circuit_trips_total.inc(),
@@ -297,7 +247,11 @@ fn count(metrics: &Metrics, event: &Event) {
     }
 }
 
-fn seconds(nanos: i64) -> f64 {
+fn seconds(duration: DurationNs) -> f64 {
+    Duration::from_nanos(duration.nanos()).as_secs_f64()
+}
+
+fn signed_seconds(nanos: i64) -> f64 {
     let span = Duration::from_nanos(nanos.unsigned_abs()).as_secs_f64();
     if nanos < 0 { -span } else { span }
 }

@@ -51,10 +51,8 @@ pub async fn run(state: &ServerState, health: &HealthReporter, mut draining: wat
 
 async fn publish(state: &ServerState, health: &HealthReporter, ready: bool) {
     state.metrics.ready.set(i64::from(ready));
-    state
-        .metrics
-        .emergency_stop
-        .set(i64::from(state.emergency.is_engaged()));
+    let is_stopped = state.emergency.is_engaged();
+    state.metrics.emergency_stop.set(i64::from(is_stopped));
     let serving = if ready {
         ServingStatus::Serving
     } else {
@@ -78,11 +76,7 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
             offset.as_secs_f64()
         ));
     }
-    let left = state
-        .admission
-        .revocation
-        .own_not_after()
-        .saturating_sub(unix_now());
+    let left = state.tls.not_after().saturating_sub(unix_now());
     if left < EXPIRY_WARNING_DAYS * 86_400 {
         let (number, unit) = if left < 2 * 86_400 {
             (left / 3_600, "hours")
@@ -133,11 +127,9 @@ async fn check(state: &ServerState) -> Vec<String> {
         found.push(emergency_stop::ENGAGED_MESSAGE.to_owned());
     }
     if status.cluster_id.is_none() {
-        found.push(
-            "not a member of a cluster: run `haltgate init` to create one or `haltgate join` to join one; \
-             if all nodes have lost their data, stop this node and run `haltgate restore`"
-                .to_owned(),
-        );
+        let reason = "not a member of a cluster: run `haltgate init` to create one or `haltgate join` to join one; \
+             if all nodes have lost their data, stop this node and run `haltgate restore`";
+        found.push(reason.to_owned());
         return found;
     }
     if let Err(reason) = state.node.check_in_service() {
@@ -158,11 +150,8 @@ async fn check(state: &ServerState) -> Vec<String> {
     }
     // The linearizable read proves that a leader has a quorum and that this node has caught up with
     // it.
-    match state
-        .node
-        .read(PROBE_TIMEOUT, |view| drill::self_test(view))
-        .await
-    {
+    let self_test = state.node.read(PROBE_TIMEOUT, |view| drill::self_test(view));
+    match self_test.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => found.push(error.to_string()),
         Err(unavailable) => found.push(unavailable.to_string()),

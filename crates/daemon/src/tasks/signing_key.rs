@@ -20,12 +20,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// because its signatures could not be verified later.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    #[error("cannot access the signing key {}: {source}", .path.display())]
-    File { path: PathBuf, source: io::Error },
-    #[error("the signing key {} is accessible to other users (mode {mode:o}); restrict it with `chmod 600`", .path.display())]
-    Permissions { path: PathBuf, mode: u32 },
-    #[error("the signing key {} must consist of 64 lowercase hexadecimal digits", .path.display())]
-    Malformed { path: PathBuf },
+    #[error("cannot access the signing key {path}: {source}", path = .0.display(), source = .1)]
+    File(PathBuf, #[source] io::Error),
+    #[error("the signing key {path} is accessible to other users (mode {mode:o}); restrict it with `chmod 600`", path = .0.display(), mode = .1)]
+    Permissions(PathBuf, u32),
+    #[error("the signing key {} must consist of 64 lowercase hexadecimal digits", .0.display())]
+    Malformed(PathBuf),
 }
 
 /// Reads the seed of a signing key, or generates one if the file does not exist.
@@ -33,31 +33,19 @@ pub enum KeyError {
 /// # Errors
 /// Fails if the file is malformed, is accessible to other users or cannot be created.
 pub fn load_or_create(path: &Path) -> Result<[u8; 32], KeyError> {
-    let failed = |source| KeyError::File {
-        path: path.to_owned(),
-        source,
+    let failed = |source| KeyError::File(path.to_owned(), source);
+    let mode = match fs::metadata(path) {
+        Ok(metadata) => metadata.permissions().mode() & 0o777,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return create(path).map_err(failed),
+        Err(error) => return Err(failed(error)),
     };
-    match fs::metadata(path) {
-        Ok(metadata) => {
-            // Allow read access for the group, which mounted secrets often have.
-            let mode = metadata.permissions().mode() & 0o777;
-            if mode & 0o037 != 0 {
-                return Err(KeyError::Permissions {
-                    path: path.to_owned(),
-                    mode,
-                });
-            }
-            let text = fs::read_to_string(path).map_err(failed)?;
-            let digits = Digest::from_hex(text.trim());
-            digits
-                .map(|digest| *digest.as_bytes())
-                .ok_or_else(|| KeyError::Malformed {
-                    path: path.to_owned(),
-                })
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => create(path).map_err(failed),
-        Err(error) => Err(failed(error)),
+    // Allow read access for the group, which mounted secrets often have.
+    if mode & 0o037 != 0 {
+        return Err(KeyError::Permissions(path.to_owned(), mode));
     }
+    let text = fs::read_to_string(path).map_err(failed)?;
+    let seed = Digest::from_hex(text.trim()).ok_or_else(|| KeyError::Malformed(path.to_owned()))?;
+    Ok(*seed.as_bytes())
 }
 
 /// Loads or creates the key. If the audit log has retired it, this renames the file to `*.retired`
@@ -65,9 +53,9 @@ pub fn load_or_create(path: &Path) -> Result<[u8; 32], KeyError> {
 ///
 /// # Errors
 /// Fails in the same cases as [`load_or_create`].
-pub fn load_or_renew(path: &Path, known: &KeyRing) -> Result<Signer, KeyError> {
+pub fn load_or_renew(path: &Path, key_ring: &KeyRing) -> Result<Signer, KeyError> {
     let signer = Signer::from_seed(&load_or_create(path)?);
-    let usable = known.signing(signer.key_id(), u64::MAX);
+    let usable = key_ring.signing(signer.key_id(), u64::MAX);
     if !matches!(usable, Err(audit::Error::RetiredKey { .. })) {
         return Ok(signer);
     }
@@ -88,8 +76,8 @@ pub async fn run_renewal_loop(node: &Node, path: &Path) {
         if !node.signing_key().is_retired() {
             continue;
         }
-        let known = node.reader().keys().unwrap_or_default();
-        match load_or_renew(path, &known) {
+        let key_ring = node.reader().keys().unwrap_or_default();
+        match load_or_renew(path, &key_ring) {
             Ok(signer) if signer.key_id() != node.signing_key().signer().key_id() => {
                 tracing::info!(key_id = signer.key_id(), "switched to a new signing key");
                 node.signing_key().replace(signer);
@@ -130,15 +118,15 @@ mod tests {
     fn retired_key_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.key");
-        let mut known = KeyRing::default();
-        let public = |known: &KeyRing| load_or_renew(&path, known).unwrap().public();
-        let first = load_or_renew(&path, &known).unwrap();
-        known.trust(first.public(), "1").unwrap();
-        assert_eq!(public(&known), first.public());
-        known.retire(first.key_id(), 7).unwrap();
-        let second = public(&known);
+        let mut key_ring = KeyRing::default();
+        let public = |key_ring: &KeyRing| load_or_renew(&path, key_ring).unwrap().public();
+        let first = load_or_renew(&path, &key_ring).unwrap();
+        key_ring.trust(first.public(), "1").unwrap();
+        assert_eq!(public(&key_ring), first.public());
+        key_ring.retire(first.key_id(), 7).unwrap();
+        let second = public(&key_ring);
         assert_ne!(second, first.public());
-        assert_eq!(public(&known), second);
+        assert_eq!(public(&key_ring), second);
         assert!(path.with_extension("retired").exists());
     }
 
@@ -164,7 +152,7 @@ mod tests {
         for text in ["", "00", &"g".repeat(64), &"A".repeat(64), &"0".repeat(65)] {
             fs::write(&path, text).unwrap();
             assert!(
-                matches!(load_or_create(&path), Err(KeyError::Malformed { .. })),
+                matches!(load_or_create(&path), Err(KeyError::Malformed(_))),
                 "{text}"
             );
         }

@@ -3,18 +3,10 @@
 //! Label values come from fixed sets to bound the cardinality. They never include session, agent,
 //! tool or organization names.
 
-use std::fmt;
-use std::ops::Deref;
-use std::sync::Arc;
-
 use prometheus::{
-    Counter, Encoder as _, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec,
-    IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
+    Counter, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    Opts, Registry, TextEncoder,
 };
-
-/// A cheaply cloneable handle to the node's metrics.
-#[derive(Clone)]
-pub struct Metrics(Arc<Families>);
 
 /// The TLS port on which a connection arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +35,9 @@ const LATENCY_BUCKETS: [f64; 16] = [
 /// Declares the metric families. Each row has the field, type, name, help text and labels.
 macro_rules! families {
     ($($field:ident: $kind:ident $name:literal $help:literal $([$($label:literal),*])?;)*) => {
-        /// The metric families and their registry.
-        pub struct Families {
+        /// The metrics of a node and their registry.
+        #[derive(Debug)]
+        pub struct Metrics {
             registry: Registry,
             $(pub $field: $kind,)*
         }
@@ -60,7 +53,7 @@ macro_rules! families {
                     let $field = $kind::new_family(Opts::new($name, $help), &[$($($label),*)?])?;
                     registry.register(Box::new($field.clone()))?;
                 )*
-                Ok(Self(Arc::new(Families { registry, $($field,)* })))
+                Ok(Self { registry, $($field,)* })
             }
         }
     };
@@ -170,10 +163,8 @@ families! {
 
 impl Metrics {
     /// Encodes all metrics in the Prometheus text format.
-    pub fn text(&self) -> Result<Vec<u8>, prometheus::Error> {
-        let mut text = Vec::new();
-        TextEncoder::new().encode(&self.0.registry.gather(), &mut text)?;
-        Ok(text)
+    pub fn text(&self) -> Result<String, prometheus::Error> {
+        TextEncoder::new().encode_to_string(&self.registry.gather())
     }
 }
 
@@ -182,26 +173,6 @@ impl gateway::AdapterMetrics for Metrics {
         self.adapter_verdicts_total
             .with_label_values(&[adapter, verdict])
             .inc();
-    }
-}
-
-impl Deref for Metrics {
-    type Target = Families;
-
-    fn deref(&self) -> &Families {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Metrics {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Metrics").finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Families {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Families").finish_non_exhaustive()
     }
 }
 
@@ -241,7 +212,7 @@ mod tests {
             .verdicts_total
             .with_label_values(&["ALLOW", "within_thresholds"])
             .inc();
-        let text = String::from_utf8(metrics.text().unwrap()).unwrap();
+        let text = metrics.text().unwrap();
         assert!(
             text.contains("haltgate_verdicts_total{reason=\"within_thresholds\",verdict=\"ALLOW\"} 1"),
             "{text}"

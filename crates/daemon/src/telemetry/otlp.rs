@@ -51,11 +51,10 @@ pub fn init(section: &TracesSection, node: u32) -> Result<Option<SdkTracerProvid
 
 /// Starts the span of a request.
 pub fn start_span(rpc: &'static str, headers: &HeaderMap) -> Context {
-    let parent = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok());
-    let parent: HashMap<_, _> = parent
-        .map(|value| (TRACEPARENT.to_owned(), value.to_owned()))
-        .into_iter()
-        .collect();
+    let mut parent = HashMap::new();
+    if let Some(value) = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok()) {
+        parent.insert(TRACEPARENT.to_owned(), value.to_owned());
+    }
     let caller = global::get_text_map_propagator(|w3c| w3c.extract_with_context(&Context::new(), &parent));
     let tracer = global::tracer("haltgate");
     let span = tracer.span_builder(rpc).with_kind(SpanKind::Server);
@@ -64,11 +63,8 @@ pub fn start_span(rpc: &'static str, headers: &HeaderMap) -> Context {
 
 /// Records the status of a request and ends its span.
 pub fn end_span(request: &Context, status: Grpc) {
-    let span = request.span();
-    span.set_attribute(KeyValue::new(
-        "rpc.grpc.status_code",
-        i64::from(i32::from(status)),
-    ));
+    let (span, code) = (request.span(), i64::from(i32::from(status)));
+    span.set_attribute(KeyValue::new("rpc.grpc.status_code", code));
     span.end();
 }
 
@@ -77,13 +73,11 @@ pub fn record_verdict(response: &proto::PreExecResponse) {
     Context::map_current(|request| {
         let span = request.span();
         if span.is_recording() {
+            let sequence = i64::try_from(response.audit_sequence).unwrap_or(i64::MAX);
             span.set_attributes([
                 KeyValue::new("haltgate.verdict", response.verdict().as_str_name()),
                 KeyValue::new("haltgate.reason", response.reason.clone()),
-                KeyValue::new(
-                    "haltgate.audit_sequence",
-                    i64::try_from(response.audit_sequence).unwrap_or(i64::MAX),
-                ),
+                KeyValue::new("haltgate.audit_sequence", sequence),
             ]);
         }
     });

@@ -1,5 +1,5 @@
-//! Tests of the adapters for third-party protocols (docs/integrations): Claude Code, LiteLLM and
-//! AuthZEN.
+//! Tests of the HTTP endpoints that translate third-party protocols into Haltgate calls: Claude
+//! Code hooks, LiteLLM guardrails and AuthZEN. See `docs/integrations`.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -19,7 +19,7 @@ use crate::http_api::{Caller, approve, decide, send_json, start_with_api_key};
 const HOOK: &str = "/v1/hooks/claude-code";
 const LITELLM: &str = "/beta/litellm_basic_guardrail_api";
 
-/// Installs a guard that denies the tool `rm` and requires approval for `mail`.
+/// Installs policy rules that deny the tool `rm` and require approval for the tool `mail`.
 async fn put_guard(root: &tonic::transport::Channel) {
     let config = r#"
         [[rules]]
@@ -42,6 +42,7 @@ async fn put_guard(root: &tonic::transport::Channel) {
     GuardsClient::new(root.clone()).put(put).await.unwrap();
 }
 
+/// Returns the JSON body of a Claude Code hook event.
 fn event(name: &str, tool: &str, id: &str) -> String {
     json!({
         "session_id": "run", "hook_event_name": name, "tool_name": tool, "tool_input": { "n": 1 }, "tool_use_id": id,
@@ -57,11 +58,11 @@ async fn claude_code_hook_fails_closed() {
     let (node, root, key) = start_with_api_key().await;
     put_guard(&root).await;
     let decision = |response: &Value| response["hookSpecificOutput"]["permissionDecision"].clone();
-    let good = event("PreToolUse", "Bash", "toolu_1");
-    let long = "x".repeat(3 << 20);
+    let valid_event = event("PreToolUse", "Bash", "toolu_1");
+    let oversized_body = "x".repeat(3 << 20);
     let rows: [(&str, &str, &str, &str, Value); 12] = [
-        ("allowed", &key.key, "", &good, Value::Null),
-        ("retried", &key.key, "", &good, Value::Null),
+        ("allowed", &key.key, "", &valid_event, Value::Null),
+        ("retried", &key.key, "", &valid_event, Value::Null),
         (
             "explicitly allowed",
             &key.key,
@@ -90,13 +91,13 @@ async fn claude_code_hook_fails_closed() {
             &event("PreToolUse", "mail", "toolu_5"),
             json!("defer"),
         ),
-        ("no key", "", "", &good, json!("deny")),
-        ("an invalid key", "hg_wrong", "", &good, json!("deny")),
+        ("no key", "", "", &valid_event, json!("deny")),
+        ("an invalid key", "hg_wrong", "", &valid_event, json!("deny")),
         (
             "an invalid query parameter",
             &key.key,
             "?allow=always",
-            &good,
+            &valid_event,
             json!("deny"),
         ),
         ("invalid JSON", &key.key, "", "{", json!("deny")),
@@ -107,7 +108,7 @@ async fn claude_code_hook_fails_closed() {
             &event("PreToolUse", "Bash", ""),
             json!("deny"),
         ),
-        ("too long", &key.key, "", &long, json!("deny")),
+        ("too long", &key.key, "", &oversized_body, json!("deny")),
     ];
     for (case, key, query, body, expected) in rows {
         let caller = Caller {
@@ -165,12 +166,12 @@ async fn claude_code_retry_runs_once_after_approval() {
         .unwrap()
         .into_inner();
     let approval = open.approvals[0].approval_id.clone();
-    let again = event("PreToolUse", "mail", "toolu_2");
+    let retry = event("PreToolUse", "mail", "toolu_2");
     let path = format!("{HOOK}?wait=30s");
-    let waiting = send_json(&node, caller, "POST", &path, &again);
+    let waiting = send_json(&node, caller, "POST", &path, &retry);
     let ((status, response), ()) = tokio::join!(waiting, approve(&mut approver, &approval));
-    let passed = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
-    assert_eq!((status, &response), (200, &passed));
+    let no_objection = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
+    assert_eq!((status, &response), (200, &no_objection));
     let third = event("PreToolUse", "mail", "toolu_3");
     let (_, response) = send_json(&node, caller, "POST", HOOK, &third).await;
     assert_eq!(
@@ -230,10 +231,10 @@ async fn claude_code_receives_the_approvers_note_and_edits() {
         reasons[1].contains("An approver rejected the call."),
         "{reasons:?}"
     );
-    let seven = event("PreToolUse", "mail", "toolu_3").replace("\"n\":1", "\"n\":7");
-    let (_, response) = send_json(&node, caller, "POST", HOOK, &seven).await;
-    let passed = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
-    assert_eq!(response, passed);
+    let edited_call = event("PreToolUse", "mail", "toolu_3").replace("\"n\":1", "\"n\":7");
+    let (_, response) = send_json(&node, caller, "POST", HOOK, &edited_call).await;
+    let no_objection = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
+    assert_eq!(response, no_objection);
     node.stop().await;
 }
 
@@ -343,14 +344,15 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
             .as_array()
             .unwrap()
             .iter()
-            .map(|each| each["decision"] == true)
+            .map(|item| item["decision"] == true)
             .collect();
         assert_eq!((status, &*actual), (200, decisions), "{semantic}: {response}");
     }
     node.stop().await;
 }
 
-/// The adapter rechecks a batch's earlier permits for halts before it sends the response.
+/// The kill switch halts one agent while a batch is being evaluated. That agent's call has already
+/// been permitted, but the adapter checks again before it responds and must deny it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     let (node, root, _) = start_with_api_key().await;
@@ -367,11 +369,11 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         ..Caller::default()
     };
     let subject = |id: &str| json!({ "subject": { "type": "agent", "id": id } });
-    let mut each = vec![subject("bot-7")];
-    each.resize(100, subject("bot-8"));
-    let list = json!({ "action": { "name": "use" }, "resource": { "type": "tool", "id": "read" }, "evaluations": each });
+    let mut item = vec![subject("bot-7")];
+    item.resize(100, subject("bot-8"));
+    let list = json!({ "action": { "name": "use" }, "resource": { "type": "tool", "id": "read" }, "evaluations": item });
     let list = list.to_string();
-    let listing = async {
+    let evaluating = async {
         let (_, response) = send_json(&node, caller, "POST", "/access/v1/evaluations", &list).await;
         (response, Instant::now())
     };
@@ -396,7 +398,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         HaltsClient::new(root.clone()).engage(engage).await.unwrap();
         Instant::now()
     };
-    let ((response, answered), halted) = tokio::join!(listing, halting);
+    let ((response, answered), halted) = tokio::join!(evaluating, halting);
     assert!(
         halted < answered,
         "the test requires that the halt is engaged before the batch finishes"
@@ -405,7 +407,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         .as_array()
         .unwrap()
         .iter()
-        .map(|each| &each["decision"])
+        .map(|item| &item["decision"])
         .collect();
     assert_eq!(
         (decisions[0], decisions[99]),

@@ -34,7 +34,7 @@ impl Page {
     pub fn header(&self, name: &str) -> &str {
         let mut lines = self.head.lines().filter_map(|line| line.split_once(": "));
         lines
-            .find(|(known, _)| *known == name)
+            .find(|(header_name, _)| *header_name == name)
             .map_or("", |(_, text)| text)
     }
 
@@ -53,13 +53,17 @@ impl Page {
     }
 }
 
+/// Sends an HTTP request. `line` is the method and the path, such as `GET /console`.
 pub async fn request(node: &TestNode, browser: Browser<'_>, line: &str, headers: &str, body: &str) -> Page {
     let mut head = format!("{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}");
     if !browser.cookie.is_empty() {
         head.push_str(&format!("Cookie: {}\r\n", browser.cookie));
     }
     let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    let response = node.send(browser.certificate, request.as_bytes()).await.unwrap();
+    let response = node
+        .send_https(browser.certificate, request.as_bytes())
+        .await
+        .unwrap();
     let (head, text) = response.split_once("\r\n\r\n").unwrap();
     Page {
         status: head[9..12].parse().unwrap(),
@@ -89,7 +93,7 @@ pub async fn post(
 }
 
 /// Creates a login link for the user of this connection and returns its path and query.
-async fn link(user: &Channel) -> String {
+async fn login_link(user: &Channel) -> String {
     let mut user = CredentialsClient::new(user.clone());
     let opened = user
         .open_console(admin::CredentialsOpenConsoleRequest::default())
@@ -138,7 +142,7 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
     assert_eq!(login_page.status, 401);
     assert!(login_page.text.contains("haltgate console"));
 
-    let path = link(&ada).await;
+    let path = login_link(&ada).await;
     // Neither a cross-site navigation nor a prefetch consumes the link.
     for headers in ["Sec-Fetch-Site: cross-site\r\n", "Sec-Purpose: prefetch\r\n"] {
         let response = request(&node, anonymous, &format!("GET {path}"), headers, "").await;
@@ -155,10 +159,10 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
         "{}",
         opened.text
     );
-    let set = opened.header("set-cookie");
-    assert!(set.starts_with("__Host-haltgate="), "{set}");
+    let set_cookie = opened.header("set-cookie");
+    assert!(set_cookie.starts_with("__Host-haltgate="), "{set_cookie}");
     for attribute in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Strict"] {
-        assert!(set.contains(attribute), "{set}");
+        assert!(set_cookie.contains(attribute), "{set_cookie}");
     }
     assert_eq!(
         get(&node, anonymous, &path).await.status,
@@ -236,8 +240,8 @@ async fn sign_out_and_revocation_end_console_sessions() {
     let (node, root, _key) = start_with_api_key().await;
     let ada = node.connect("org/acme/approver/ada").await.unwrap();
     let cookies = [
-        get(&node, Browser::default(), &link(&ada).await).await,
-        get(&node, Browser::default(), &link(&ada).await).await,
+        get(&node, Browser::default(), &login_link(&ada).await).await,
+        get(&node, Browser::default(), &login_link(&ada).await).await,
     ];
     let [first, second] = cookies.each_ref().map(|opened| Browser {
         cookie: opened.cookie(),
@@ -296,6 +300,8 @@ async fn forms_reject_csrf_and_stale_approvals() {
         cookie: first.cookie(),
     };
     assert!(first.text.contains("Approve this call"), "{}", first.text);
+    // The hidden field `form` is the CSRF token. The field `shown` is the digest of the approval
+    // request that the page displays.
     let page = get(&node, browser, &path).await;
     let (token, shown) = (page.hidden("form"), page.hidden("shown"));
     let approve = |token, shown| {
@@ -343,8 +349,8 @@ async fn forms_reject_csrf_and_stale_approvals() {
         "the approval must still be pending"
     );
 
-    let own = "Sec-Fetch-Site: same-origin\r\nOrigin: https://localhost\r\n";
-    let done = post(&node, browser, &path, own, &approve(token, shown)).await;
+    let same_origin = "Sec-Fetch-Site: same-origin\r\nOrigin: https://localhost\r\n";
+    let done = post(&node, browser, &path, same_origin, &approve(token, shown)).await;
     assert!(
         done.status == 200 && done.text.contains("org/acme/approver/ada"),
         "{}",
@@ -372,18 +378,18 @@ async fn unauthorized_users_cannot_decide_approvals() {
         ("org/acme/operator/olga", 200, 403),
         ("org/globex/approver/gus", 404, 404),
     ] {
-        let pair = node.authority.issue(identity).unwrap();
+        let certificate = node.authority.issue(identity).unwrap();
         let first = get(
             &node,
             Browser {
-                certificate: Some(&pair),
+                certificate: Some(&certificate),
                 cookie: "",
             },
             &path,
         )
         .await;
         let browser = Browser {
-            certificate: Some(&pair),
+            certificate: Some(&certificate),
             cookie: first.cookie(),
         };
         assert_eq!(first.status, get_status, "{identity}: {}", first.text);
@@ -468,7 +474,7 @@ async fn approving_without_params_requires_typed_confirmation() {
     let (node, root, key) = start_with_api_key().await;
     create_pending_call(&node, &root, &key.key, "call-1", "{}").await;
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     let digest_only = shackle::PreExecRequest {
         params_json: Vec::new(),
         tool_params_hash: vec![7; 32],
@@ -506,14 +512,14 @@ async fn approving_without_params_requires_typed_confirmation() {
 async fn crl_update_ends_console_sessions() {
     let (node, _, _) = start_with_api_key().await;
     let stolen = node.authority.issue("org/acme/approver/ada").unwrap();
-    let path = link(&node.connect_with(Some(&stolen)).await.unwrap()).await;
+    let path = login_link(&node.connect_with(Some(&stolen)).await.unwrap()).await;
     let opened = get(&node, Browser::default(), &path).await;
     let browser = Browser {
         cookie: opened.cookie(),
         ..Browser::default()
     };
     assert_eq!(get(&node, browser, APPROVALS).await.status, 200);
-    let list = node.authority.revoked(&[stolen.serial]).unwrap();
+    let list = node.authority.revocation_list(&[stolen.serial]).unwrap();
     std::fs::write(node.dir.join("revoked.pem"), list).unwrap();
     let start = std::time::Instant::now();
     while get(&node, browser, APPROVALS).await.status != 401 {

@@ -60,41 +60,45 @@ impl Authority {
         })
     }
 
-    /// Issues a long-lived certificate for the identity `spiffe://haltgate/{path}`.
-    pub fn issue(&self, path: &str) -> Result<CertifiedKey, BoxError> {
-        self.issue_until(path, 2100)
+    /// Issues a long-lived certificate for `spiffe://haltgate/{identity}`.
+    pub fn issue(&self, identity: &str) -> Result<CertifiedKey, BoxError> {
+        self.issue_until(identity, 2100)
     }
 
     /// Issues a certificate that expires at the start of `year`.
-    pub fn issue_until(&self, path: &str, year: i32) -> Result<CertifiedKey, BoxError> {
-        self.issue_to(path, rcgen::date_time_ymd(year, 1, 1), &[])
+    pub fn issue_until(&self, identity: &str, year: i32) -> Result<CertifiedKey, BoxError> {
+        self.issue_certificate(identity, rcgen::date_time_ymd(year, 1, 1), &[])
     }
 
     /// Issues a certificate that is restricted to the given extended key usages.
-    pub fn issue_as(&self, path: &str, uses: &[ExtendedKeyUsagePurpose]) -> Result<CertifiedKey, BoxError> {
-        self.issue_to(path, rcgen::date_time_ymd(2100, 1, 1), uses)
-    }
-
-    /// Issues a certificate that expires after the duration `valid`.
-    pub fn issue_for(&self, path: &str, valid: Duration) -> Result<CertifiedKey, BoxError> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-        self.issue_to(path, rcgen::date_time_ymd(1970, 1, 1) + now + valid, &[])
-    }
-
-    fn issue_to(
+    pub fn issue_with_usages(
         &self,
-        path: &str,
+        identity: &str,
+        usages: &[ExtendedKeyUsagePurpose],
+    ) -> Result<CertifiedKey, BoxError> {
+        self.issue_certificate(identity, rcgen::date_time_ymd(2100, 1, 1), usages)
+    }
+
+    /// Issues a certificate that expires after `ttl`.
+    pub fn issue_with_ttl(&self, identity: &str, ttl: Duration) -> Result<CertifiedKey, BoxError> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
+        self.issue_certificate(identity, rcgen::date_time_ymd(1970, 1, 1) + now + ttl, &[])
+    }
+
+    fn issue_certificate(
+        &self,
+        identity: &str,
         not_after: time::OffsetDateTime,
-        uses: &[ExtendedKeyUsagePurpose],
+        usages: &[ExtendedKeyUsagePurpose],
     ) -> Result<CertifiedKey, BoxError> {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()])?;
-        let uri = format!("spiffe://haltgate/{path}");
+        let uri = format!("spiffe://haltgate/{identity}");
         params
             .subject_alt_names
             .push(SanType::URI(Ia5String::try_from(uri)?));
         params.not_before = rcgen::date_time_ymd(2001, 1, 1);
         params.not_after = not_after;
-        params.extended_key_usages = uses.to_vec();
+        params.extended_key_usages = usages.to_vec();
         let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
         params.serial_number = Some(serial.into());
         let key = KeyPair::generate()?;
@@ -107,7 +111,7 @@ impl Authority {
     }
 
     /// Returns a PEM-encoded certificate revocation list (CRL) that contains `serials`.
-    pub fn revoked(&self, serials: &[u64]) -> Result<String, BoxError> {
+    pub fn revocation_list(&self, serials: &[u64]) -> Result<String, BoxError> {
         let at = rcgen::date_time_ymd(2020, 1, 1);
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: (*serial).into(),
@@ -148,13 +152,13 @@ impl TestNode {
         fs::create_dir_all(&dir)?;
         let authority = Authority::new()?;
         fs::write(dir.join("ca.pem"), &authority.pem)?;
-        fs::write(dir.join("revoked.pem"), authority.revoked(&[])?)?;
+        fs::write(dir.join("revoked.pem"), authority.revocation_list(&[])?)?;
         install_certificate(&dir, &authority.issue("node/1")?)?;
-        let any = "127.0.0.1:0";
+        let any_port = "127.0.0.1:0";
         let text = format!(
-            "[node]\nid = 1\ndata_dir = \"data\"\n[listen]\ngrpc = \"{any}\"\npeer = \"{any}\"\nhttp = \"{any}\"\nhttps = \"{any}\"\n\
+            "[node]\nid = 1\ndata_dir = \"data\"\n[listen]\ngrpc = \"{any_port}\"\npeer = \"{any_port}\"\nhttp = \"{any_port}\"\nhttps = \"{any_port}\"\n\
              [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\ncrl = \"revoked.pem\"\n\
-             [cluster]\nrequire_signed_commands = false\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any}\", grpc = \"{any}\" }}]\n\
+             [cluster]\nrequire_signed_commands = false\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any_port}\", grpc = \"{any_port}\" }}]\n\
              [timing]\nheartbeat_ms = 50\nelection_min_ms = 200\nelection_max_ms = 250\n\
              [log]\nlevel = \"off\"\n{settings}"
         );
@@ -182,7 +186,11 @@ impl TestNode {
     }
 
     /// Sends raw bytes to the HTTPS port and reads until the node closes the connection.
-    pub async fn send(&self, client_cert: Option<&CertifiedKey>, request: &[u8]) -> Result<String, BoxError> {
+    pub async fn send_https(
+        &self,
+        client_cert: Option<&CertifiedKey>,
+        request: &[u8],
+    ) -> Result<String, BoxError> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.pem.as_bytes())?)?;
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -210,20 +218,25 @@ impl TestNode {
         Ok(String::from_utf8(response)?)
     }
 
-    /// Connects to the gRPC port with a new certificate for the identity `path`.
-    pub async fn connect(&self, path: &str) -> Result<Channel, BoxError> {
-        self.connect_with(Some(&self.authority.issue(path)?)).await
+    /// Connects to the gRPC port with a new certificate for `identity`.
+    pub async fn connect(&self, identity: &str) -> Result<Channel, BoxError> {
+        self.connect_with(Some(&self.authority.issue(identity)?)).await
     }
 
-    pub async fn connect_with(&self, pair: Option<&CertifiedKey>) -> Result<Channel, BoxError> {
-        self.connect_to(self.port(), pair).await
+    /// Connects to the gRPC port with the given client certificate, or without one.
+    pub async fn connect_with(&self, certificate: Option<&CertifiedKey>) -> Result<Channel, BoxError> {
+        self.connect_to(self.port(), certificate).await
     }
 
-    pub async fn connect_to(&self, port: u16, pair: Option<&CertifiedKey>) -> Result<Channel, BoxError> {
+    pub async fn connect_to(
+        &self,
+        port: u16,
+        certificate: Option<&CertifiedKey>,
+    ) -> Result<Channel, BoxError> {
         let mut tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(&self.authority.pem))
             .domain_name("localhost");
-        if let Some(CertifiedKey { cert, key, .. }) = pair {
+        if let Some(CertifiedKey { cert, key, .. }) = certificate {
             tls = tls.identity(Identity::from_pem(cert, key));
         }
         let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{port}"))?;
@@ -232,6 +245,7 @@ impl TestNode {
         Ok(endpoint.tls_config(tls)?.connect().await?)
     }
 
+    /// Returns a gRPC client for the agent `bot-1` of the organization `acme`.
     pub async fn agent(&self) -> Result<ShackleDaemonClient<Channel>, BoxError> {
         Ok(ShackleDaemonClient::new(
             self.connect("org/acme/agent/bot-1").await?,
@@ -239,7 +253,10 @@ impl TestNode {
     }
 
     /// Gives the organization `acme` a budget of 5 USD, registers a session and returns its ID.
-    pub async fn session(&self, agent: &mut ShackleDaemonClient<Channel>) -> Result<String, BoxError> {
+    pub async fn fund_and_register(
+        &self,
+        agent: &mut ShackleDaemonClient<Channel>,
+    ) -> Result<String, BoxError> {
         let mut budgets = BudgetsClient::new(self.connect("cluster/admin/root").await?);
         budgets
             .set(admin::BudgetsSetRequest {
@@ -256,8 +273,8 @@ impl TestNode {
         Ok(agent.register(register).await?.into_inner().session_id)
     }
 
-    /// Waits until the audit log is sealed and the state stops changing, and returns the state
-    /// hash.
+    /// Waits until all audit entries are sealed (signed) and the state stops changing, and returns
+    /// the state hash.
     pub async fn state_hash(&self) -> Result<Vec<u8>, BoxError> {
         let mut cluster = ClusterClient::new(self.connect("cluster/auditor/ayo").await?);
         let mut last = Vec::new();
@@ -280,9 +297,9 @@ impl TestNode {
         Err("timed out waiting for the state to stop changing".into())
     }
 
-    /// Waits until the audit log is sealed and returns the last Raft log index. After that, the
-    /// node writes nothing on its own.
-    pub async fn last_entry(&self) -> Result<u64, BoxError> {
+    /// Waits until all audit entries are sealed (signed) and returns the last Raft log index. After
+    /// that, the node writes nothing on its own.
+    pub async fn last_log_index(&self) -> Result<u64, BoxError> {
         let mut cluster = ClusterClient::new(self.connect("cluster/auditor/ayo").await?);
         loop {
             let status = cluster
@@ -300,7 +317,7 @@ impl TestNode {
     }
 
     /// Sends a GET request to the plain HTTP port and returns the raw response.
-    pub fn http(&self, path: &str) -> Result<String, BoxError> {
+    pub fn http_get(&self, path: &str) -> Result<String, BoxError> {
         let address = self
             .server
             .as_ref()
@@ -324,11 +341,11 @@ impl TestNode {
     }
 }
 
-/// Installs `pair` as the node's certificate and key.
-pub fn install_certificate(dir: &Path, pair: &CertifiedKey) -> Result<(), BoxError> {
-    fs::write(dir.join("node.pem"), &pair.cert)?;
+/// Installs the node's certificate and key.
+pub fn install_certificate(dir: &Path, certificate: &CertifiedKey) -> Result<(), BoxError> {
+    fs::write(dir.join("node.pem"), &certificate.cert)?;
     let key = dir.join("node.key");
-    fs::write(&key, &pair.key)?;
+    fs::write(&key, &certificate.key)?;
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600))?;
     Ok(())
 }

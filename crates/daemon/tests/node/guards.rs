@@ -1,4 +1,8 @@
-//! End-to-end tests of guards: policy rules, tool allowlists, guard hierarchies and `Guards.Check`.
+//! End-to-end tests of guards. A guard is a set of limits and policy rules for agents, and guards
+//! form a hierarchy.
+//!
+//! The tests cover policy rules, tool allowlists, shared budgets and the `Guards.Check` RPC, which
+//! predicts a verdict without making a call.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -26,13 +30,13 @@ fn parse_guard(text: &str) -> shackle::GuardConfig {
 }
 
 /// A node, a connection as the root admin, and a counter for generating request IDs.
-struct Acme {
+struct Fixture {
     node: TestNode,
     root: Channel,
     requests: u32,
 }
 
-impl Acme {
+impl Fixture {
     async fn start() -> Self {
         let node = TestNode::start("").await.unwrap();
         let root = node.connect("cluster/admin/root").await.unwrap();
@@ -95,9 +99,9 @@ fn check_request(request: &shackle::PreExecRequest) -> admin::GuardsCheckRequest
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checks_and_dry_runs_agree_with_real_verdicts() {
-    let mut acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    let session = acme.node.session(&mut agent).await.unwrap();
+    let mut fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
     let rules = parse_guard(
         r#"
         pause_scope = "call"
@@ -119,7 +123,7 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
         tools = ["db.*"]
         "#,
     );
-    acme.put("org/acme", rules).await.unwrap();
+    fixture.put("org/acme", rules).await.unwrap();
     let tagged = shackle::PreExecRequest {
         tags: HashMap::from([("model".to_owned(), "large-1".to_owned())]),
         ..tool_call(&session, 6, "search", r#"{"q":6}"#)
@@ -129,6 +133,8 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
         tool_params_hash: vec![7; 32],
         ..tool_call(&session, 5, "pay", "")
     };
+    // Each case has a call, its verdict and reason, and the reserved cost in thousandths of a
+    // dollar.
     let rows = [
         (
             tool_call(&session, 1, "pay", r#"{"amount":100}"#),
@@ -156,62 +162,65 @@ async fn checks_and_dry_runs_agree_with_real_verdicts() {
         (tool_call(&session, 8, "search", "{}"), "DENY", "circuit_open", 0),
     ];
     for (request, verdict, reason, hold_thousandths) in rows {
-        let checked = acme.check(check_request(&request)).await;
-        let dry = shackle::PreExecRequest {
+        let checked = fixture.check(check_request(&request)).await;
+        let dry_run = shackle::PreExecRequest {
             dry_run: true,
             ..request.clone()
         };
-        let dry = agent.pre_exec(dry).await.unwrap().into_inner();
+        let dry_run = agent.pre_exec(dry_run).await.unwrap().into_inner();
         let response = agent.pre_exec(request.clone()).await.unwrap().into_inner();
-        let got = (response.verdict().as_str_name(), response.reason.as_str());
-        assert_eq!(got, (verdict, reason), "call {}", request.call_number);
+        let actual = (response.verdict().as_str_name(), response.reason.as_str());
+        assert_eq!(actual, (verdict, reason), "call {}", request.call_number);
         let reasons = (checked.verdict().as_str_name(), checked.reason.as_str());
         assert_eq!(
-            reasons, got,
+            reasons, actual,
             "Guards.Check disagrees with PreExec on call {}",
             request.call_number
         );
         assert_eq!(checked.all_reasons[0], reason);
         assert_eq!(checked.hold_nanos, hold_thousandths * 1_000_000, "{reason}");
         assert_eq!(checked.guards, ["org/acme"]);
-        assert_eq!(dry.reason, format!("dry_run:{reason}"));
+        assert_eq!(dry_run.reason, format!("dry_run:{reason}"));
         // Only an allowed call receives a ticket.
         assert_eq!(response.authorization.is_empty(), verdict != "ALLOW", "{reason}");
-        assert!(dry.authorization.is_empty(), "{reason}");
+        assert!(dry_run.authorization.is_empty(), "{reason}");
     }
-    let state = acme.state(&session).await;
+    let state = fixture.state(&session).await;
     assert_eq!(state.circuit_trip_reason, "policy:no-db");
     assert_eq!(state.guard_path, ["org/acme"]);
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
-/// Reads use the current time, even if no recent write has advanced log time.
+/// Reads use the current time, and not the time of the most recent write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_observe_expiry_without_a_write() {
-    let mut acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    let session = acme.node.session(&mut agent).await.unwrap();
+    let mut fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
     let short_lived = "ticket_ttl_seconds = 2\nwindow_duration_s = 2\nwindow_max_calls = 1";
-    acme.put("org/acme", parse_guard(short_lived)).await.unwrap();
+    fixture.put("org/acme", parse_guard(short_lived)).await.unwrap();
     let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     let next = call(&session, 2);
-    assert_eq!(acme.check(check_request(&next)).await.reason, "window_exceeded");
-    let index = acme.node.last_entry().await.unwrap();
+    assert_eq!(
+        fixture.check(check_request(&next)).await.reason,
+        "window_exceeded"
+    );
+    let index = fixture.node.last_log_index().await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(6);
     loop {
         let ticket = shackle::VerifyAuthorizationRequest {
             authorization: allowed.authorization.clone(),
         };
         let verified = agent.verify_authorization(ticket).await.unwrap().into_inner();
-        let dry = shackle::PreExecRequest {
+        let dry_run = shackle::PreExecRequest {
             dry_run: true,
             ..next.clone()
         };
-        let dry = agent.pre_exec(dry).await.unwrap().into_inner();
+        let dry_run = agent.pre_exec(dry_run).await.unwrap().into_inner();
         let reasons = (
             verified.reason,
-            dry.reason,
-            acme.check(check_request(&next)).await.reason,
+            dry_run.reason,
+            fixture.check(check_request(&next)).await.reason,
         );
         let expected = (
             "delegation:ticket_expired",
@@ -225,22 +234,26 @@ async fn reads_observe_expiry_without_a_write() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(
-        acme.node.last_entry().await.unwrap(),
+        fixture.node.last_log_index().await.unwrap(),
         index,
         "the test requires that nothing is written while it waits"
     );
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
-/// Streams poll only every ten seconds, so an event that arrives within three seconds was pushed.
+/// The node polls for changes only every ten seconds, so an event that arrives within three seconds
+/// must have been pushed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn control_stream_pushes_circuit_resets_and_guard_moves() {
-    let mut acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    acme.put("org/acme/guard/halted", parse_guard("")).await.unwrap();
+    let mut fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    fixture
+        .put("org/acme/guard/halted", parse_guard(""))
+        .await
+        .unwrap();
     let rule = "[[rules]]\nid = \"no\"\neffect = \"deny\"\ntrips = true\ntools = [\"wipe\"]";
-    acme.put(BOT, parse_guard(rule)).await.unwrap();
-    let session = acme.node.session(&mut agent).await.unwrap();
+    fixture.put(BOT, parse_guard(rule)).await.unwrap();
+    let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
     let watch = shackle::WatchControlRequest {
         session_ids: vec![session.clone()],
     };
@@ -262,7 +275,7 @@ async fn control_stream_pushes_circuit_resets_and_guard_moves() {
         justification: "test".to_owned(),
         scope: String::new(),
     };
-    SessionsClient::new(acme.root.clone())
+    SessionsClient::new(fixture.root.clone())
         .reset_circuit(reset)
         .await
         .unwrap();
@@ -276,36 +289,40 @@ async fn control_stream_pushes_circuit_resets_and_guard_moves() {
         reason: "test".to_owned(),
         ..Default::default()
     };
-    HaltsClient::new(acme.root.clone()).engage(engage).await.unwrap();
-    acme.put(BOT, parse_guard("parent_guard_id = \"halted\""))
+    HaltsClient::new(fixture.root.clone())
+        .engage(engage)
+        .await
+        .unwrap();
+    fixture
+        .put(BOT, parse_guard("parent_guard_id = \"halted\""))
         .await
         .unwrap();
     assert_eq!(next_event().await, shackle::ControlKind::Halt);
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_applies_as_soon_as_put_returns() {
-    let mut acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    let session = acme.node.session(&mut agent).await.unwrap();
+    let mut fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
     for (number, rule) in (1..=12).zip(["a", "b", "c"].into_iter().cycle()) {
         let config = format!("[[rules]]\nid = \"{rule}\"\neffect = \"deny\"");
-        acme.put("default", parse_guard(&config)).await.unwrap();
+        fixture.put("default", parse_guard(&config)).await.unwrap();
         let response = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
         assert_eq!(response.reason, format!("policy:{rule}"));
     }
-    acme.put("default", parse_guard("")).await.unwrap();
+    fixture.put("default", parse_guard("")).await.unwrap();
     let response = agent.pre_exec(call(&session, 13)).await.unwrap().into_inner();
     assert_eq!(response.reason, "within_thresholds");
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_tool_list_allows_none_and_absent_list_allows_all() {
-    let mut acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    let session = acme.node.session(&mut agent).await.unwrap();
+    let mut fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
     let rows = [
         ("trip_policy = \"never\"", "within_thresholds"),
         (
@@ -326,67 +343,77 @@ async fn empty_tool_list_allows_none_and_absent_list_allows_all() {
         ),
     ];
     for (number, (config, reason)) in (1..).zip(rows) {
-        acme.put("org/acme", parse_guard(config)).await.unwrap();
+        fixture.put("org/acme", parse_guard(config)).await.unwrap();
         let response = agent.pre_exec(call(&session, number)).await.unwrap().into_inner();
         assert_eq!(response.reason, reason, "{config}");
     }
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guard_put_rejects_a_stale_version_or_unknown_parent() {
-    let mut acme = Acme::start().await;
-    assert_eq!(acme.put("org/acme", parse_guard("")).await.unwrap(), 1);
-    assert_eq!(acme.put("org/acme", parse_guard("version = 1")).await.unwrap(), 2);
-    let stale = acme
+    let mut fixture = Fixture::start().await;
+    assert_eq!(fixture.put("org/acme", parse_guard("")).await.unwrap(), 1);
+    assert_eq!(
+        fixture.put("org/acme", parse_guard("version = 1")).await.unwrap(),
+        2
+    );
+    let stale = fixture
         .put("org/acme", parse_guard("version = 1"))
         .await
         .unwrap_err();
     assert_eq!(RpcError::from_status(&stale).code, Code::RequestConflict);
-    assert_eq!(acme.put("org/acme", parse_guard("version = 0")).await.unwrap(), 3);
-    let orphan = acme
+    assert_eq!(
+        fixture.put("org/acme", parse_guard("version = 0")).await.unwrap(),
+        3
+    );
+    let orphan = fixture
         .put("org/acme/guard/a", parse_guard("parent_guard_id = \"none\""))
         .await;
     assert_eq!(
         RpcError::from_status(&orphan.unwrap_err()).code,
         Code::InvalidRequest
     );
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_share_the_budget_of_a_parent_guard() {
-    let mut acme = Acme::start().await;
-    let mut first = acme.node.agent().await.unwrap();
-    acme.node.session(&mut first).await.unwrap();
-    acme.put(
-        "org/acme/guard/research",
-        parse_guard("budget_usd = 0.75\nagents = [\"bot-*\"]"),
-    )
-    .await
-    .unwrap();
+    let mut fixture = Fixture::start().await;
+    let mut first = fixture.node.agent().await.unwrap();
+    fixture.node.fund_and_register(&mut first).await.unwrap();
+    fixture
+        .put(
+            "org/acme/guard/research",
+            parse_guard("budget_usd = 0.75\nagents = [\"bot-*\"]"),
+        )
+        .await
+        .unwrap();
     let leaf = "parent_guard_id = \"research\"\nagents = [\"bot-2\"]\nmax_repeat_calls = 1";
-    acme.put("org/acme/guard/leaf", parse_guard(leaf)).await.unwrap();
+    fixture
+        .put("org/acme/guard/leaf", parse_guard(leaf))
+        .await
+        .unwrap();
 
-    let second = acme.node.connect("org/acme/agent/bot-2").await.unwrap();
+    let second = fixture.node.connect("org/acme/agent/bot-2").await.unwrap();
     let mut second = ShackleDaemonClient::new(second);
     let register_request = |agent: &str, guard: &str| shackle::RegisterRequest {
         agent_id: agent.to_owned(),
         guard_id: guard.to_owned(),
         ..Default::default()
     };
-    let one = first
+    let first_session = first
         .register(register_request("bot-1", "research"))
         .await
         .unwrap()
         .into_inner();
-    let two = second
+    let second_session = second
         .register(register_request("bot-2", "leaf"))
         .await
         .unwrap()
         .into_inner();
     assert_eq!(
-        two.active_config.unwrap().max_repeat_calls,
+        second_session.active_config.unwrap().max_repeat_calls,
         1,
         "the strictest limit must apply"
     );
@@ -394,7 +421,7 @@ async fn agents_share_the_budget_of_a_parent_guard() {
         first.register(register_request("bot-1", "leaf")).await.is_err(),
         "the guard must reject an agent that it does not list"
     );
-    let state = acme.state(&two.session_id).await;
+    let state = fixture.state(&second_session.session_id).await;
     assert_eq!(
         state.guard_path,
         ["default", "org/acme/guard/research", "org/acme/guard/leaf"]
@@ -415,12 +442,12 @@ async fn agents_share_the_budget_of_a_parent_guard() {
         (false, 2, "parent_guard_denied:research"),
         (true, 3, "parent_guard_denied:research"),
     ];
-    for (by_first, number, reason) in rows {
-        let checked = acme.check(new_session_check.clone()).await;
-        let response = if by_first {
-            first.pre_exec(call(&one.session_id, number)).await
+    for (uses_first_agent, number, reason) in rows {
+        let checked = fixture.check(new_session_check.clone()).await;
+        let response = if uses_first_agent {
+            first.pre_exec(call(&first_session.session_id, number)).await
         } else {
-            second.pre_exec(call(&two.session_id, number)).await
+            second.pre_exec(call(&second_session.session_id, number)).await
         };
         let response = response.unwrap().into_inner();
         assert_eq!(response.reason, reason, "call {number}");
@@ -428,27 +455,27 @@ async fn agents_share_the_budget_of_a_parent_guard() {
         assert_eq!(checked.guards, ["default", "org/acme/guard/research"]);
     }
 
-    let mut budgets = BudgetsClient::new(acme.root.clone());
+    let mut budgets = BudgetsClient::new(fixture.root.clone());
     let get = admin::BudgetsGetRequest {
         scope: "org/acme/guard/research".to_owned(),
     };
     let account = budgets.get(get).await.unwrap().into_inner().account.unwrap();
     assert_eq!((account.held_nanos, account.open_holds), (750_000_000, 3));
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
-    let acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    acme.node.session(&mut agent).await.unwrap();
+    let fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    fixture.node.fund_and_register(&mut agent).await.unwrap();
     let adjust = |request_id: &str, amount_nanos| admin::BudgetsAdjustRequest {
         request_id: request_id.to_owned(),
         scope: "org/acme".to_owned(),
         amount_nanos,
         justification: "invoice 7".to_owned(),
     };
-    let mut budgets = BudgetsClient::new(acme.root.clone());
+    let mut budgets = BudgetsClient::new(fixture.root.clone());
     let rows = [
         ("a", 2_000_000_000, 2_000_000_000),
         ("a", 2_000_000_000, 2_000_000_000),
@@ -475,21 +502,22 @@ async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
         let rejected = budgets.adjust(request).await.unwrap_err();
         assert_eq!(RpcError::from_status(&rejected).code, Code::InvalidRequest);
     }
-    let auditor = acme.node.connect("cluster/auditor/ayo").await.unwrap();
+    let auditor = fixture.node.connect("cluster/auditor/ayo").await.unwrap();
     let rejected = BudgetsClient::new(auditor)
         .adjust(adjust("g", 1))
         .await
         .unwrap_err();
     assert_eq!(RpcError::from_status(&rejected).code, Code::PermissionDenied);
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
-/// The default guard charges at most 100 USD more than the hold for a single report.
+/// By default, a reported cost may exceed the call's estimate by at most 100 USD. The remainder is
+/// not charged, but is counted in a metric.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uncharged_cost_is_reported_in_metrics() {
-    let acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    let session = acme.node.session(&mut agent).await.unwrap();
+    let fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
     agent.pre_exec(call(&session, 1)).await.unwrap();
     let report = shackle::PostExecNotification {
         session_id: session,
@@ -499,30 +527,30 @@ async fn uncharged_cost_is_reported_in_metrics() {
     };
     agent.post_exec(report).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(5);
-    let counted = "\nhaltgate_uncharged_usd_total 9199999899.75\n";
-    while !acme.node.http("/metrics").unwrap().contains(counted) {
+    let expected_line = "\nhaltgate_uncharged_usd_total 9199999899.75\n";
+    while !fixture.node.http_get("/metrics").unwrap().contains(expected_line) {
         assert!(
             Instant::now() < deadline,
             "{}",
-            acme.node.http("/metrics").unwrap()
+            fixture.node.http_get("/metrics").unwrap()
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_is_read_only_and_limited_to_the_callers_scope() {
-    let acme = Acme::start().await;
-    let mut agent = acme.node.agent().await.unwrap();
-    let session = acme.node.session(&mut agent).await.unwrap();
-    let before = acme.node.state_hash().await.unwrap();
+    let fixture = Fixture::start().await;
+    let mut agent = fixture.node.agent().await.unwrap();
+    let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
+    let before = fixture.node.state_hash().await.unwrap();
     let by_agent = admin::GuardsCheckRequest {
         subject: Some(Subject::Agent(BOT.to_owned())),
         tool_name: "tool".to_owned(),
         ..Default::default()
     };
-    let checked = acme.check(by_agent.clone()).await;
+    let checked = fixture.check(by_agent.clone()).await;
     assert_eq!(
         (checked.reason.as_str(), checked.hold_nanos),
         ("within_thresholds", 10_000_000)
@@ -532,10 +560,10 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
         subject: Some(Subject::SessionId(session)),
         ..by_agent.clone()
     };
-    acme.check(by_session.clone()).await;
-    assert_eq!(acme.node.state_hash().await.unwrap(), before);
+    fixture.check(by_session.clone()).await;
+    assert_eq!(fixture.node.state_hash().await.unwrap(), before);
 
-    let other_tenant = acme.node.connect("org/globex/auditor/gil").await.unwrap();
+    let other_tenant = fixture.node.connect("org/globex/auditor/gil").await.unwrap();
     let mut other_tenant = GuardsClient::new(other_tenant);
     // The response does not reveal whether another tenant's session exists.
     for (request, code) in [
@@ -545,7 +573,7 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
         let rejected = other_tenant.check(request).await.unwrap_err();
         assert_eq!(RpcError::from_status(&rejected).code, code);
     }
-    let mut root = GuardsClient::new(acme.root.clone());
+    let mut root = GuardsClient::new(fixture.root.clone());
     let invalid = [
         admin::GuardsCheckRequest {
             subject: None,
@@ -577,5 +605,5 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
     };
     let rejected = root.check(unknown).await.unwrap_err();
     assert_eq!(RpcError::from_status(&rejected).code, Code::SessionNotFound);
-    acme.node.stop().await;
+    fixture.node.stop().await;
 }

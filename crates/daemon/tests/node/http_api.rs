@@ -43,12 +43,16 @@ pub async fn send_json(
         }
     }
     let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    let response = node.send(caller.certificate, request.as_bytes()).await.unwrap();
+    let response = node
+        .send_https(caller.certificate, request.as_bytes())
+        .await
+        .unwrap();
     let status = response.get(9..12).unwrap_or_default().parse().unwrap_or(0);
     let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     (status, serde_json::from_str(body).unwrap_or_default())
 }
 
+/// Issues an API key for `identity`.
 pub async fn issue(root: &Channel, identity: &str) -> admin::CredentialsIssueResponse {
     let issue = admin::CredentialsIssueRequest {
         request_id: format!("issue {identity}").replace(' ', "-"),
@@ -65,18 +69,18 @@ pub async fn issue(root: &Channel, identity: &str) -> admin::CredentialsIssueRes
 pub async fn start_with_api_key() -> (TestNode, Channel, admin::CredentialsIssueResponse) {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    node.session(&mut agent).await.unwrap();
+    node.fund_and_register(&mut agent).await.unwrap();
     let root = node.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
     (node, root, key)
 }
 
 pub async fn approve(approver: &mut ApprovalsClient<Channel>, approval: &str) {
-    let yes = admin::ApprovalsDecideRequest {
+    let request = admin::ApprovalsDecideRequest {
         decision: admin::ApprovalDecision::Approve.into(),
         ..admin::ApprovalsDecideRequest::default()
     };
-    decide(approver, approval, yes).await;
+    decide(approver, approval, request).await;
 }
 
 /// Submits `decision` with the approval's current digest.
@@ -99,6 +103,7 @@ pub async fn decide(
     approver.decide(decide).await.unwrap();
 }
 
+/// Returns the body of a call to the tool `pay` that has an estimated cost of 2 USD.
 fn pay(amount: u32) -> String {
     json!({ "session_key": "run-42", "tool": "pay", "params": { "amount": amount }, "estimate": "2.00" })
         .to_string()
@@ -118,12 +123,12 @@ async fn agent_completes_a_session_with_an_api_key() {
         (&first["request_id"], &first["call"]),
         (&json!("call-1"), &json!("1"))
     );
-    let (_, again) = send_json(&node, caller("\"call-1\""), "POST", CALLS, &pay(1)).await;
+    let (_, retry) = send_json(&node, caller("\"call-1\""), "POST", CALLS, &pay(1)).await;
     assert_eq!(
-        (&again["verdict"], &again["replayed"]),
+        (&retry["verdict"], &retry["replayed"]),
         (&json!("ALLOW"), &json!(true))
     );
-    assert_eq!(again["audit_sequence"], first["audit_sequence"]);
+    assert_eq!(retry["audit_sequence"], first["audit_sequence"]);
     let (status, conflict) = send_json(&node, caller("call-1"), "POST", CALLS, &pay(2)).await;
     assert_eq!((status, &conflict["code"]), (409, &json!("REQUEST_CONFLICT")));
     let (status, no_session_key) = send_json(
@@ -227,7 +232,7 @@ async fn request_can_wait_for_approval() {
     let approving = async {
         // Approve only after the waiting request has made its own PreExec call.
         let metric = "haltgate_rpc_total{rpc=\"shackle.v1.ShackleDaemon/PreExec\",status=\"OK\"} 2";
-        while !node.http("/metrics").unwrap().contains(metric) {
+        while !node.http_get("/metrics").unwrap().contains(metric) {
             tokio::task::yield_now().await;
         }
         approve(&mut approver, &approval).await;
@@ -237,8 +242,8 @@ async fn request_can_wait_for_approval() {
     let (_, polled) = send_json(&node, caller, "GET", &format!("/v1/approvals/{approval}"), "").await;
     assert_eq!(polled["status"], "consumed", "{polled}");
 
-    // A pause blocks even an approved call. The waiting request must retry once and not in a busy
-    // loop, which would fill the log.
+    // While the organization is paused, even an approved call stays pending. The waiting request
+    // must retry only once, because a busy loop would fill the Raft log.
     let caller = Caller {
         id: "call-2",
         ..caller
@@ -253,10 +258,10 @@ async fn request_can_wait_for_approval() {
         ..admin::HaltsEngageRequest::default()
     };
     HaltsClient::new(root).engage(pause).await.unwrap();
-    let before = node.last_entry().await.unwrap();
+    let before = node.last_log_index().await.unwrap();
     let (_, pending) = send_json(&node, caller, "POST", "/v1/calls?wait=1s", &pay(2)).await;
     assert_eq!(pending["verdict"], "HITL", "{pending}");
-    assert!(node.last_entry().await.unwrap() - before < 8);
+    assert!(node.last_log_index().await.unwrap() - before < 8);
     node.stop().await;
 }
 
@@ -272,13 +277,13 @@ async fn api_key_authenticates_only_its_agent_until_revoked() {
         Some(start) => format!("{start}b"),
         None => format!("{}a", &key.key[..key.key.len() - 1]),
     };
-    let before = node.last_entry().await.unwrap();
+    let before = node.last_log_index().await.unwrap();
     let for_bot_1 =
         json!({ "agent": "bot-1", "session_key": "theirs", "tool": "pay", "params": {} }).to_string();
     let rows: [(&str, &str, Option<&CertifiedKey>, u16); 6] = [
         ("no credentials", "", None, 401),
         ("a key with one character changed", &changed, None, 401),
-        ("no key", "a malformed key", None, 401),
+        ("a malformed key", "a malformed key", None, 401),
         ("a key of another agent", &other.key, None, 403),
         (
             "a valid key with another agent's certificate",
@@ -302,7 +307,7 @@ async fn api_key_authenticates_only_its_agent_until_revoked() {
         );
     }
     assert!(
-        node.last_entry().await.unwrap() - before < 8,
+        node.last_log_index().await.unwrap() - before < 8,
         "authentication failures must write only a few log entries"
     );
     for (key, certificate) in [(&*key.key, None), (&*key.key, Some(&bot_1)), ("", Some(&bot_1))] {
@@ -390,7 +395,7 @@ async fn malformed_requests_do_not_change_state() {
         "\u{0}\u{1}".repeat(500),
     ];
     for request in raw {
-        let response = node.send(None, request.as_bytes()).await.unwrap();
+        let response = node.send_https(None, request.as_bytes()).await.unwrap();
         assert!(!response.contains("200 OK"), "{response:.200}");
     }
     assert_eq!(node.state_hash().await.unwrap(), hash);

@@ -110,7 +110,8 @@ impl Provider {
         };
         let part = |value: &Value| Base64UrlUnpadded::encode_string(value.to_string().as_bytes());
         let message = format!("{}.{}", part(&json!({ "alg": alg, "kid": "1" })), part(claims));
-        let shared = |key: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message.as_bytes());
+        let sign_with_hmac =
+            |key: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message.as_bytes());
         let signature = match signer {
             Signer::ProviderKey => self
                 .key
@@ -119,8 +120,8 @@ impl Provider {
                 .as_ref()
                 .to_vec(),
             Signer::Unsigned => Vec::new(),
-            Signer::ClientSecret => shared(SECRET.as_bytes()).as_ref().to_vec(),
-            Signer::PublicKey => shared(self.key.public_key().as_ref()).as_ref().to_vec(),
+            Signer::ClientSecret => sign_with_hmac(SECRET.as_bytes()).as_ref().to_vec(),
+            Signer::PublicKey => sign_with_hmac(self.key.public_key().as_ref()).as_ref().to_vec(),
         };
         format!("{message}.{}", Base64UrlUnpadded::encode_string(&signature))
     }
@@ -141,10 +142,10 @@ async fn discovery(State(provider): State<Arc<Provider>>) -> Response {
         Behavior::WrongIssuer => "https://id.example",
         Behavior::Healthy | Behavior::Hangs => &*provider.issuer,
     };
-    let at = |path: &str| format!("{}/{path}", provider.issuer);
+    let url = |path: &str| format!("{}/{path}", provider.issuer);
     let discovery = json!({
-        "issuer": issuer, "authorization_endpoint": at("authorize?tenant=acme"),
-        "token_endpoint": at("token"), "jwks_uri": at("keys"),
+        "issuer": issuer, "authorization_endpoint": url("authorize?tenant=acme"),
+        "token_endpoint": url("token"), "jwks_uri": url("keys"),
     });
     Json(discovery).into_response()
 }
@@ -230,8 +231,8 @@ impl Login {
             .starts_with("__Host-haltgate-signin=; ");
         assert!(clears_cookie, "{}", response.head);
         let link = response.header("refresh").strip_prefix("0; url=").unwrap();
-        let own = "Sec-Fetch-Site: same-origin\r\n";
-        let opened = request(node, Browser::default(), &format!("GET {link}"), own, "").await;
+        let same_origin = "Sec-Fetch-Site: same-origin\r\n";
+        let opened = request(node, Browser::default(), &format!("GET {link}"), same_origin, "").await;
         opened.cookie().to_owned()
     }
 
@@ -251,7 +252,7 @@ impl Login {
 }
 
 fn auth_failures(node: &TestNode) -> u32 {
-    let metrics = node.http("/metrics").unwrap();
+    let metrics = node.http_get("/metrics").unwrap();
     let line = "haltgate_auth_failures_total{reason=\"console\"} ";
     let count = metrics.lines().find_map(|found| found.strip_prefix(line));
     count.map_or(0, |count| count.parse().unwrap())
@@ -293,9 +294,15 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         page.text
     );
     let before = auth_failures(&node);
-    let again = login.callback_with_code(&node, "good").await;
-    assert_login_failed(&node, before, &again, "rejected the request: 400 invalid_grant");
+    let reused_code = login.callback_with_code(&node, "good").await;
+    assert_login_failed(
+        &node,
+        before,
+        &reused_code,
+        "rejected the request: 400 invalid_grant",
+    );
 
+    // Each case has a claim to replace, its new value, the signing key and the expected error.
     let rows: [(&str, Value, Signer, &str); 14] = [
         (
             "iss",

@@ -10,7 +10,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
-use tonic::{Code as Grpc, Request, Status};
+use tonic::{Code as GrpcCode, Request, Status};
 use tonic_prost::ProstCodec;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
@@ -29,7 +29,7 @@ fn code<T: std::fmt::Debug>(response: Result<T, Status>) -> Code {
     RpcError::from_status(&response.unwrap_err()).code
 }
 
-async fn state(agent: &mut ShackleDaemonClient<Channel>, session: &str) -> Result<(), Status> {
+async fn get_state(agent: &mut ShackleDaemonClient<Channel>, session: &str) -> Result<(), Status> {
     let request = shackle::GetSessionStateRequest {
         session_id: session.to_owned(),
         ..Default::default()
@@ -45,7 +45,7 @@ fn report(session: &str, call_number: u64) -> shackle::PostExecNotification {
     }
 }
 
-fn end(session: &str) -> shackle::EndSessionRequest {
+fn end_session_request(session: &str) -> shackle::EndSessionRequest {
     shackle::EndSessionRequest {
         session_id: session.to_owned(),
         ..Default::default()
@@ -56,11 +56,11 @@ fn end(session: &str) -> shackle::EndSessionRequest {
 async fn unknown_session_writes_no_log_entry() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    node.session(&mut agent).await.unwrap();
+    node.fund_and_register(&mut agent).await.unwrap();
     let before = node.state_hash().await.unwrap();
     for number in 1..=50 {
         let unknown = format!("ses_{number}");
-        let wait = shackle::WaitApprovalRequest {
+        let wait_request = shackle::WaitApprovalRequest {
             session_id: unknown.clone(),
             approval_id: "apr_1".to_owned(),
         };
@@ -74,11 +74,11 @@ async fn unknown_session_writes_no_log_entry() {
         let codes = [
             code(agent.pre_exec(call(&unknown, number)).await),
             code(agent.post_exec(report(&unknown, number)).await),
-            code(agent.end_session(end(&unknown)).await),
-            code(agent.wait_approval(wait).await.map(drop)),
+            code(agent.end_session(end_session_request(&unknown)).await),
+            code(agent.wait_approval(wait_request).await.map(drop)),
             code(agent.heartbeat(heartbeat).await),
             code(agent.watch_control(watch).await.map(drop)),
-            code(state(&mut agent, &unknown).await),
+            code(get_state(&mut agent, &unknown).await),
         ];
         assert_eq!(codes, [Code::SessionNotFound; 7]);
     }
@@ -86,8 +86,9 @@ async fn unknown_session_writes_no_log_entry() {
     node.stop().await;
 }
 
-/// Failing requests consume CPU time that other clients need, so their responses are delayed. All
-/// requests share one connection, as those of a sidecar's agents might.
+/// Failing requests consume CPU time that other clients need, so the node delays its responses to
+/// them. All requests in this test share one connection, as they might if a proxy served several
+/// agents.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_that_mostly_causes_errors_is_throttled() {
     const REQUESTS: usize = 1_000;
@@ -95,7 +96,7 @@ async fn client_that_mostly_causes_errors_is_throttled() {
     let agent = node.agent().await.unwrap();
     let calls = (0..REQUESTS).map(async |_| {
         let (mut agent, start) = (agent.clone(), Instant::now());
-        let rejected = state(&mut agent, "none").await.unwrap_err();
+        let rejected = get_state(&mut agent, "none").await.unwrap_err();
         assert_eq!(
             RpcError::from_status(&rejected).code,
             Code::SessionNotFound,
@@ -103,10 +104,15 @@ async fn client_that_mostly_causes_errors_is_throttled() {
         );
         start.elapsed()
     });
-    let waits = futures::future::join_all(calls).await;
+    let latencies = futures::future::join_all(calls).await;
     // The first 100 errors are returned immediately, as are another 100 for each elapsed second.
-    let late = waits.iter().filter(|wait| **wait >= Duration::from_millis(100));
-    assert!(late.count() >= REQUESTS / 2, "{waits:?}");
+    let delayed = latencies
+        .iter()
+        .filter(|latency| **latency >= Duration::from_millis(100));
+    assert!(
+        delayed.count() >= REQUESTS / 2,
+        "too few responses were delayed: {latencies:?}"
+    );
     node.stop().await;
 }
 
@@ -132,7 +138,7 @@ async fn tenant_admin_commands_are_rate_limited() {
             .count()
     };
     let limited = fund("org/acme/operator/olga").await;
-    assert!(limited > 50, "{limited}");
+    assert!(limited > 50, "only {limited} of 300 commands were rate limited");
     assert_eq!(fund("cluster/admin/root").await, 0);
     let mut halts = HaltsClient::new(node.connect("org/acme/operator/olga").await.unwrap());
     for number in 0..150 {
@@ -163,9 +169,13 @@ async fn tenant_halt_commands_are_paced() {
         HaltsClient::new(channel.clone()).engage(engage).await
     });
     let responses = futures::future::join_all(calls).await;
-    let (done, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
+    let (accepted, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
     let max = 102 + usize::try_from(start.elapsed().as_millis() / 10).unwrap();
-    assert!((100..=max).contains(&done.len()), "{} of {max}", done.len());
+    assert!(
+        (100..=max).contains(&accepted.len()),
+        "{} halts were accepted, but expected 100 to {max}",
+        accepted.len()
+    );
     assert!(
         rejected
             .into_iter()
@@ -192,9 +202,10 @@ async fn writes_of_one_identity_share_a_rate_limit() {
     };
     let root = node.connect("cluster/admin/root").await.unwrap();
     GuardsClient::new(root).put(put).await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
-    // Wait for a seal, which guarantees that the key for signing tickets is registered.
-    node.last_entry().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    // Wait until the audit log is signed, which guarantees that the node's signing key is
+    // registered.
+    node.last_log_index().await.unwrap();
     let allowed = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
     for rpc in ["PreExec", "PostExec", "Redeem", "Register", "EndSession"] {
         let limited = async |number: u64| {
@@ -216,7 +227,7 @@ async fn writes_of_one_identity_share_a_rate_limit() {
                     };
                     agent.register(register).await.map(drop)
                 }
-                _ => agent.end_session(end(&session)).await.map(drop),
+                _ => agent.end_session(end_session_request(&session)).await.map(drop),
             };
             response.is_err_and(|status| RpcError::from_status(&status).code == Code::RateLimited)
         };
@@ -232,7 +243,7 @@ async fn writes_of_one_identity_share_a_rate_limit() {
     }
     assert!(
         start.elapsed() >= Duration::from_millis(1_900),
-        "{:?}",
+        "the stream was not delayed: it took only {:?}",
         start.elapsed()
     );
     // Another identity has its own bucket.
@@ -252,14 +263,14 @@ async fn pipelined_stream_does_not_block_other_calls() {
         .await
         .unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     let session_id = session.clone();
     let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session_id, number)));
     let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
     // Unary calls on the same connection succeed both before and while the responses are read.
     for number in 1..=REQUESTS {
         if number % 100 == 1 {
-            state(&mut agent, &session).await.unwrap();
+            get_state(&mut agent, &session).await.unwrap();
         }
         assert_eq!(responses.message().await.unwrap().unwrap().call_number, number);
     }
@@ -274,7 +285,7 @@ async fn stream_waits_when_the_proposal_queue_is_full() {
         .await
         .unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     let requests = tokio_stream::iter((1..=REQUESTS).map(move |number| call(&session, number)));
     let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
     for number in 1..=REQUESTS {
@@ -289,7 +300,7 @@ async fn buffered_allow_is_not_sent_after_a_halt() {
     const REQUESTS: u64 = 2_000;
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     // Each call uses a different tool, so that all of them are allowed.
     let request = move |number| shackle::PreExecRequest {
         tool_name: format!("read_{number}"),
@@ -349,7 +360,7 @@ async fn start_incomplete_calls(
 async fn incomplete_calls_use_no_quota_and_time_out() {
     let node = TestNode::start("[limits]\nin_flight = 8\n").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     let start = Instant::now();
     let mut incomplete = start_incomplete_calls(&node, "org/globex/agent/bot-1", 50)
         .await
@@ -359,7 +370,7 @@ async fn incomplete_calls_use_no_quota_and_time_out() {
         number += 1;
         agent.pre_exec(call(&session, number)).await.unwrap();
         while let Some(ended) = incomplete.try_join_next() {
-            assert_eq!(ended.unwrap().unwrap_err().code(), Grpc::Unavailable);
+            assert_eq!(ended.unwrap().unwrap_err().code(), GrpcCode::Unavailable);
         }
         assert!(
             start.elapsed() < Duration::from_secs(15),
@@ -375,7 +386,7 @@ async fn incomplete_calls_use_no_quota_and_time_out() {
 async fn unread_streams_leave_capacity_for_other_tenants() {
     let node = TestNode::start("[limits]\nstreams = 16\n").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     let watch = || shackle::WatchControlRequest {
         session_ids: vec![session.clone()],
     };
@@ -388,7 +399,7 @@ async fn unread_streams_leave_capacity_for_other_tenants() {
     }
     let rejected = rejected.unwrap();
     assert_eq!(RpcError::from_status(&rejected).code, Code::DaemonUnavailable);
-    assert!(streams.len() > 1, "{} streams", streams.len());
+    assert!(streams.len() > 1, "only {} streams were accepted", streams.len());
     let mut other = ShackleDaemonClient::new(node.connect("org/acme/agent/bot-1").await.unwrap());
     assert!(
         other.watch_control(watch()).await.is_err(),
@@ -407,7 +418,7 @@ async fn unread_streams_leave_capacity_for_other_tenants() {
 async fn duplicate_session_ids_are_watched_once() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     let watch = shackle::WatchControlRequest {
         session_ids: vec![session; 100],
     };
@@ -451,7 +462,7 @@ async fn idle_connections_do_not_block_probes_operators_or_peers() {
     let addresses = node.server.as_ref().unwrap().addresses();
     let mut idle = idle_connections("127.0.0.2", addresses.http, 200).await;
     for path in ["/livez", "/readyz", "/metrics"] {
-        assert!(node.http(path).unwrap().starts_with("HTTP/1.1 200"), "{path}");
+        assert!(node.http_get(path).unwrap().starts_with("HTTP/1.1 200"), "{path}");
     }
     // Start more handshakes than the listener allows, from two addresses.
     for from in ["127.0.0.2", "127.0.0.3"] {
@@ -473,7 +484,7 @@ async fn idle_connections_do_not_block_probes_operators_or_peers() {
     halts.engage(engage).await.unwrap();
     let took = start.elapsed();
     println!("engaged {took:?} after the first byte");
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    assert!(took < Duration::from_secs(2), "engaging a halt took {took:?}");
     // A peer that restarts during such a flood can also connect.
     for from in ["127.0.0.2", "127.0.0.3"] {
         idle.extend(idle_connections(from, addresses.peer, 400).await);
@@ -493,7 +504,11 @@ async fn idle_connections_do_not_block_probes_operators_or_peers() {
         ..Default::default()
     };
     PeerClient::new(channel).hello(hello).await.unwrap();
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_secs(2),
+        "the peer needed {:?} to connect",
+        start.elapsed()
+    );
     // The first connections have been idle for a second, so the node has closed them.
     let mut probe = idle.remove(0);
     let mut received = Vec::new();

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::Channel;
-use tonic::{Code as Grpc, Status};
+use tonic::{Code as GrpcCode, Status};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use wire::proto::haltgate::admin::v1::cluster_client::ClusterClient;
@@ -71,7 +71,7 @@ async fn node_warns_before_its_certificate_expires() {
     };
     assert_eq!(warnings().await, [""; 0]);
     let soon = Duration::from_secs(3 * 86_400 + 3_600);
-    install_certificate(&node.dir, &node.authority.issue_for("node/1", soon).unwrap()).unwrap();
+    install_certificate(&node.dir, &node.authority.issue_with_ttl("node/1", soon).unwrap()).unwrap();
     let start = Instant::now();
     let warning = loop {
         assert!(
@@ -90,12 +90,12 @@ async fn node_warns_before_its_certificate_expires() {
     node.stop().await;
 }
 
-/// Opens every streaming RPC with certificates from `pair`. `PreExecStream` is opened twice: one
-/// stream sends requests continuously, and the other is idle.
+/// Opens every streaming RPC, using `issue` to get a certificate for each identity. `PreExecStream`
+/// is opened twice: one stream sends requests continuously, and the other is idle.
 async fn streams(
     node: &TestNode,
     session: &str,
-    pair: impl Fn(&str) -> CertifiedKey,
+    issue: impl Fn(&str) -> CertifiedKey,
 ) -> Result<Vec<(&'static str, ResponseStream)>, BoxError> {
     let wait = shackle::WaitApprovalRequest {
         session_id: session.to_owned(),
@@ -104,9 +104,9 @@ async fn streams(
     fn erase_type<T: Send + 'static>(stream: tonic::Streaming<T>) -> ResponseStream {
         Box::pin(stream.map(|message| message.map(drop)))
     }
-    let mut agent = ShackleDaemonClient::new(node.connect_with(Some(&pair(AGENT))).await?);
-    let auditor = node.connect_with(Some(&pair(AUDITOR))).await?;
-    let approver = node.connect_with(Some(&pair(APPROVER))).await?;
+    let mut agent = ShackleDaemonClient::new(node.connect_with(Some(&issue(AGENT))).await?);
+    let auditor = node.connect_with(Some(&issue(AUDITOR))).await?;
+    let approver = node.connect_with(Some(&issue(APPROVER))).await?;
     let (sender, requests) = mpsc::channel(1);
     let session_id = session.to_owned();
     tokio::spawn(async move {
@@ -172,7 +172,7 @@ async fn wait_until_rejected(streams: Vec<(&'static str, ResponseStream)>) -> In
         };
         let status = tokio::time::timeout(Duration::from_secs(20), ended).await;
         let status = status.unwrap_or_else(|_| panic!("{name} is still open"));
-        assert_eq!(status.code(), Grpc::Unauthenticated, "{name}: {status}");
+        assert_eq!(status.code(), GrpcCode::Unauthenticated, "{name}: {status}");
         Instant::now()
     });
     futures::future::join_all(ends).await.into_iter().max().unwrap()
@@ -182,23 +182,23 @@ async fn wait_until_rejected(streams: Vec<(&'static str, ResponseStream)>) -> In
 async fn streams_end_when_the_certificate_expires() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     create_pending_call(&node, &session).await.unwrap();
-    let valid = Duration::from_secs(4);
-    let pair = |path: &str| node.authority.issue_for(path, valid).unwrap();
+    let ttl = Duration::from_secs(4);
+    let issue = |identity: &str| node.authority.issue_with_ttl(identity, ttl).unwrap();
     let start = Instant::now();
-    let mut open = ShackleDaemonClient::new(node.connect_with(Some(&pair(AGENT))).await.unwrap());
+    let mut open = ShackleDaemonClient::new(node.connect_with(Some(&issue(AGENT))).await.unwrap());
     assert!(open.pre_exec(call(&session, 1)).await.is_ok());
-    let streams = streams(&node, &session, pair).await.unwrap();
+    let streams = streams(&node, &session, issue).await.unwrap();
     let last = wait_until_rejected(streams).await;
     // Allow some slack, because a certificate's expiry time has a resolution of one second.
     assert!(
-        last - start < valid + Duration::from_secs(3),
-        "{:?}",
+        last - start < ttl + Duration::from_secs(3),
+        "the last stream ended only after {:?}",
         last - start
     );
-    let late = open.pre_exec(call(&session, 2)).await.unwrap_err();
-    assert_eq!(late.code(), Grpc::Unauthenticated);
+    let error = open.pre_exec(call(&session, 2)).await.unwrap_err();
+    assert_eq!(error.code(), GrpcCode::Unauthenticated);
     node.stop().await;
 }
 
@@ -206,10 +206,12 @@ async fn streams_end_when_the_certificate_expires() {
 async fn removing_a_ca_disconnects_its_clients() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
-    let streams = streams(&node, &session, |path| node.authority.issue(path).unwrap())
-        .await
-        .unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    let streams = streams(&node, &session, |identity| {
+        node.authority.issue(identity).unwrap()
+    })
+    .await
+    .unwrap();
     let next = Authority::new().unwrap();
     let next_cert = next.issue(AGENT).unwrap();
     let trust = |authorities: String| fs::write(node.dir.join("ca.pem"), authorities).unwrap();
@@ -234,11 +236,11 @@ async fn removing_a_ca_disconnects_its_clients() {
     assert!(agent.pre_exec(call(&session, 2)).await.is_ok());
     trust(next.pem);
     wait_until_rejected(streams).await;
-    let late = agent.pre_exec(call(&session, 3)).await.unwrap_err();
-    assert_eq!(late.code(), Grpc::Unauthenticated);
+    let error = agent.pre_exec(call(&session, 3)).await.unwrap_err();
+    assert_eq!(error.code(), GrpcCode::Unauthenticated);
     // The node also closes the connections that are no longer trusted.
     while !node
-        .http("/metrics")
+        .http_get("/metrics")
         .unwrap()
         .contains("haltgate_connections{port=\"clients\"} 0")
     {
@@ -251,9 +253,10 @@ async fn removing_a_ca_disconnects_its_clients() {
     node.stop().await;
 }
 
-/// Returns the keys that revoke a single certificate and not its identity: `serial/…` and `spki/…`.
-fn revocation_keys(pair: &CertifiedKey) -> [String; 2] {
-    let (_, pem) = x509_parser::pem::parse_x509_pem(pair.cert.as_bytes()).unwrap();
+/// Returns the two names under which a single certificate can be revoked without revoking its
+/// identity: its serial number and the hash of its public key.
+fn revocation_keys(certificate: &CertifiedKey) -> [String; 2] {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.cert.as_bytes()).unwrap();
     let certificate = pem.parse_x509().unwrap();
     let key = decision::Digest::sha256(certificate.public_key().raw);
     let serial = certificate.tbs_certificate.serial.to_str_radix(16);
@@ -265,15 +268,15 @@ async fn revoking_a_certificate_leaves_its_identity_valid() {
     let node = TestNode::start("").await.unwrap();
     let mut root = IdentitiesClient::new(node.connect("cluster/admin/root").await.unwrap());
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     for (index, numbers) in [(0, [1, 2]), (1, [3, 4])] {
         let stolen = node.authority.issue(AGENT).unwrap();
-        let mut thief = ShackleDaemonClient::new(node.connect_with(Some(&stolen)).await.unwrap());
-        assert!(thief.pre_exec(call(&session, numbers[0])).await.is_ok());
+        let mut attacker = ShackleDaemonClient::new(node.connect_with(Some(&stolen)).await.unwrap());
+        assert!(attacker.pre_exec(call(&session, numbers[0])).await.is_ok());
         let key = &revocation_keys(&stolen)[index];
         revoke(&mut root, key).await.unwrap();
-        let rejected = thief.pre_exec(call(&session, numbers[1])).await.unwrap_err();
-        assert_eq!(rejected.code(), Grpc::Unauthenticated, "{key}");
+        let rejected = attacker.pre_exec(call(&session, numbers[1])).await.unwrap_err();
+        assert_eq!(rejected.code(), GrpcCode::Unauthenticated, "{key}");
         assert!(agent.pre_exec(call(&session, numbers[1])).await.is_ok(), "{key}");
     }
     node.stop().await;
@@ -283,10 +286,12 @@ async fn revoking_a_certificate_leaves_its_identity_valid() {
 async fn revocation_applies_immediately_and_can_be_reversed() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
-    let streams = streams(&node, &session, |path| node.authority.issue(path).unwrap())
-        .await
-        .unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    let streams = streams(&node, &session, |identity| {
+        node.authority.issue(identity).unwrap()
+    })
+    .await
+    .unwrap();
     let mut admin = IdentitiesClient::new(node.connect("org/acme/admin/ann").await.unwrap());
     for identity in [AGENT, AUDITOR, APPROVER] {
         revoke(&mut admin, identity).await.unwrap();
@@ -296,16 +301,19 @@ async fn revocation_applies_immediately_and_can_be_reversed() {
     let took = last.saturating_duration_since(revoked_at);
     println!("all streams ended {took:?} after the revocation");
     // An idle stream rechecks its credential once per second.
-    assert!(took < Duration::from_millis(1_500), "{took:?}");
+    assert!(
+        took < Duration::from_millis(1_500),
+        "the last stream ended {took:?} after the revocation"
+    );
     assert_eq!(
         agent.pre_exec(call(&session, 9)).await.unwrap_err().code(),
-        Grpc::Unauthenticated
+        GrpcCode::Unauthenticated
     );
 
     // An admin cannot revoke a member of another organization, or their own identity.
     for (identity, code) in [
-        ("org/globex/admin/cem", Grpc::PermissionDenied),
-        ("org/acme/admin/ann", Grpc::FailedPrecondition),
+        ("org/globex/admin/cem", GrpcCode::PermissionDenied),
+        ("org/acme/admin/ann", GrpcCode::FailedPrecondition),
     ] {
         assert_eq!(
             revoke(&mut admin, identity).await.unwrap_err().code(),
@@ -327,16 +335,16 @@ async fn revocation_applies_immediately_and_can_be_reversed() {
 async fn crl_update_ends_existing_streams() {
     let node = TestNode::start("").await.unwrap();
     let mut agent = node.agent().await.unwrap();
-    let session = node.session(&mut agent).await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
     let stolen = std::cell::RefCell::new(Vec::new());
-    let streams = streams(&node, &session, |path| {
-        let pair = node.authority.issue(path).unwrap();
-        stolen.borrow_mut().push(pair.serial);
-        pair
+    let streams = streams(&node, &session, |identity| {
+        let certificate = node.authority.issue(identity).unwrap();
+        stolen.borrow_mut().push(certificate.serial);
+        certificate
     })
     .await
     .unwrap();
-    let list = node.authority.revoked(&stolen.take()).unwrap();
+    let list = node.authority.revocation_list(&stolen.take()).unwrap();
     std::fs::write(node.dir.join("revoked.pem"), list).unwrap();
     wait_until_rejected(streams).await;
     // Other certificates for the same identities remain valid.

@@ -1,5 +1,8 @@
-//! Tests of signed commands (section 23 of docs/internals/specification.md), sent by a browser and
-//! by a client that is written from the specification alone.
+//! Tests of signed commands. A cluster can require that users sign administrative commands with the
+//! key of their certificate (section 23 of `docs/internals/specification.md`).
+//!
+//! The commands are sent through the console and through a client that builds the signatures from
+//! the specification, without the client library.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -18,7 +21,7 @@ use crate::console::{Browser, get, post};
 use crate::fixture::{CertifiedKey, TestNode};
 
 const ROOT: &str = "cluster/admin/root";
-const STOP: &str = "/console/stop";
+const KILL_SWITCH_PAGE: &str = "/console/stop";
 
 /// Signs `command` as the root admin and attaches the signature to the request.
 fn signed<M>(message: M, root: &CertifiedKey, cluster: &str, command: &str) -> Request<M> {
@@ -122,7 +125,7 @@ async fn console_release_requires_a_signed_login_link() {
     let (node, root, cluster) = start_with_signing_required().await;
     engage(&node).await;
     let release = async |browser: Browser<'_>| {
-        let page = get(&node, browser, STOP).await;
+        let page = get(&node, browser, KILL_SWITCH_PAGE).await;
         let cookie = if browser.cookie.is_empty() {
             page.cookie()
         } else {
@@ -134,9 +137,15 @@ async fn console_release_requires_a_signed_login_link() {
             ("scope", "org/acme"),
             ("justification", "over"),
         ];
-        post(&node, Browser { cookie, ..browser }, STOP, "", &fields)
-            .await
-            .text
+        post(
+            &node,
+            Browser { cookie, ..browser },
+            KILL_SWITCH_PAGE,
+            "",
+            &fields,
+        )
+        .await
+        .text
     };
     let by_certificate = release(Browser {
         certificate: Some(&root),

@@ -9,7 +9,7 @@
 
 mod lists;
 
-use tonic::{Code as Grpc, Status};
+use tonic::{Code as GrpcCode, Status};
 use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
@@ -27,7 +27,8 @@ use wire::rpc::Rpc;
 
 use crate::fixture::{BoxError, TestNode, call};
 
-/// The identifiers that a lookup refers to. They either belong to `acme` or do not exist.
+/// The identifiers that a request refers to. They either belong to the organization `acme` or do
+/// not exist.
 struct Ids {
     session: String,
     approval: String,
@@ -40,7 +41,7 @@ struct Ids {
 /// key.
 async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
     let mut agent = node.agent().await?;
-    let session = node.session(&mut agent).await?;
+    let session = node.fund_and_register(&mut agent).await?;
     let root = node.connect("cluster/admin/root").await?;
     let require_approval = shackle::GuardConfig {
         hitl_mode: shackle::HitlMode::HitlAlways.into(),
@@ -188,11 +189,13 @@ fn every_rpc_is_classified_for_tenant_isolation() {
     );
 }
 
-/// Sends the request `lookup` as a member of `globex` whose role permits the RPC.
+/// Sends the request `lookup` as a member of another organization, `globex`, whose role permits the
+/// RPC.
 async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Status> {
     let identity = match lookup.split('.').next().unwrap_or_default() {
         "Approvals" => "org/globex/approver/ada",
         "Audit" => "org/globex/auditor/aki",
+        // The names of agent RPCs have no service prefix.
         prefix if prefix == lookup.split(',').next().unwrap_or_default() => "org/globex/agent/bot-1",
         _ => "org/globex/admin/ann",
     };
@@ -510,7 +513,7 @@ async fn other_tenants_resources_appear_not_to_exist() {
         for ids in [&existing, &missing] {
             let status = send_lookup(&node, lookup, ids).await.expect_err(lookup);
             assert!(
-                matches!(status.code(), Grpc::NotFound | Grpc::PermissionDenied),
+                matches!(status.code(), GrpcCode::NotFound | GrpcCode::PermissionDenied),
                 "{lookup}: {status:?}"
             );
             // Drop the leader's address, because its port may happen to contain the entry's

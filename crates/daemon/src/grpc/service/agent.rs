@@ -4,11 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::Refusal;
 use machine::command::Register;
-use machine::query;
 use machine::reply::Registered;
 use machine::row::{HaltMode, Read as _};
+use machine::{Refusal, query};
 use store::StateView;
 use wire::RpcError;
 use wire::agent::session::DetailLevel;
@@ -36,12 +35,12 @@ pub async fn register(
     state.emergency.check()?;
     let (register, protocol) = wire::agent::register(&message, ctx.principal())?;
     if !register.by.may_act_as(&register.organization, &register.agent) {
-        let agent_path = format!("org/{}/agent/{}", register.organization, register.agent);
-        return Err(state.admission.deny(
-            ctx,
-            "agent",
-            format!("{} may not register {agent_path}", ctx.identity),
-        ));
+        let (organization, agent) = (&register.organization, &register.agent);
+        let reason = format!(
+            "{} may not register org/{organization}/agent/{agent}",
+            ctx.identity
+        );
+        return Err(state.admission.deny(ctx, "agent", reason));
     }
     let registered = match find_existing(state, ctx, &register).await? {
         Some(registered) => registered,
@@ -50,11 +49,8 @@ pub async fn register(
             state.propose(ctx, register).await?
         }
     };
-    Ok(wire::agent::register_response(
-        &registered,
-        protocol,
-        env!("CARGO_PKG_VERSION"),
-    ))
+    let version = env!("CARGO_PKG_VERSION");
+    Ok(wire::agent::register_response(&registered, protocol, version))
 }
 
 /// Looks up an existing session by its session key. Clients may register before every call, so this
@@ -68,12 +64,8 @@ async fn find_existing(
         return Ok(None);
     }
     state.limits.check_identity(ctx)?;
-    state
-        .cluster
-        .read(ctx, |view| {
-            query::find_by_session_key(view, register, log_index(view))
-        })
-        .await
+    let find = |view: &StateView<'_>| query::find_by_session_key(view, register, log_index(view));
+    state.cluster.read(ctx, find).await
 }
 
 pub async fn post_exec(
@@ -94,38 +86,35 @@ pub async fn heartbeat(
     message: proto::Heartbeat,
 ) -> Result<proto::HeartbeatAck, RpcError> {
     let heartbeat = wire::agent::heartbeat(&message)?;
+    let id = &heartbeat.session;
     let read = |view: &StateView<'_>| {
-        let Some(session) = view.session(&heartbeat.session)? else {
+        let Some(session) = view.session(id)? else {
             return Ok(None);
         };
-        let remaining = query::budget_left(view, &heartbeat.session, &session)?;
+        let remaining = query::budget_left(view, id, &session)?;
         // A pause is not reported as a halt, because a paused agent may still send calls.
-        let halt = query::halted(view, &heartbeat.session, &session)?
+        let halt = query::halted(view, id, &session)?
             .filter(|(_, halt)| halt.mode == HaltMode::Halt)
             .map(|(_, halt)| halt.reason);
-        let now = view.cluster()?.map(|cluster| cluster.now);
-        Ok(Some((session, remaining, halt, now.unwrap_or_default())))
+        let now = view.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
+        let ack = wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
+        Ok(Some((session, ack)))
     };
     // A session that was just opened through another node may not be applied here yet.
     let found = match state.cluster.read_local(read)? {
         Some(found) => Some(found),
         None => state.cluster.read(ctx, read).await?,
     };
-    let (session, remaining, halt, now) = found.ok_or(Refusal::SessionNotFound)?;
-    state
-        .admission
-        .check_may_act_on(ctx, &heartbeat.session, &session)?;
-    state.node.record_heartbeat(heartbeat.session.clone());
-    let ack = wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
-    // The agent can receive a verdict before this node has applied it, so the difference may only
-    // mean that this node is behind. Compare again after a linearizable read.
+    let (session, ack) = found.ok_or(Refusal::SessionNotFound)?;
+    state.admission.check_may_act_on(ctx, id, &session)?;
+    state.node.record_heartbeat(id.clone());
+    // The agent can receive a verdict before this node has applied it, so drift may only mean that
+    // this node is behind. Compare again after a linearizable read.
+    let timeout = CATCH_UP_TIMEOUT.min(ctx.time_left() / 2);
     if ack.drift_detected
-        && let Ok(Ok(Some((_, remaining, halt, now)))) = state
-            .node
-            .read(CATCH_UP_TIMEOUT.min(ctx.time_left() / 2), read)
-            .await
+        && let Ok(Ok(Some((_, current_ack)))) = state.node.read(timeout, read).await
     {
-        return Ok(wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now));
+        return Ok(current_ack);
     }
     Ok(ack)
 }

@@ -8,21 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use decision::{AgentId, ApprovalId, HaltScope, OrganizationId, Reason, SessionId};
-use machine::query;
-use machine::row::ApprovalStatus;
-use machine::row::{Fault, Read as _, Rows, Session, SessionStatus};
-use machine::{Event, Scope};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use machine::row::{Approval, ApprovalStatus, Fault, Read as _, Rows, Session, SessionStatus};
+use machine::{Event, Scope, query};
 use tonic::Status;
 use wire::admin::approval;
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, RpcError, ValidationError};
+use wire::{RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::service::{ResponseStream, approvals};
-use crate::grpc::subscription::{RESYNC_INTERVAL, SEND_BUFFER_MAX, Subscription};
-use crate::limits::fair_scheduler;
+use crate::grpc::service::{ResponseStream, Sender, approvals, send, spawn_stream};
+use crate::grpc::subscription::{RESYNC_INTERVAL, Subscription};
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
 
@@ -31,8 +26,6 @@ const SESSIONS_MAX: usize = 100;
 /// How often an open stream records a heartbeat for its sessions, which become stale after 90
 /// seconds without one.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
-
-type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// Streams the status of an approval request until it is decided or expires.
 pub async fn wait_approval(
@@ -55,75 +48,49 @@ pub async fn wait_approval(
         Some(session) => found.session == *session,
         None => ctx.principal().may_act_as(&found.organization, &found.agent),
     });
-    let found = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("approval {id} not found")))?;
-    let session = found.session.clone();
-    let agent = (found.organization, found.agent);
-    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    fair_scheduler::spawn(stream_approval(
-        Arc::clone(state),
-        session,
-        agent,
-        id,
-        subscription,
-        sender,
-    ));
-    Ok(Box::pin(ReceiverStream::new(receiver)))
+    let found = found.ok_or_else(|| approvals::not_found(&id))?;
+    let produce = |sender| stream_approval(Arc::clone(state), id, found, subscription, sender);
+    Ok(spawn_stream(produce))
 }
 
 async fn stream_approval(
     state: Arc<ServerState>,
-    session: SessionId,
-    agent: (OrganizationId, AgentId),
     id: ApprovalId,
+    request: Approval,
     mut subscription: Subscription,
     sender: Sender<proto::WaitApprovalResponse>,
-) {
-    let agents = BTreeSet::from([agent]);
-    let mut sent = None;
+) -> Result<(), Status> {
+    use proto::ApprovalStatus::{Deferred, Escalated, Pending};
+
+    let sessions = [request.session];
+    let agents = BTreeSet::from([(request.organization, request.agent)]);
+    let mut sent_status = None;
     let mut keep_alive = HeartbeatTimer::default();
     loop {
-        keep_alive.refresh(&state.node, [&session]);
-        let found = state
+        keep_alive.refresh(&state.node, &sessions);
+        let (row, index) = state
             .cluster
-            .read_local(|view| Ok((query::approval_for_waiter(view, &id)?, log_index(view))));
-        let current = match found {
-            Ok((Some(row), index)) => {
-                let arguments = approvals::load_params(&state.node, &id, &row).await;
-                Ok(approval::wait_response(&id, &row, arguments, index))
-            }
-            // An approval request is deleted one hour after it has finished. An agent that returns
-            // after that must call PreExec again.
-            Ok((None, _)) => {
-                Err(RpcError::new(Code::NotFound, format!("approval {id} not found")).to_status())
-            }
-            Err(failure) => Err(failure.to_status()),
-        };
-        let is_last = match &current {
-            Ok(current) => !matches!(
-                current.status(),
-                proto::ApprovalStatus::Pending
-                    | proto::ApprovalStatus::Deferred
-                    | proto::ApprovalStatus::Escalated
-            ),
-            Err(_) => true,
-        };
-        let status = current.as_ref().map(|current| current.status).ok();
-        let is_disconnected = (is_last || status != sent) && sender.send(current).await.is_err();
-        if is_disconnected || is_last {
-            return;
+            .read_local(|view| Ok((query::approval_for_waiter(view, &id)?, log_index(view))))?;
+        // An approval request is deleted one hour after it has finished. An agent that returns
+        // after that must call PreExec again.
+        let row = row.ok_or_else(|| approvals::not_found(&id))?;
+        let params = approvals::load_params(&state.node, &id, &row).await;
+        let response = approval::wait_response(&id, &row, params, index);
+        let status = response.status();
+        if sent_status.replace(status) != Some(status) {
+            send(&sender, response).await?;
         }
-        sent = status;
+        if !matches!(status, Pending | Deferred | Escalated) {
+            return Ok(());
+        }
         let is_relevant = |event: &Event| match event {
             Event::Approval { id: changed, .. } => *changed == id,
             // A pause makes calls wait for approval, so releasing one can change the status of this
             // request.
-            Event::Released { scope, .. } => affects(scope, std::slice::from_ref(&session), &agents),
+            Event::Released { scope, .. } => affects(scope, &sessions, &agents),
             _ => false,
         };
-        if let Err(final_status) = wait(&mut subscription, &sender, is_relevant).await {
-            let _ = sender.send(Err(final_status)).await;
-            return;
-        }
+        wait(&mut subscription, &sender, is_relevant).await?;
     }
 }
 
@@ -135,9 +102,8 @@ pub async fn watch_control(
     message: proto::WatchControlRequest,
 ) -> Result<ResponseStream<proto::WatchControlResponse>, RpcError> {
     if message.session_ids.is_empty() || message.session_ids.len() > SESSIONS_MAX {
-        return Err(
-            ValidationError::new("session_ids", format!("must contain 1 to {SESSIONS_MAX} IDs")).into(),
-        );
+        let reason = format!("must contain 1 to {SESSIONS_MAX} IDs");
+        return Err(ValidationError::new("session_ids", reason).into());
     }
     let ids = message
         .session_ids
@@ -146,29 +112,16 @@ pub async fn watch_control(
         .collect::<Result<BTreeSet<_>, _>>()?;
     let ids = Vec::from_iter(ids);
     let subscription = Subscription::new(state, ctx);
-    let sessions = state
-        .cluster
-        .read(ctx, |view| {
-            ids.iter()
-                .map(|id| view.session(id))
-                .collect::<Result<Vec<_>, Fault>>()
-        })
-        .await?;
+    let read = |view: &store::StateView<'_>| ids.iter().map(|id| view.session(id)).collect();
+    let sessions: Vec<_> = state.cluster.read(ctx, read).await?;
     let mut agents = BTreeSet::new();
     for (id, session) in ids.iter().zip(sessions) {
         let session = session.ok_or(machine::Refusal::SessionNotFound)?;
         state.admission.check_may_act_on(ctx, id, &session)?;
         agents.insert((session.organization, session.agent));
     }
-    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    fair_scheduler::spawn(stream_control(
-        Arc::clone(state),
-        ids,
-        agents,
-        subscription,
-        sender,
-    ));
-    Ok(Box::pin(ReceiverStream::new(receiver)))
+    let produce = |sender| stream_control(Arc::clone(state), ids, agents, subscription, sender);
+    Ok(spawn_stream(produce))
 }
 
 async fn stream_control(
@@ -177,32 +130,25 @@ async fn stream_control(
     agents: BTreeSet<(OrganizationId, AgentId)>,
     mut subscription: Subscription,
     sender: Sender<proto::WatchControlResponse>,
-) {
-    let mut sent: Vec<SessionControlState> = ids.iter().map(|_| SessionControlState::default()).collect();
+) -> Result<(), Status> {
+    let mut sent = vec![SessionControlState::default(); ids.len()];
     let mut keep_alive = HeartbeatTimer::default();
     let mut ready_sent = false;
     loop {
         keep_alive.refresh(&state.node, &ids);
-        let snapshot = state.cluster.read_local(|view| {
-            let at = (
-                view.cluster()?.map_or(0, |cluster| cluster.halt_epoch),
-                log_index(view),
-            );
-            let current = ids
-                .iter()
-                .zip(&sent)
-                .map(|(id, sent)| SessionControlState::load(view, id, sent))
-                .collect::<Result<Vec<_>, Fault>>()?;
-            Ok((current, at))
-        });
-        let (current, (halt_epoch, log_index)) = match snapshot {
-            Ok(snapshot) => snapshot,
-            Err(failure) => {
-                let _ = sender.send(Err(failure.to_status())).await;
-                return;
+        let (current, halt_epoch, log_index) = state.cluster.read_local(|view| {
+            let halt_epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
+            let load = |(id, sent)| SessionControlState::load(view, id, sent);
+            let current: Vec<_> = ids.iter().zip(&sent).map(load).collect::<Result<_, _>>()?;
+            Ok((current, halt_epoch, log_index(view)))
+        })?;
+        let mut messages = Vec::new();
+        for ((id, before), after) in ids.iter().zip(&sent).zip(&current) {
+            for mut change in before.changes(after) {
+                change.session_id = id.as_str().to_owned();
+                messages.push(change);
             }
-        };
-        let mut messages = all_changes(&ids, &sent, &current);
+        }
         if !ready_sent {
             ready_sent = true;
             messages.push(proto::WatchControlResponse {
@@ -210,30 +156,22 @@ async fn stream_control(
                 ..Default::default()
             });
         }
-        for change in messages {
-            let change = proto::WatchControlResponse {
-                halt_epoch,
-                log_index,
-                ..change
-            };
-            if sender.send(Ok(change)).await.is_err() {
-                return;
-            }
+        for mut message in messages {
+            message.halt_epoch = halt_epoch;
+            message.log_index = log_index;
+            send(&sender, message).await?;
         }
         sent = current;
         let is_relevant = |event: &Event| match event {
             Event::Engaged { scope, .. } | Event::Released { scope, .. } => affects(scope, &ids, &agents),
-            Event::GuardsMoved => true,
+            Event::ApplicableHaltsChanged => true,
             Event::Tripped { session }
             | Event::CircuitReset { session }
             | Event::SessionClosed { session }
             | Event::Approval { session, .. } => ids.contains(session),
             Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => false,
         };
-        if let Err(final_status) = wait(&mut subscription, &sender, is_relevant).await {
-            let _ = sender.send(Err(final_status)).await;
-            return;
-        }
+        wait(&mut subscription, &sender, is_relevant).await?;
     }
 }
 
@@ -243,28 +181,11 @@ fn affects(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, 
     match scope {
         Scope::Global => true,
         Scope::Organization(organization) | Scope::Guard(organization, _) => {
-            agents.iter().any(|(own, _)| own == organization)
+            agents.iter().any(|(watched, _)| watched == organization)
         }
         Scope::Agent(organization, agent) => agents.contains(&(organization.clone(), agent.clone())),
         Scope::Session(id) => ids.contains(id),
     }
-}
-
-/// Returns the messages that describe the changes of all sessions.
-fn all_changes(
-    ids: &[SessionId],
-    sent: &[SessionControlState],
-    current: &[SessionControlState],
-) -> Vec<proto::WatchControlResponse> {
-    let states = ids.iter().zip(sent).zip(current);
-    let changes = states.flat_map(|((id, before), after)| {
-        let with_session = move |change| proto::WatchControlResponse {
-            session_id: id.as_str().to_owned(),
-            ..change
-        };
-        before.changes(after).into_iter().map(with_session)
-    });
-    changes.collect()
 }
 
 /// Waits for a relevant event, or until the stream must read the state again anyway.
@@ -275,9 +196,9 @@ async fn wait<T>(
 ) -> Result<(), Status> {
     let since = Instant::now();
     loop {
-        match subscription.next(sender).await? {
-            Some(events) if since.elapsed() < RESYNC_INTERVAL && !events.iter().any(&is_relevant) => {}
-            Some(_) | None => return Ok(()),
+        let events = subscription.next(sender).await?;
+        if events.is_empty() || since.elapsed() >= RESYNC_INTERVAL || events.iter().any(&is_relevant) {
+            return Ok(());
         }
     }
 }
@@ -287,7 +208,7 @@ async fn wait<T>(
 struct HeartbeatTimer(Option<Instant>);
 
 impl HeartbeatTimer {
-    fn refresh<'s>(&mut self, node: &cluster::Node, sessions: impl IntoIterator<Item = &'s SessionId>) {
+    fn refresh(&mut self, node: &cluster::Node, sessions: &[SessionId]) {
         if self.0.is_some_and(|last| last.elapsed() < KEEP_ALIVE_INTERVAL) {
             return;
         }
@@ -442,7 +363,7 @@ mod tests {
     #[test]
     fn only_changes_are_sent() {
         let stopped = |halts| SessionControlState {
-            stop: Some((HaltScope::Organization, halts, "why".to_owned())),
+            stop: Some((HaltScope::Organization, halts, "incident".to_owned())),
             ..SessionControlState::default()
         };
         let aborted = |reason| SessionControlState {
@@ -453,23 +374,23 @@ mod tests {
             approvals: [(ApprovalId::parse("apr_1").unwrap(), status)].into(),
             ..SessionControlState::default()
         };
-        let free = SessionControlState::default;
+        let running = SessionControlState::default;
         let rows = [
-            (free(), free(), vec![]),
-            (free(), stopped(true), vec![ControlKind::Halt]),
-            (free(), stopped(false), vec![ControlKind::Pause]),
+            (running(), running(), vec![]),
+            (running(), stopped(true), vec![ControlKind::Halt]),
+            (running(), stopped(false), vec![ControlKind::Pause]),
             (stopped(false), stopped(true), vec![ControlKind::Halt]),
             (stopped(true), stopped(true), vec![]),
-            (stopped(true), free(), vec![ControlKind::Resume]),
-            (free(), aborted(Reason::CircuitOpen), vec![ControlKind::Abort]),
+            (stopped(true), running(), vec![ControlKind::Resume]),
+            (running(), aborted(Reason::CircuitOpen), vec![ControlKind::Abort]),
             (
                 aborted(Reason::CircuitOpen),
                 aborted(Reason::SessionTerminated),
                 vec![ControlKind::Abort],
             ),
-            (aborted(Reason::CircuitOpen), free(), vec![ControlKind::Resume]),
+            (aborted(Reason::CircuitOpen), running(), vec![ControlKind::Resume]),
             (
-                free(),
+                running(),
                 with_approval(ApprovalStatus::Pending),
                 vec![ControlKind::Approval],
             ),
@@ -478,7 +399,7 @@ mod tests {
                 with_approval(ApprovalStatus::Approved),
                 vec![ControlKind::Approval],
             ),
-            (with_approval(ApprovalStatus::Consumed), free(), vec![]),
+            (with_approval(ApprovalStatus::Consumed), running(), vec![]),
         ];
         for (before, after, sent) in rows {
             assert_eq!(kinds(&before, &after), sent, "{before:?} -> {after:?}");

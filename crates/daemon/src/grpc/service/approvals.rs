@@ -5,22 +5,19 @@ use std::time::Duration;
 
 use cluster::Node;
 use decision::{ApprovalId, Digest};
-use machine::Event;
 use machine::command::{ApprovalDecision, Decide, Principal};
-use machine::query;
 use machine::row::{Approval, ApprovalStatus, Read as _};
+use machine::{Event, query};
 use store::ParamsKind;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use wire::admin::approval::{self, ApprovalParams};
+use wire::pagination::organization_page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::service::ResponseStream;
-use crate::grpc::subscription::{SEND_BUFFER_MAX, Subscription};
-use crate::limits::fair_scheduler;
+use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};
+use crate::grpc::subscription::Subscription;
 use crate::state::ServerState;
 
 /// The maximum number of open approval requests that `Watch` sends initially. Clients use `List`
@@ -32,7 +29,7 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::ApprovalsListRequest,
 ) -> Result<proto::ApprovalsListResponse, RpcError> {
-    let page = approval::approvals_page(&message)?;
+    let page = organization_page(message.page_size, &message.page_token, ApprovalId::parse)?;
     let principal = ctx.principal();
     let (listed, log_index) = state
         .cluster
@@ -41,15 +38,8 @@ pub async fn list(
         })
         .await?;
     Ok(proto::ApprovalsListResponse {
-        approvals: listed
-            .items
-            .iter()
-            .map(|(id, row)| approval::approval(id, row, ApprovalParams::default()))
-            .collect(),
-        next_page_token: listed
-            .next
-            .map(|(organization, id)| format!("{organization}/{id}"))
-            .unwrap_or_default(),
+        approvals: listed.map_items(summary),
+        next_page_token: super::organization_page_token(listed.next),
         log_index,
     })
 }
@@ -61,19 +51,25 @@ pub async fn get(
 ) -> Result<proto::ApprovalsGetResponse, RpcError> {
     let id = approval::approval_id(&message.approval_id)?;
     let (found, log_index) = state.cluster.read_at(ctx, |view, _| view.approval(&id)).await?;
-    let principal = ctx.principal();
-    let not_found = || RpcError::new(Code::NotFound, format!("approval {id} not found"));
-    let found = found.ok_or_else(not_found)?;
-    if !principal.may_access(&found.organization) {
-        return Err(state
-            .admission
-            .deny_as_not_found(ctx, &format!("approval/{id}"), not_found()));
+    let found = found.ok_or_else(|| not_found(&id))?;
+    if !ctx.principal().may_access(&found.organization) {
+        let resource = format!("approval/{id}");
+        return Err(state.admission.deny_as_not_found(ctx, &resource, not_found(&id)));
     }
     let arguments = load_params(&state.node, &id, &found).await;
     Ok(proto::ApprovalsGetResponse {
         approval: Some(approval::approval(&id, &found, arguments)),
         log_index,
     })
+}
+
+/// Converts an approval request to its wire form, without the call's parameters.
+fn summary(id: &ApprovalId, row: &Approval) -> proto::Approval {
+    approval::approval(id, row, ApprovalParams::default())
+}
+
+pub fn not_found(id: &ApprovalId) -> RpcError {
+    RpcError::new(Code::NotFound, format!("approval {id} not found"))
 }
 
 pub async fn decide(
@@ -92,10 +88,8 @@ pub async fn decide(
         && let Some(decision) = &row.decided
     {
         let waited = Duration::from_nanos(decision.at.since(row.opened_at).nanos());
-        state
-            .metrics
-            .approvals_waited_seconds_total
-            .inc_by(waited.as_secs_f64());
+        let total = &state.metrics.approvals_waited_seconds_total;
+        total.inc_by(waited.as_secs_f64());
     }
     Ok(approval::decide_response(&reply))
 }
@@ -125,19 +119,16 @@ async fn prepare_params(
         }
         ApprovalDecision::Modify(successor) => {
             let params = message.successor.clone().unwrap_or_default().params_json;
-            let organization = row.organization.clone();
-            let kind = ParamsKind::Successor(successor.digest);
-            let stored = state
-                .node
-                .pending_params()
-                .put(organization, id.clone(), kind, params);
-            match stored.await {
-                true => Ok(()),
-                false => Err(RpcError::new(
-                    Code::DaemonUnavailable,
-                    "the storage for the parameters of pending calls is full; decide some pending calls first",
-                )),
+            let (storage, kind) = (
+                state.node.pending_params(),
+                ParamsKind::Successor(successor.digest),
+            );
+            if storage.put(row.organization, id.clone(), kind, params).await {
+                return Ok(());
             }
+            let reason =
+                "the storage for the parameters of pending calls is full; decide some pending calls first";
+            Err(RpcError::unavailable(reason))
         }
         ApprovalDecision::Approve
         | ApprovalDecision::Reject
@@ -152,25 +143,19 @@ async fn prepare_params(
 /// An open request has the parameters of the original call. A modified request has those of the
 /// successor, which is the call as the approver edited it.
 pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> ApprovalParams {
-    let fetch = async |kind: fn(Digest) -> ParamsKind, digest: Option<Digest>, wanted: bool| {
-        let digest = digest.filter(|_| wanted)?;
-        let params = node
-            .pending_params()
-            .get(&row.organization, id, kind(digest))
-            .await?;
-        let is_intact = decision::params::inspect(&params).digest == Some(digest);
-        is_intact.then_some(params)
+    let fetch = async |kind: ParamsKind, digest: Digest| {
+        let params = node.pending_params().get(&row.organization, id, kind).await;
+        let is_intact = |params: &Vec<u8>| decision::params::inspect(params).digest == Some(digest);
+        params.filter(is_intact).unwrap_or_default()
     };
-    let successor = row.successor.as_ref().map(|successor| successor.digest);
-    let modified = row.status == ApprovalStatus::Modified;
-    ApprovalParams {
-        call: fetch(|_| ParamsKind::Call, row.digest, row.status.is_open())
-            .await
-            .unwrap_or_default(),
-        successor: fetch(ParamsKind::Successor, successor, modified)
-            .await
-            .unwrap_or_default(),
+    let mut params = ApprovalParams::default();
+    if let Some(digest) = row.digest.filter(|_| row.status.is_open()) {
+        params.call = fetch(ParamsKind::Call, digest).await;
     }
+    if let (Some(successor), ApprovalStatus::Modified) = (&row.successor, row.status) {
+        params.successor = fetch(ParamsKind::Successor(successor.digest), successor.digest).await;
+    }
+    params
 }
 
 pub async fn watch(
@@ -189,15 +174,9 @@ pub async fn watch(
         .cluster
         .read(ctx, |view| query::approvals(view, &principal, false, page))
         .await?;
-    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    fair_scheduler::spawn(stream_changes(
-        Arc::clone(state),
-        principal,
-        subscription,
-        open.items,
-        sender,
-    ));
-    Ok(Box::pin(ReceiverStream::new(receiver)))
+    let state = Arc::clone(state);
+    let produce = |sender| stream_changes(state, principal, subscription, open.items, sender);
+    Ok(spawn_stream(produce))
 }
 
 /// Sends the open approval requests, then an empty marker message, and then every change that the
@@ -207,58 +186,24 @@ async fn stream_changes(
     principal: Principal,
     mut subscription: Subscription,
     open: Vec<(ApprovalId, Approval)>,
-    sender: mpsc::Sender<Result<proto::ApprovalsWatchResponse, Status>>,
-) {
+    sender: Sender<proto::ApprovalsWatchResponse>,
+) -> Result<(), Status> {
     let response = |approval: Option<proto::Approval>| proto::ApprovalsWatchResponse {
         approval,
         log_index: state.node.progress().applied_index,
     };
     for (id, row) in &open {
-        if sender
-            .send(Ok(response(Some(approval::approval(
-                id,
-                row,
-                ApprovalParams::default(),
-            )))))
-            .await
-            .is_err()
-        {
-            return;
-        }
+        send(&sender, response(Some(summary(id, row)))).await?;
     }
-    if sender.send(Ok(response(None))).await.is_err() {
-        return;
-    }
+    send(&sender, response(None)).await?;
     loop {
-        let changed: Vec<ApprovalId> = match subscription.next(&sender).await {
-            Ok(Some(events)) => events
-                .iter()
-                .filter_map(|event| match event {
-                    Event::Approval { id, .. } => Some(id.clone()),
-                    _ => None,
-                })
-                .collect(),
-            // Missed events cannot be reconstructed. The client must list the approvals again.
-            Ok(None) => Vec::new(),
-            Err(end) => {
-                let _ = sender.send(Err(end)).await;
-                return;
-            }
-        };
-        for id in changed {
-            let found = state.cluster.read_local(|view| view.approval(&id));
-            let Ok(Some(row)) = found else { continue };
-            if principal.may_access(&row.organization)
-                && sender
-                    .send(Ok(response(Some(approval::approval(
-                        &id,
-                        &row,
-                        ApprovalParams::default(),
-                    )))))
-                    .await
-                    .is_err()
+        // Missed events cannot be reconstructed. The client must list the approvals again.
+        for event in subscription.next(&sender).await?.iter() {
+            if let Event::Approval { id, .. } = event
+                && let Ok(Some(row)) = state.cluster.read_local(|view| view.approval(id))
+                && principal.may_access(&row.organization)
             {
-                return;
+                send(&sender, response(Some(summary(id, &row)))).await?;
             }
         }
     }

@@ -12,8 +12,7 @@ use std::time::{Duration, Instant};
 use audit::{Checkpoint, Entry, Frontier, Seal, canonical};
 use decision::OrganizationId;
 use machine::row::Read as _;
-use tokio::sync::{Mutex, mpsc};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::Mutex;
 use tonic::Status;
 use wire::audit::Range;
 use wire::proto::haltgate::audit::v1 as proto;
@@ -22,10 +21,9 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;
-use crate::grpc::service::ResponseStream;
-use crate::grpc::subscription::{SEND_BUFFER_MAX, StreamLiveness};
+use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};
+use crate::grpc::subscription::StreamLiveness;
 use crate::identity::caller::Caller;
-use crate::limits::fair_scheduler;
 use crate::state::ServerState;
 
 /// The number of entries that are read at once, which typically amounts to a few hundred kilobytes.
@@ -61,10 +59,8 @@ pub async fn stream(
     // Fail early if this node is still fetching old entries after joining, so that the client tries
     // another node.
     let first = state.node.reader().at(|view| view.entry(range.from.max(1)));
-    let first = first.and_then(|entry| entry);
-    first.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
-    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    let task = AuditStream {
+    first.and_then(|entry| entry).map_err(RpcError::unavailable)?;
+    let new_stream = |sender| AuditStream {
         state: Arc::clone(state),
         caller: Arc::clone(&ctx.caller),
         liveness: StreamLiveness::new(state, &ctx.caller),
@@ -78,8 +74,7 @@ pub async fn stream(
         sealed: range.from.saturating_sub(1),
         sender,
     };
-    fair_scheduler::spawn(task.run());
-    Ok(Box::pin(ReceiverStream::new(receiver)))
+    Ok(spawn_stream(|sender| new_stream(sender).run()))
 }
 
 pub async fn get_entry(
@@ -93,13 +88,12 @@ pub async fn get_entry(
         Ok(read())
     });
     let found: Result<(Option<Entry>, Vec<Seal>), store::StoreError> = read.await?;
-    let (entry, seals) = found.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
+    let (entry, seals) = found.map_err(RpcError::unavailable)?;
     let not_found = || RpcError::new(Code::NotFound, format!("audit entry {sequence} not found"));
     let entry = entry.ok_or_else(not_found)?;
     if !is_visible(&entry, ctx.identity.organization()) {
-        return Err(state
-            .admission
-            .deny_as_not_found(ctx, &format!("audit entry {sequence}"), not_found()));
+        let resource = format!("audit entry {sequence}");
+        return Err(state.admission.deny_as_not_found(ctx, &resource, not_found()));
     }
     let seal = seals.first().filter(|seal| seal.signature(sequence).is_some());
     Ok(proto::AuditGetEntryResponse {
@@ -131,16 +125,13 @@ pub async fn get_checkpoint(
     let size = tree.size();
     let key_ring = keys.unwrap_or_default();
     let signer = state.node.signing_key().signer();
-    key_ring.signing(signer.key_id(), size).map_err(|error| {
-        RpcError::new(
-            Code::DaemonUnavailable,
-            format!("this node cannot sign checkpoints yet: {error}"),
-        )
-    })?;
-    let internal = |error: audit::Error| RpcError::new(Code::Internal, error.to_string());
-    let mut checkpoint = Checkpoint::new(&chain.head.chain_id, size, tree.root(), head).map_err(internal)?;
+    let cannot_sign =
+        |error| RpcError::unavailable(format!("this node cannot sign checkpoints yet: {error}"));
+    key_ring.signing(signer.key_id(), size).map_err(cannot_sign)?;
+    let checkpoint = Checkpoint::new(&chain.head.chain_id, size, tree.root(), head);
+    let mut checkpoint = checkpoint.map_err(RpcError::internal)?;
     checkpoint.sign(&signer);
-    let key_ids = checkpoint.verify(&key_ring).map_err(internal)?;
+    let key_ids = checkpoint.verify(&key_ring).map_err(RpcError::internal)?;
     Ok(proto::AuditGetCheckpointResponse {
         checkpoint: Some(wire::audit::checkpoint_message(&checkpoint, key_ids)),
     })
@@ -154,17 +145,12 @@ async fn earlier_tree(
     size: u64,
 ) -> Result<(Frontier, [u8; 32]), RpcError> {
     let current = current_tree.size();
-    let not_found = || {
-        RpcError::new(
-            Code::NotFound,
-            format!(
-                "no checkpoint is available for size {size}; the audit log has {current} entries, and only recent sizes are supported"
-            ),
-        )
-    };
     let mut tree = current_tree.rewind_to(size);
     if size > current || size - tree.size() > MAX_REHASHED_ENTRIES {
-        return Err(not_found());
+        let reason = format!(
+            "no checkpoint is available for size {size}; the audit log has {current} entries, and only recent sizes are supported"
+        );
+        return Err(RpcError::new(Code::NotFound, reason));
     }
     // The blocking task continues even if the client disconnects, so allow only one at a time.
     static LOCK: Mutex<()> = Mutex::const_new(());
@@ -178,12 +164,9 @@ async fn earlier_tree(
         }
         Some((tree, hash(size)?))
     });
-    read.await.ok().flatten().ok_or_else(|| {
-        RpcError::new(
-            Code::DaemonUnavailable,
-            "this node cannot read the required audit entries; try another node",
-        )
-    })
+    let unreadable =
+        || RpcError::unavailable("this node cannot read the required audit entries; try another node");
+    read.await.ok().flatten().ok_or_else(unreadable)
 }
 
 pub async fn list_keys(
@@ -195,12 +178,9 @@ pub async fn list_keys(
         .cluster
         .read(ctx, |view| Ok((view.keys()?, view.cluster()?)))
         .await?;
+    let keys = keys.unwrap_or_default();
     Ok(proto::AuditListKeysResponse {
-        keys: keys
-            .unwrap_or_default()
-            .iter()
-            .map(wire::audit::key_message)
-            .collect(),
+        keys: keys.iter().map(wire::audit::key_message).collect(),
         chain_id: cluster.map(|cluster| cluster.chain_id).unwrap_or_default(),
     })
 }
@@ -208,7 +188,7 @@ pub async fn list_keys(
 /// Returns whether a caller may see the entry. `organization_filter` is the caller's organization,
 /// or `None` for a cluster-wide role, which may see all entries.
 fn is_visible(entry: &Entry, organization_filter: Option<&OrganizationId>) -> bool {
-    organization_filter.is_none_or(|own| entry.organization_id == own.as_str())
+    organization_filter.is_none_or(|organization| entry.organization_id == organization.as_str())
 }
 
 /// The task that sends the audit log to one client.
@@ -223,7 +203,7 @@ struct AuditStream {
     /// The stream has no more seals to send for the entries up to this sequence number. Their seals
     /// were either sent already or extend beyond the requested range.
     sealed: u64,
-    sender: mpsc::Sender<Result<proto::AuditStreamResponse, Status>>,
+    sender: Sender<proto::AuditStreamResponse>,
 }
 
 /// The end of an audit stream.
@@ -247,39 +227,26 @@ impl StreamEnd {
     }
 }
 
-/// The stream has ended, usually because the client disconnected.
-struct Closed;
-
 impl AuditStream {
-    async fn run(mut self) {
+    async fn run(mut self) -> Result<(), Status> {
         let mut progress = self.state.node.reader().progress();
         let mut draining = self.state.health.draining.clone();
         let mut complete_since = None;
         loop {
-            let allowed = match self.end {
-                StreamEnd::Never => self.liveness.check(),
-                // A finite export also works while the cluster has no leader.
-                StreamEnd::At(_) | StreamEnd::Head(_) => {
-                    let authenticated = self.state.admission.authenticate(&self.caller);
-                    authenticated
-                        .map(drop)
-                        .map_err(|failure| self.state.cluster.status(failure))
-                }
-            };
-            if let Err(status) = allowed {
-                let _sent = self.sender.send(Err(status)).await;
-                return;
+            if let StreamEnd::Never = self.end {
+                self.liveness.check()?;
+            } else if let Err(failure) = self.state.admission.authenticate(&self.caller) {
+                // A finite export checks only the credential, so it also works without a leader.
+                return Err(self.state.cluster.status(failure));
             }
-            match self.send_chunk().await {
-                Ok(true) => continue,
-                Ok(false) => {}
-                Err(Closed) => return,
+            if self.send_chunk().await? {
+                continue;
             }
             let sent = self.next.saturating_sub(1);
             if sent >= self.end.last() {
                 let since = *complete_since.get_or_insert_with(Instant::now);
                 if self.sealed >= sent || since.elapsed() > SEAL_TIMEOUT {
-                    return;
+                    return Ok(());
                 }
             }
             // A new seal does not create an audit entry, so poll while one is missing.
@@ -289,20 +256,19 @@ impl AuditStream {
                 IDLE_POLL_INTERVAL
             };
             tokio::select! {
-                changed = progress.changed() => if changed.is_err() { return },
+                changed = progress.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(pause) => {}
-                () = self.sender.closed() => return,
-                _ = draining.wait_for(|draining| *draining) => return,
+                () = self.sender.closed() => return Ok(()),
+                _ = draining.wait_for(|draining| *draining) => return Ok(()),
             }
         }
     }
 
     /// Sends one chunk of entries and their seals. Returns whether there was any progress.
-    async fn send_chunk(&mut self) -> Result<bool, Closed> {
-        let before = (self.next, self.sealed);
-        let remaining = self.end.last().saturating_sub(self.next.saturating_sub(1));
+    async fn send_chunk(&mut self) -> Result<bool, Status> {
+        let (next, sealed) = (self.next, self.sealed);
+        let remaining = self.end.last().saturating_sub(next.saturating_sub(1));
         let max = usize::try_from(remaining.min(CHUNK_ENTRIES)).unwrap_or(usize::MAX);
-        let (next, sealed) = before;
         let reader = self.state.node.reader().clone();
         let read = tokio::task::spawn_blocking(move || {
             Ok::<_, store::StoreError>((
@@ -310,11 +276,9 @@ impl AuditStream {
                 reader.seals_from(sealed.saturating_add(1), CHUNK_SEALS)?,
             ))
         });
-        let (entries, seals) = match read.await {
-            Ok(Ok(read)) => read,
-            Ok(Err(error)) => return self.fail(error.to_string()).await,
-            Err(ended) => return self.fail(ended.to_string()).await,
-        };
+        let failed = |reason: String| self.state.cluster.status(RpcError::unavailable(reason));
+        let read = read.await.map_err(|error| failed(error.to_string()))?;
+        let (entries, seals) = read.map_err(|error| failed(error.to_string()))?;
         let mut seals: VecDeque<Seal> = seals.into();
         for entry in entries {
             let covering = seals.iter().find(|seal| seal.signature(entry.sequence).is_some());
@@ -335,33 +299,20 @@ impl AuditStream {
                 StreamEnd::At(_) | StreamEnd::Head(_) | StreamEnd::Never => {}
             }
         }
-        Ok(before != (self.next, self.sealed))
+        Ok((next, sealed) != (self.next, self.sealed))
     }
 
     /// Sends the seals whose last entry has been sent.
-    async fn send_seals(&mut self, seals: &mut VecDeque<Seal>) -> Result<(), Closed> {
-        while let Some(seal) = seals.pop_front() {
-            if seal.to >= self.next {
-                seals.push_front(seal);
-                return Ok(());
-            }
+    async fn send_seals(&mut self, seals: &mut VecDeque<Seal>) -> Result<(), Status> {
+        while let Some(seal) = seals.front().filter(|seal| seal.to < self.next) {
             self.sealed = seal.to;
-            self.send(Item::Seal(wire::audit::seal_message(&seal))).await?;
+            self.send(Item::Seal(wire::audit::seal_message(seal))).await?;
+            seals.pop_front();
         }
         Ok(())
     }
 
-    async fn send(&self, item: Item) -> Result<(), Closed> {
-        let message = proto::AuditStreamResponse { item: Some(item) };
-        self.sender.send(Ok(message)).await.map_err(|_closed| Closed)
-    }
-
-    async fn fail(&self, reason: String) -> Result<bool, Closed> {
-        let status = self
-            .state
-            .cluster
-            .status(RpcError::new(Code::DaemonUnavailable, reason));
-        let _sent = self.sender.send(Err(status)).await;
-        Err(Closed)
+    async fn send(&self, item: Item) -> Result<(), Status> {
+        send(&self.sender, proto::AuditStreamResponse { item: Some(item) }).await
     }
 }

@@ -107,10 +107,8 @@ async fn updated_account(
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
     cluster.wait_applied(ctx, position.log_index).await;
     let open_holds = cluster.read_local(|view| query::open_holds(view, id, account))?;
-    Ok((
-        Some(admin::account(id, account, open_holds, position.time)),
-        position.log_index,
-    ))
+    let account = admin::account(id, account, open_holds, position.time);
+    Ok((Some(account), position.log_index))
 }
 
 pub async fn get(
@@ -118,7 +116,7 @@ pub async fn get(
     ctx: &RequestContext,
     message: proto::BudgetsGetRequest,
 ) -> Result<proto::BudgetsGetResponse, RpcError> {
-    let id = admin::account_id("scope", &message.scope)?;
+    let id: AccountId = admin::parse_scope(&message.scope)?;
     state.admission.check_role(ctx, rbac::account_target(&id))?;
     let principal = ctx.principal();
     let ((accessible, found), log_index) = state
@@ -135,9 +133,8 @@ pub async fn get(
         })
         .await?;
     if !accessible {
-        return Err(state
-            .admission
-            .deny(ctx, "organization", format!("this identity may not access {id}")));
+        let reason = format!("this identity may not access {id}");
+        return Err(state.admission.deny(ctx, "organization", reason));
     }
     let account = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no account")))?;
     Ok(proto::BudgetsGetResponse {
@@ -160,11 +157,8 @@ pub async fn list(
         .cluster
         .read_at(ctx, |view, _| {
             let listed = query::accounts(view, &principal, filter)?;
-            let accounts = listed
-                .items
-                .iter()
-                .map(|(id, account)| list_item(view, id, account));
-            Ok((accounts.collect::<Result<_, _>>()?, listed.next))
+            let accounts = listed.map_items(|id, account| list_item(view, id, account));
+            Ok((accounts.into_iter().collect::<Result<_, _>>()?, listed.next))
         })
         .await?;
     Ok(proto::BudgetsListResponse {

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use cluster::{BootstrapConfig, Force, MemberStatus, Node, Role, Unavailable};
 use machine::command::Principal;
+use machine::row::Read as _;
 use store::Member;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError, ValidationError, admin};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::signing_cas;
 use crate::config::{Config, ConfigError};
-use crate::grpc::service::ResponseStream;
+use crate::grpc::service::{ResponseStream, Sender};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::state::ServerState;
@@ -39,20 +39,15 @@ pub async fn init(
     }
     let members = requested_members(state, &message)?;
     wire::request_id(&message.request_id)?;
-    let exists = state
-        .cluster
-        .read_local(|view| machine::row::Read::chain(view))?
-        .is_some();
+    let exists = state.cluster.read_local(|view| view.chain())?.is_some();
     if exists {
         check_same_members(&state.node, &members)?;
     } else {
         let config = bootstrap_config(&state.config, ctx.principal(), members)
             .map_err(|error| RpcError::new(Code::FailedPrecondition, error.to_string()))?;
-        state.node
-            // Leave time to report an unreachable member before the client's deadline.
-            .bootstrap(config, ctx.time_left() * 9 / 10)
-            .await
-            .map_err(|error| state.cluster.membership_error(&error))?;
+        // Leave time to report an unreachable member before the client's deadline.
+        let created = state.node.bootstrap(config, ctx.time_left() * 9 / 10).await;
+        created.map_err(|error| state.cluster.membership_error(&error))?;
     }
     Ok(proto::ClusterInitResponse {
         cluster_id: state.node.cluster_id(),
@@ -70,11 +65,8 @@ fn requested_members(
     let members = if message.members.is_empty() {
         state.config.members()
     } else {
-        message
-            .members
-            .iter()
-            .map(|member| parse_member(member).map_err(|error| error.nested_in("members")))
-            .collect::<Result<Vec<_>, _>>()?
+        let parse = |member| parse_member(member).map_err(|error| error.nested_in("members"));
+        message.members.iter().map(parse).collect::<Result<_, _>>()?
     };
     let local_name = &state.node.member().name;
     let names = names(&members);
@@ -87,13 +79,9 @@ fn requested_members(
 
 /// Checks that the existing cluster has the requested members, which makes `Init` idempotent.
 fn check_same_members(node: &Node, members: &[Member]) -> Result<(), RpcError> {
-    let existing: Vec<Member> = node
-        .status()
-        .members
-        .into_iter()
-        .map(|existing| existing.member)
-        .collect();
-    if existing.len() == members.len() && names(&existing) == names(members) {
+    let existing = node.status().members;
+    let existing_names: BTreeSet<_> = existing.iter().map(|known| known.member.name.as_str()).collect();
+    if existing.len() == members.len() && existing_names == names(members) {
         return Ok(());
     }
     let reason =
@@ -111,14 +99,14 @@ pub async fn status(
     message: proto::ClusterStatusRequest,
 ) -> Result<proto::ClusterStatusResponse, RpcError> {
     let node = &state.node;
-    let hash = if message.with_state_hash {
-        let hash = node.reader().state_hash().await;
-        Some(hash.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?)
+    let (state_hash, state_hash_index) = if message.with_state_hash {
+        let state = node.reader().state_hash().await.map_err(RpcError::unavailable)?;
+        (state.hash.as_bytes().to_vec(), state.applied_index)
     } else {
-        None
+        (Vec::new(), 0)
     };
     let members = list_members(&state.node).await;
-    let chain = state.cluster.read_local(|view| machine::row::Read::chain(view))?;
+    let chain = state.cluster.read_local(|view| view.chain())?;
     let (status, progress) = (node.status(), node.progress());
     let not_ready = state.health.readiness_failures.lock().clone();
     Ok(proto::ClusterStatusResponse {
@@ -139,13 +127,10 @@ pub async fn status(
             sequence: chain.head.sequence,
             hash: chain.head.hash.to_vec(),
         }),
-        state_hash: hash
-            .as_ref()
-            .map(|hash| hash.hash.as_bytes().to_vec())
-            .unwrap_or_default(),
+        state_hash,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         sealed_to: chain.map_or(0, |chain| chain.sealed_to),
-        state_hash_index: hash.map_or(0, |hash| hash.applied_index),
+        state_hash_index,
         active_version: progress.version,
         newest_version: machine::VERSION,
         log_time_ahead_ms: node.log_time_ahead().nanos() / 1_000_000,
@@ -180,16 +165,12 @@ pub async fn add_learner(
         .ok_or_else(|| ValidationError::new("member", "is required"))?;
     let raft_id = member.raft_id;
     let member = parse_member(&member).map_err(|error| error.nested_in("member"))?;
-    check_raft_id("raft_id", raft_id).map_err(|error| error.nested_in("member"))?;
+    check_raft_id(raft_id).map_err(|error| error.nested_in("member"))?;
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
-    let principal = ctx.principal();
-    let log_index = await_change(
-        &state.cluster,
-        ctx,
-        Box::pin(state.node.membership().add_learner(&principal, raft_id, member)),
-    )
-    .await?;
+    let (principal, membership) = (ctx.principal(), state.node.membership());
+    let added = Box::pin(membership.add_learner(&principal, raft_id, member));
+    let log_index = await_change(&state.cluster, ctx, added).await?;
     Ok(proto::ClusterAddLearnerResponse { log_index })
 }
 
@@ -199,16 +180,13 @@ pub async fn promote(
     message: proto::ClusterPromoteRequest,
 ) -> Result<proto::ClusterPromoteResponse, RpcError> {
     let raft_id = message.raft_id;
-    check_raft_id("raft_id", raft_id)?;
+    check_raft_id(raft_id)?;
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     require_member(&state.node, raft_id)?;
-    let log_index = await_change(
-        &state.cluster,
-        ctx,
-        Box::pin(state.node.membership().promote(&ctx.principal(), raft_id)),
-    )
-    .await?;
+    let (principal, membership) = (ctx.principal(), state.node.membership());
+    let promoted = Box::pin(membership.promote(&principal, raft_id));
+    let log_index = await_change(&state.cluster, ctx, promoted).await?;
     Ok(proto::ClusterPromoteResponse { log_index })
 }
 
@@ -218,18 +196,15 @@ pub async fn remove(
     message: proto::ClusterRemoveRequest,
 ) -> Result<proto::ClusterRemoveResponse, RpcError> {
     let raft_id = message.raft_id;
-    check_raft_id("raft_id", raft_id)?;
+    check_raft_id(raft_id)?;
     admin::justification(&message.justification)?;
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
     require_member(&state.node, raft_id)?;
     let force = if message.force { Force::Yes } else { Force::No };
-    let principal = ctx.principal();
-    let removed = state
-        .node
-        .membership()
-        .remove(&principal, raft_id, force, &message.justification);
-    let log_index = await_change(&state.cluster, ctx, Box::pin(removed)).await?;
+    let (principal, membership) = (ctx.principal(), state.node.membership());
+    let removed = Box::pin(membership.remove(&principal, raft_id, force, &message.justification));
+    let log_index = await_change(&state.cluster, ctx, removed).await?;
     Ok(proto::ClusterRemoveResponse { log_index })
 }
 
@@ -238,11 +213,10 @@ pub async fn transfer_leader(
     ctx: &RequestContext,
     message: proto::ClusterTransferLeaderRequest,
 ) -> Result<proto::ClusterTransferLeaderResponse, RpcError> {
-    let to = message.to_raft_id;
     wire::request_id(&message.request_id)?;
     require_leader(&state.node)?;
-    let to = (to != 0).then_some(to);
-    let transferred = state.node.transfer_leader(to, ctx.time_left()).await;
+    let target = Some(message.to_raft_id).filter(|raft_id| *raft_id != 0);
+    let transferred = state.node.transfer_leader(target, ctx.time_left()).await;
     let leader_id = transferred.map_err(|error| state.cluster.membership_error(&error))?;
     let term = state.node.status().term;
     Ok(proto::ClusterTransferLeaderResponse { leader_id, term })
@@ -253,14 +227,10 @@ pub async fn activate_version(
     ctx: &RequestContext,
     message: proto::ClusterActivateVersionRequest,
 ) -> Result<proto::ClusterActivateVersionResponse, RpcError> {
-    let requested = message.version;
     wire::request_id(&message.request_id)?;
-    let requested = (requested != 0).then_some(requested);
-    let activated = state
-        .node
-        .membership()
-        .activate_version(&ctx.principal(), requested)
-        .await;
+    let requested = Some(message.version).filter(|version| *version != 0);
+    let membership = state.node.membership();
+    let activated = membership.activate_version(&ctx.principal(), requested).await;
     let (version, log_index) = activated.map_err(|error| state.cluster.membership_error(&error))?;
     Ok(proto::ClusterActivateVersionResponse { version, log_index })
 }
@@ -270,12 +240,9 @@ pub async fn retire_key(
     ctx: &RequestContext,
     message: proto::ClusterRetireKeyRequest,
 ) -> Result<proto::ClusterRetireKeyResponse, RpcError> {
-    let position = state
-        .propose(ctx, admin::retire_key(&message, ctx.principal())?)
-        .await?;
-    Ok(proto::ClusterRetireKeyResponse {
-        log_index: position.log_index,
-    })
+    let command = admin::retire_key(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, command).await?.log_index;
+    Ok(proto::ClusterRetireKeyResponse { log_index })
 }
 
 pub async fn snapshot(
@@ -289,15 +256,15 @@ pub async fn snapshot(
     started.map_err(|error| state.cluster.unavailable(&error))?;
     let mut changed = state.node.watch_status();
     let built = changed.wait_for(|status| status.snapshot >= applied || status.stopped.is_some());
-    match tokio::time::timeout(ctx.time_left(), built).await {
-        Ok(Ok(status)) if status.stopped.is_none() => Ok(proto::ClusterSnapshotResponse {
-            snapshot_index: status.snapshot,
-        }),
-        Ok(_) => Err(state
-            .cluster
-            .unavailable(&Unavailable::Stopped("Raft has stopped".to_owned()))),
-        Err(_elapsed) => Err(state.cluster.unavailable(&Unavailable::Deadline)),
-    }
+    let failure = match tokio::time::timeout(ctx.time_left(), built).await {
+        Ok(Ok(status)) if status.stopped.is_none() => {
+            let snapshot_index = status.snapshot;
+            return Ok(proto::ClusterSnapshotResponse { snapshot_index });
+        }
+        Ok(_) => Unavailable::Stopped("Raft has stopped".to_owned()),
+        Err(_elapsed) => Unavailable::Deadline,
+    };
+    Err(state.cluster.unavailable(&failure))
 }
 
 pub async fn backup(
@@ -306,13 +273,8 @@ pub async fn backup(
     message: proto::ClusterBackupRequest,
 ) -> Result<ResponseStream<proto::ClusterBackupResponse>, RpcError> {
     let chain = match message.local {
-        true => state.cluster.read_local(|view| machine::row::Read::chain(view))?,
-        false => {
-            state
-                .cluster
-                .read(ctx, |view| machine::row::Read::chain(view))
-                .await?
-        }
+        true => state.cluster.read_local(|view| view.chain())?,
+        false => state.cluster.read(ctx, |view| view.chain()).await?,
     };
     chain.ok_or(machine::Refusal::NotInitialized)?;
     tracing::info!(by = ctx.principal().name, message.local, "starting a backup");
@@ -331,14 +293,16 @@ pub async fn backup(
 async fn send_backup(
     state: &ServerState,
     caller: &Arc<Caller>,
-    to: &mpsc::Sender<Result<proto::ClusterBackupResponse, Status>>,
+    sender: &Sender<proto::ClusterBackupResponse>,
 ) -> Result<(), RpcError> {
     let started = Instant::now();
     let built = state.node.snapshots().backup().await;
     for data in built.map_err(|error| state.cluster.unavailable(&error))?.file() {
         state.admission.authenticate(caller)?;
-        let data = data.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
-        if to.send(Ok(proto::ClusterBackupResponse { data })).await.is_err() {
+        let message = proto::ClusterBackupResponse {
+            data: data.map_err(RpcError::unavailable)?,
+        };
+        if sender.send(Ok(message)).await.is_err() {
             return Ok(());
         }
     }
@@ -373,20 +337,13 @@ pub fn require_leader(node: &Node) -> Result<(), RpcError> {
     if node.status().is_leader() {
         return Ok(());
     }
-    Err(RpcError::new(
-        Code::DaemonUnavailable,
-        "this node is not the leader; send the request to the leader",
-    ))
+    let reason = "this node is not the leader; send the request to the leader";
+    Err(RpcError::unavailable(reason))
 }
 
 fn require_member(node: &Node, raft_id: u64) -> Result<(), RpcError> {
-    match node.status().member(raft_id) {
-        Some(_) => Ok(()),
-        None => Err(RpcError::new(
-            Code::NotFound,
-            format!("no member has the Raft ID {raft_id}"),
-        )),
-    }
+    let not_found = || RpcError::new(Code::NotFound, format!("no member has the Raft ID {raft_id}"));
+    node.status().member(raft_id).map(drop).ok_or_else(not_found)
 }
 
 /// Waits for a membership change and returns this node's applied index afterward.
@@ -408,13 +365,11 @@ pub fn bootstrap_config(
     by: Principal,
     members: Vec<Member>,
 ) -> Result<BootstrapConfig, ConfigError> {
-    let default_guard = config.default_guard()?;
-    let authorities = signing_cas::initial(config)?;
     Ok(BootstrapConfig {
-        authorities: Some(authorities),
+        default_guard: config.default_guard()?,
+        authorities: Some(signing_cas::initial(config)?),
         by,
         members,
-        default_guard,
         allow_unbudgeted_organizations: config.cluster.allow_unbudgeted_organizations,
     })
 }
@@ -426,14 +381,7 @@ fn role(status: &cluster::Status) -> proto::NodeRole {
         Role::Leader => proto::NodeRole::Leader,
         Role::Follower => proto::NodeRole::Follower,
         Role::Candidate => proto::NodeRole::Candidate,
-        Role::Learner
-            if status
-                .members
-                .iter()
-                .any(|member| member.raft_id == status.raft_id) =>
-        {
-            proto::NodeRole::Learner
-        }
+        Role::Learner if status.member(status.raft_id).is_some() => proto::NodeRole::Learner,
         Role::Learner => proto::NodeRole::Pristine,
         Role::Stopped => proto::NodeRole::Unspecified,
     }
@@ -455,10 +403,9 @@ fn parse_member(member: &proto::Member) -> Result<Member, ValidationError> {
     })
 }
 
-fn check_raft_id(field: &'static str, raft_id: u64) -> Result<(), ValidationError> {
-    if raft_id == 0 {
-        Err(ValidationError::new(field, "must be a nonzero Raft ID"))
-    } else {
-        Ok(())
+fn check_raft_id(raft_id: u64) -> Result<(), ValidationError> {
+    match raft_id {
+        0 => Err(ValidationError::new("raft_id", "must be a nonzero Raft ID")),
+        _ => Ok(()),
     }
 }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use audit::signed_command::{CommandKind, TrustStore, browser_key};
-use decision::Timestamp;
+use decision::{CredentialId, Timestamp};
 use machine::command::{EndConsole, OpenConsole};
 use machine::query;
 use machine::row::{Credential, Read as _};
 use wire::admin;
+use wire::pagination::organization_page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError, ValidationError};
 
@@ -48,21 +49,15 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::CredentialsListRequest,
 ) -> Result<proto::CredentialsListResponse, RpcError> {
-    let page = admin::credentials_page(&message)?;
+    let page = organization_page(message.page_size, &message.page_token, CredentialId::parse)?;
     let principal = ctx.principal();
     let (listed, log_index) = state
         .cluster
         .read_at(ctx, |view, _| query::credentials(view, &principal, page))
         .await?;
     Ok(proto::CredentialsListResponse {
-        credentials: listed
-            .items
-            .iter()
-            .map(|(id, credential)| admin::credential(id, credential))
-            .collect(),
-        next_page_token: listed
-            .next
-            .map_or(String::new(), |(organization, id)| format!("{organization}/{id}")),
+        credentials: listed.map_items(admin::credential),
+        next_page_token: super::organization_page_token(listed.next),
         log_index,
     })
 }
@@ -73,10 +68,8 @@ pub async fn revoke(
     message: proto::CredentialsRevokeRequest,
 ) -> Result<proto::CredentialsRevokeResponse, RpcError> {
     let command = admin::revoke_credential(&message, ctx.principal())?;
-    let position = state.propose(ctx, command).await?;
-    Ok(proto::CredentialsRevokeResponse {
-        log_index: position.log_index,
-    })
+    let log_index = state.propose(ctx, command).await?.log_index;
+    Ok(proto::CredentialsRevokeResponse { log_index })
 }
 
 pub async fn open_console(
@@ -89,12 +82,10 @@ pub async fn open_console(
             "this node does not serve the console; set listen.https and console.enabled, or use another node";
         RpcError::new(Code::FailedPrecondition, reason)
     })?;
+    // The console session must not outlive the certificate that opened it.
     let until = match &ctx.caller.credential {
         PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
-        PresentedCredential::Absent
-        | PresentedCredential::Oidc
-        | PresentedCredential::ApiKey(_)
-        | PresentedCredential::Console(..) => None,
+        _ => None,
     };
     let token = match message.secret.as_str() {
         "" => ConsoleToken::generate(),
@@ -116,8 +107,9 @@ pub async fn open_console(
         let proof = view
             .get::<Credential>(token.id())?
             .and_then(|opened| opened.console?.proof);
-        let must_sign =
-            |known: TrustStore| known.requires_signature(CommandKind::Release, &ctx.identity.to_string());
+        let must_sign = |trust_store: TrustStore| {
+            trust_store.requires_signature(CommandKind::Release, &ctx.identity.to_string())
+        };
         Ok(proof.is_none() && view.get(&())?.is_some_and(must_sign))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {

@@ -1,15 +1,12 @@
 //! The `Guards` service, which stores and tests the limits and policy rules that apply to sessions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use decision::{NanoUsd, SessionId};
-use machine::Overlay;
 use machine::command::{PreExec, Principal, Register};
 use machine::guard::evaluate::RuleEvaluation;
-use machine::query;
-use machine::row::{Fault, Read as _, Rows};
-use machine::{Guard, GuardPath, Refusal, lint_warnings};
+use machine::row::{Read as _, Rows};
+use machine::{Guard, GuardPath, Overlay, Refusal, lint_warnings, query};
 use store::StateView;
 use wire::admin::dry_run::{self, CheckResult, Subject};
 use wire::admin::{self, bundle};
@@ -22,7 +19,7 @@ use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::rbac::{self, Target};
 use crate::pipeline::evaluate;
 use crate::state::ServerState;
-use crate::state::cluster_access::log_index;
+use crate::state::cluster_access::{log_index, storage_error};
 
 pub async fn put(
     state: &Arc<ServerState>,
@@ -44,9 +41,7 @@ pub async fn put(
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
         log_index: position.log_index,
-        lint_warnings: state
-            .cluster
-            .read_local(|view| lint_warnings(view, &scope, &guard))?,
+        lint_warnings: warnings(state, &scope, &guard)?,
     })
 }
 
@@ -62,22 +57,27 @@ pub async fn put_bundle(
     }
     let (versions, position) = state.propose(ctx, bundle).await?;
     state.cluster.wait_applied(ctx, position.log_index).await;
-    let mut response = proto::GuardsPutBundleResponse {
-        log_index: position.log_index,
-        ..Default::default()
-    };
+    let (mut stored, mut lint_warnings) = (Vec::new(), Vec::new());
     for ((scope, guard), version) in guards.into_iter().zip(versions) {
-        let warnings = state
-            .cluster
-            .read_local(|view| lint_warnings(view, &scope, &guard))?;
-        response
-            .lint_warnings
-            .extend(warnings.iter().map(|warning| format!("{scope}: {warning}")));
-        response
-            .guards
-            .push(admin::stored_guard(&scope, &Guard { version, ..guard }));
+        for warning in warnings(state, &scope, &guard)? {
+            lint_warnings.push(format!("{scope}: {warning}"));
+        }
+        stored.push(admin::stored_guard(&scope, &Guard { version, ..guard }));
     }
-    Ok(response)
+    Ok(proto::GuardsPutBundleResponse {
+        guards: stored,
+        log_index: position.log_index,
+        lint_warnings,
+    })
+}
+
+/// Returns the lint warnings about a guard that has just been stored.
+fn warnings(
+    state: &ServerState,
+    scope: &machine::GuardScope,
+    guard: &Guard,
+) -> Result<Vec<String>, RpcError> {
+    state.cluster.read_local(|view| lint_warnings(view, scope, guard))
 }
 
 pub async fn get(
@@ -85,7 +85,7 @@ pub async fn get(
     ctx: &RequestContext,
     message: proto::GuardsGetRequest,
 ) -> Result<proto::GuardsGetResponse, RpcError> {
-    let scope = admin::guard_scope("scope", &message.scope)?;
+    let scope: machine::GuardScope = admin::parse_scope(&message.scope)?;
     state.admission.check_role(ctx, rbac::guard_read_target(&scope))?;
     let (found, log_index) = state
         .cluster
@@ -111,11 +111,7 @@ pub async fn list(
         .read_at(ctx, |view, _| query::guards(view, &principal, page))
         .await?;
     Ok(proto::GuardsListResponse {
-        guards: listed
-            .items
-            .iter()
-            .map(|(scope, guard)| admin::stored_guard(scope, guard))
-            .collect(),
+        guards: listed.map_items(|scope, guard| admin::stored_guard(scope, guard)),
         next_page_token: listed.next.map(|scope| scope.to_string()).unwrap_or_default(),
         log_index,
     })
@@ -129,48 +125,33 @@ pub async fn check(
 ) -> Result<proto::GuardsCheckResponse, RpcError> {
     let (subject, call) = dry_run::check(message)?;
     if let Subject::Agent { organization, .. } = &subject {
-        state
-            .admission
-            .check_role(ctx, Target::Organization(organization))?;
+        let target = Target::Organization(organization);
+        state.admission.check_role(ctx, target)?;
     }
     let request = wire::agent::pre_exec(&call, ctx.principal())?;
-    let checked = state
-        .cluster
-        .read(ctx, |view| {
-            evaluate_check(&state.admission, view, ctx, &subject, &request)
-        })
-        .await?;
-    Ok(dry_run::check_response(&checked?))
+    let check = |view: &StateView<'_>| Ok(evaluate_check(&state.admission, view, ctx, &subject, &request));
+    let checked = state.cluster.read(ctx, check).await??;
+    Ok(dry_run::check_response(&checked))
 }
 
 /// Decides the call on an overlay, which is a temporary copy of the state whose changes are
-/// discarded. The outer error is a storage failure, and the inner error is a rejection of the
-/// request.
+/// discarded.
 fn evaluate_check(
     admission: &Admission,
     view: &StateView<'_>,
     ctx: &RequestContext,
     subject: &Subject,
     request: &ParsedPreExec<'_>,
-) -> Result<Result<CheckResult, RpcError>, Fault> {
+) -> Result<CheckResult, RpcError> {
     let log_index = log_index(view);
     let mut overlay = Overlay::over(view);
-    let id = match subject_session(&mut overlay, subject, log_index.saturating_add(1))? {
-        Ok(id) => id,
-        Err(failure) => return Ok(Err(failure)),
-    };
-    let Some(session) = overlay.session(&id)? else {
-        return Ok(Err(Refusal::SessionNotFound.into()));
-    };
+    let id = subject_session(&mut overlay, subject, log_index.saturating_add(1))?;
+    let session = overlay.session(&id).map_err(storage_error)?;
+    let session = session.ok_or(Refusal::SessionNotFound)?;
     if !ctx.principal().may_access(&session.organization) {
-        let resource = format!("session/{id}");
-        return Ok(Err(admission.deny_as_not_found(
-            ctx,
-            &resource,
-            Refusal::SessionNotFound,
-        )));
+        return Err(admission.deny_foreign_session(ctx, &id));
     }
-    let path = GuardPath::for_session(&overlay, &session)?;
+    let guard_path = GuardPath::for_session(&overlay, &session).map_err(storage_error)?;
     let call_number = session.highest_call.saturating_add(1);
     let mut call = PreExec {
         by: Principal::agent(&session.organization, &session.agent),
@@ -179,26 +160,31 @@ fn evaluate_check(
         nonce: evaluate::random_nonce(),
         ..request.call.clone()
     };
-    call.rules = evaluate::evaluate_call(&overlay, &call, &request.rule_input, &mut Default::default())?;
-    let now = overlay.cluster()?.unwrap_or_default().now;
-    let rule_evaluation = RuleEvaluation::new(&overlay, &path, &session, &call, now)?;
-    let outcome = evaluate::apply_speculatively(&mut overlay, log_index.saturating_add(2), call)?;
-    let verdict_reply = match outcome.and_then(evaluate::expect_verdict) {
-        Ok(verdict_reply) => verdict_reply,
-        Err(failure) => return Ok(Err(failure)),
-    };
-    let reserved = overlay.hold(&id, call_number)?.map(|hold| hold.amount);
-    let estimate = match &verdict_reply.approval_id {
-        Some(approval) => overlay.approval(approval)?.map(|approval| approval.estimate),
+    let rules = evaluate::evaluate_call(&overlay, &call, &request.rule_input, &mut Default::default());
+    call.rules = rules.map_err(storage_error)?;
+    let now = overlay.cluster().map_err(storage_error)?.unwrap_or_default().now;
+    let evaluation =
+        RuleEvaluation::new(&overlay, &guard_path, &session, &call, now).map_err(storage_error)?;
+    let outcome = evaluate::apply_speculatively(&mut overlay, log_index.saturating_add(2), call);
+    let reply = evaluate::expect_verdict(outcome.map_err(storage_error)??)?;
+    let reserved = overlay.hold(&id, call_number).map_err(storage_error)?;
+    let estimate = match &reply.approval_id {
+        Some(id) => overlay
+            .approval(id)
+            .map_err(storage_error)?
+            .map(|row| row.estimate),
         None => None,
     };
-    Ok(Ok(CheckResult {
-        reply: verdict_reply,
-        hold: reserved.or(estimate).unwrap_or(NanoUsd::ZERO),
-        guard_path: path,
-        evaluation: rule_evaluation,
+    Ok(CheckResult {
+        reply,
+        hold: reserved
+            .map(|hold| hold.amount)
+            .or(estimate)
+            .unwrap_or(NanoUsd::ZERO),
+        guard_path,
+        evaluation,
         log_index,
-    }))
+    })
 }
 
 /// Returns the session in which the call is checked. If the request names an agent instead of a
@@ -207,27 +193,18 @@ fn subject_session<R: Rows>(
     overlay: &mut Overlay<'_, R>,
     subject: &Subject,
     index: u64,
-) -> Result<Result<SessionId, RpcError>, Fault> {
-    let (organization, agent, guard) = match subject {
-        Subject::Session(id) => return Ok(Ok(id.clone())),
+) -> Result<SessionId, RpcError> {
+    let register = match subject {
+        Subject::Session(id) => return Ok(id.clone()),
         Subject::Agent {
             organization,
             agent,
             guard,
-        } => (organization, agent, guard),
+        } => Register {
+            guard: guard.clone(),
+            ..evaluate::new_session(organization, agent)
+        },
     };
-    let register = Register {
-        by: Principal::agent(organization, agent),
-        organization: organization.clone(),
-        agent: agent.clone(),
-        resume: None,
-        request: None,
-        metadata: BTreeMap::new(),
-        guard: guard.clone(),
-        session_key: None,
-        shared_session: false,
-        software: None,
-    };
-    let registered = evaluate::apply_speculatively(overlay, index, register)?;
-    Ok(registered.map(|registered| registered.session))
+    let registered = evaluate::apply_speculatively(overlay, index, register).map_err(storage_error)??;
+    Ok(registered.session)
 }

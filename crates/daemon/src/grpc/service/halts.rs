@@ -43,10 +43,8 @@ pub async fn engage(
     let scope = engage.scope.clone();
     let reply = state.propose(ctx, engage).await?;
     let nodes = confirm(&state.node, ctx, ctx.arrived, reply.position.halt_epoch).await;
-    state
-        .metrics
-        .halt_confirm_seconds
-        .observe(ctx.arrived.elapsed().as_secs_f64());
+    let latency = &state.metrics.halt_confirm_seconds;
+    latency.observe(ctx.arrived.elapsed().as_secs_f64());
     state.cluster.wait_applied(ctx, reply.position.log_index).await;
     let halt = reply.halt.map(|halt| *halt);
     let scope_exists = state.cluster.read_local(|view| query::exists(view, &scope))?;
@@ -55,7 +53,7 @@ pub async fn engage(
         halt: halt.as_ref().map(|halt| admin::halt(&scope, halt)),
         log_index: reply.position.log_index,
         halt_epoch: epoch,
-        nodes: nodes.iter().map(node_epoch).collect(),
+        nodes,
         already_engaged: halt.is_some_and(|halt| halt.was_engaged_before(epoch)),
         scope_not_found: !scope_exists,
     })
@@ -73,7 +71,7 @@ pub async fn release(
     Ok(proto::HaltsReleaseResponse {
         log_index: reply.position.log_index,
         halt_epoch: reply.position.halt_epoch,
-        nodes: nodes.iter().map(node_epoch).collect(),
+        nodes,
         needs_second_approver: reply.needs_second_approver,
     })
 }
@@ -92,21 +90,11 @@ pub async fn list(
             Ok((query::halts(view, &principal, page)?, epoch))
         })
         .await?;
-    let nodes = state
-        .node
-        .membership()
-        .poll(NODE_TIMEOUT.min(ctx.time_left()))
-        .await;
+    let timeout = NODE_TIMEOUT.min(ctx.time_left());
+    let reports = state.node.membership().poll(timeout).await;
     Ok(proto::HaltsListResponse {
-        nodes: voters_first(nodes, &state.node.status())
-            .iter()
-            .map(node_epoch)
-            .collect(),
-        halts: listed
-            .items
-            .iter()
-            .map(|(scope, halt)| admin::halt(scope, halt))
-            .collect(),
+        nodes: node_epochs(reports, &state.node.status()),
+        halts: listed.map_items(admin::halt),
         next_page_token: listed.next.map(|scope| scope.to_string()).unwrap_or_default(),
         halt_epoch,
         log_index,
@@ -115,7 +103,12 @@ pub async fn list(
 
 /// Polls the nodes until every reachable one has applied `epoch` or the time is up. The result
 /// contains only the epochs that the nodes themselves reported.
-pub async fn confirm(node: &Node, ctx: &RequestContext, started: Instant, epoch: u64) -> Vec<MemberReport> {
+pub async fn confirm(
+    node: &Node,
+    ctx: &RequestContext,
+    started: Instant,
+    epoch: u64,
+) -> Vec<proto::NodeHaltEpoch> {
     let until = (started + RESPONSE_TARGET).max(Instant::now() + CONFIRM_TIMEOUT_MIN.min(ctx.time_left()));
     loop {
         let left = until.saturating_duration_since(Instant::now());
@@ -124,27 +117,21 @@ pub async fn confirm(node: &Node, ctx: &RequestContext, started: Instant, epoch:
             .iter()
             .any(|node| node.halt_epoch.is_some_and(|applied| applied < epoch));
         if !behind || Instant::now() + POLL_INTERVAL >= until {
-            return voters_first(nodes, &node.status());
+            return node_epochs(nodes, &node.status());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn voters_first(mut nodes: Vec<MemberReport>, status: &cluster::Status) -> Vec<MemberReport> {
-    let is_voter = |node: &MemberReport| {
-        status
-            .members
-            .iter()
-            .any(|member| member.raft_id == node.raft_id && member.voter)
+/// Converts the reports of the nodes to their wire form, ordered by node ID with the voters first.
+fn node_epochs(mut reports: Vec<MemberReport>, status: &cluster::Status) -> Vec<proto::NodeHaltEpoch> {
+    let voters = status.members.iter().filter(|member| member.voter);
+    let voters: Vec<u64> = voters.map(|member| member.raft_id).collect();
+    reports.sort_by_key(|report| (!voters.contains(&report.raft_id), node_id(&report.member)));
+    let to_proto = |report: &MemberReport| proto::NodeHaltEpoch {
+        node_id: node_id(&report.member),
+        applied_epoch: report.halt_epoch.unwrap_or(0),
+        reachable: report.halt_epoch.is_some(),
     };
-    nodes.sort_by_key(|node| (!is_voter(node), node_id(&node.member)));
-    nodes
-}
-
-pub fn node_epoch(node: &MemberReport) -> proto::NodeHaltEpoch {
-    proto::NodeHaltEpoch {
-        node_id: node_id(&node.member),
-        applied_epoch: node.halt_epoch.unwrap_or(0),
-        reachable: node.halt_epoch.is_some(),
-    }
+    reports.iter().map(to_proto).collect()
 }

@@ -20,7 +20,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::cluster::{list_members, require_leader};
-use crate::grpc::service::halts::{confirm, node_epoch};
+use crate::grpc::service::halts::confirm;
 use crate::identity::parse_uri;
 use crate::state::ServerState;
 
@@ -39,11 +39,10 @@ pub async fn revoke(
     };
     check_revocation_key(&command.revocation_key)?;
     let (position, _) = commit_revocation(state, ctx, command).await?;
-    let nodes = confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await;
     Ok(proto::IdentitiesRevokeResponse {
         log_index: position.log_index,
         halt_epoch: position.halt_epoch,
-        nodes: nodes.iter().map(node_epoch).collect(),
+        nodes: confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await,
     })
 }
 
@@ -53,21 +52,16 @@ fn check_revocation_key(revocation_key: &str) -> Result<(), ValidationError> {
     let is_hex = |digits: &str, min_len: usize| {
         digits.len() >= min_len && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
-    let is_valid = match (
-        revocation_key.strip_prefix("serial/"),
-        revocation_key.strip_prefix("spki/"),
-    ) {
-        (Some(serial), _) => is_hex(serial, 1),
-        (_, Some(key)) => is_hex(key, 64),
-        (None, None) => parse_uri("x", &format!("spiffe://x/{revocation_key}")).is_ok(),
+    let is_valid = match revocation_key.split_once('/') {
+        Some(("serial", serial)) => is_hex(serial, 1),
+        Some(("spki", hash)) => is_hex(hash, 64),
+        _ => parse_uri("x", &format!("spiffe://x/{revocation_key}")).is_ok(),
     };
-    match is_valid {
-        true => Ok(()),
-        false => Err(ValidationError::new(
-            "identity",
-            "must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX",
-        )),
+    if is_valid {
+        return Ok(());
     }
+    let reason = "must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX";
+    Err(ValidationError::new("identity", reason))
 }
 
 /// Commits a revocation. For a node, this repeats the quorum check if another command has
@@ -101,13 +95,10 @@ async fn check_quorum_remains(
     ctx: &RequestContext,
     revocation_key: &str,
 ) -> Result<Option<u64>, RpcError> {
-    let revocation = &state.admission.revocation;
     let known = state.node.status().members;
     let has_key = |name: &str| {
-        revocation
-            .node_revocation_keys(name)
-            .iter()
-            .any(|node_key| node_key == revocation_key)
+        let keys = state.tls.node_revocation_keys(name);
+        keys.iter().any(|key| key == revocation_key)
     };
     // Skip the check unless a node is being revoked, so that revoking a user or an agent never
     // waits for unreachable nodes.
@@ -119,7 +110,7 @@ async fn check_quorum_remains(
         Ok((epoch, query::revocation_keys(view)?))
     };
     let (epoch, revoked) = state.cluster.read(ctx, read).await?;
-    let keys = |node: &proto::Member| revocation.node_revocation_keys(&node.node_id.to_string());
+    let keys = |node: &proto::Member| state.tls.node_revocation_keys(&node.node_id.to_string());
     let is_trusted = |node: &proto::Member| !keys(node).iter().any(|node_key| revoked.contains(node_key));
     let members = list_members(&state.node).await;
     let voters = || members.iter().filter(|member| member.voter);
@@ -148,12 +139,11 @@ pub async fn reinstate(
         ..admin::reinstate(&message, ctx.principal())?
     };
     let (position, needs_second_approver) = state.propose(ctx, command).await?;
-    let nodes = confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await;
     Ok(proto::IdentitiesReinstateResponse {
         needs_second_approver,
         log_index: position.log_index,
         halt_epoch: position.halt_epoch,
-        nodes: nodes.iter().map(node_epoch).collect(),
+        nodes: confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await,
     })
 }
 
@@ -169,11 +159,7 @@ pub async fn list(
         .read_at(ctx, |view, _| query::revoked(view, &principal, page))
         .await?;
     Ok(proto::IdentitiesListResponse {
-        identities: listed
-            .items
-            .iter()
-            .map(|(revocation_key, revoked)| admin::revoked(revocation_key, revoked))
-            .collect(),
+        identities: listed.map_items(|key, revoked| admin::revoked(key, revoked)),
         next_page_token: listed.next.unwrap_or_default(),
         log_index,
     })
@@ -189,12 +175,10 @@ pub async fn get_authorities(
         .read_at(ctx, |view, _| view.get::<TrustStore>(&()))
         .await?;
     // Tenants must not see the user names of other organizations.
-    let own = ctx
-        .identity
-        .organization()
-        .map_or(String::new(), |own| format!("org/{own}/"));
+    let organization = ctx.identity.organization();
+    let prefix = organization.map_or(String::new(), |organization| format!("org/{organization}/"));
     let visible = found.map(|mut found| {
-        found.signing_exempt.retain(|name| name.starts_with(&own));
+        found.signing_exempt.retain(|name| name.starts_with(&prefix));
         signed_command::authorities(found)
     });
     Ok(proto::IdentitiesGetAuthoritiesResponse {

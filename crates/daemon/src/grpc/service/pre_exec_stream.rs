@@ -9,13 +9,13 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::{Permit, QuotaKey};
+use cluster::Permit;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
+use wire::RpcError;
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::middleware::with_detail;
@@ -25,8 +25,6 @@ use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
 use crate::pipeline::pre_exec;
 use crate::state::ServerState;
-
-type Response = Result<proto::PreExecResponse, Status>;
 
 /// A request or a response, with its context.
 type WithContext<T> = Result<(T, RequestContext), Status>;
@@ -55,13 +53,7 @@ pub async fn pre_exec_stream(
     let (buffer, waiting) = mpsc::unbounded_channel();
     let (decided, in_order) = mpsc::channel(state.config.limits.stream_in_flight);
     let (state, caller) = (Arc::clone(state), Arc::clone(&ctx.caller));
-    fair_scheduler::spawn(read(
-        Arc::clone(&state),
-        ctx.caller.quota_key.clone(),
-        Arc::clone(&caller),
-        incoming,
-        buffer,
-    ));
+    fair_scheduler::spawn(read(Arc::clone(&state), Arc::clone(&caller), incoming, buffer));
     fair_scheduler::spawn(decide(Arc::clone(&state), caller, waiting, decided));
     let responses = Responses {
         state,
@@ -81,7 +73,6 @@ pub async fn pre_exec_stream(
 /// to the client.
 async fn read(
     state: Arc<ServerState>,
-    quota_key: QuotaKey,
     caller: Arc<Caller>,
     mut incoming: Streaming<proto::PreExecRequest>,
     buffer: mpsc::UnboundedSender<Buffered>,
@@ -100,11 +91,8 @@ async fn read(
         let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
         let bytes = bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
         let (resume, resumed) = oneshot::channel();
-        let permit = state
-            .admission
-            .stream_buffer
-            .try_acquire(&quota_key, bytes)
-            .ok_or(resume);
+        let pool = &state.admission.stream_buffer;
+        let permit = pool.try_acquire(&caller.quota_key, bytes).ok_or(resume);
         let has_permit = permit.is_ok();
         if buffer.send((message, permit)).is_err() || is_last || (!has_permit && resumed.await.is_err()) {
             return;
@@ -172,17 +160,11 @@ async fn respond(
 ) -> WithContext<proto::PreExecResponse> {
     let (message, ctx) = admitted?;
     let response = AssertUnwindSafe(pre_exec::pre_exec(state, &ctx, message)).catch_unwind();
-    let on_panic = |_panic| {
-        Err(RpcError::new(
-            Code::Internal,
-            "internal error while deciding the call",
-        ))
-    };
-    let response = response.await.unwrap_or_else(on_panic);
-    Ok((
-        response.map_err(|failure| state.cluster.status(failure))?,
-        ctx.completed(),
-    ))
+    let on_panic = |_panic| Err(RpcError::internal("internal error while deciding the call"));
+    match response.await.unwrap_or_else(on_panic) {
+        Ok(response) => Ok((response, ctx.completed())),
+        Err(failure) => Err(state.cluster.status(failure)),
+    }
 }
 
 /// The responses of a stream, in request order.
@@ -197,7 +179,7 @@ impl Responses {
     /// Returns the next response. This runs when HTTP/2 is ready to send it. An ALLOW is
     /// revalidated at this point, because it may have waited a long time for earlier responses or
     /// for the client.
-    async fn next(&mut self) -> Option<Response> {
+    async fn next(&mut self) -> Option<Result<proto::PreExecResponse, Status>> {
         let (response, mut ctx) = match self.in_order.recv().await?.0 {
             Ok(decided) => decided,
             Err(status) => return Some(Err(status)),

@@ -7,9 +7,8 @@
 
 use std::sync::Arc;
 
-use machine::Refusal;
 use machine::command::SessionAction;
-use machine::query;
+use machine::{Refusal, query};
 use wire::admin::{self, SessionCommand};
 use wire::agent::session::DetailLevel;
 use wire::proto::haltgate::admin::v1 as proto;
@@ -39,16 +38,10 @@ pub async fn list(
             Ok((query::sessions(view, &principal, &filter, index)?, latched))
         })
         .await?;
+    let summary = |session| agent::session::state(session, DetailLevel::Summary);
     Ok(proto::SessionsListResponse {
-        sessions: listed
-            .items
-            .iter()
-            .map(|session| wire::agent::session::state(session, DetailLevel::Summary))
-            .collect(),
-        next_page_token: listed
-            .next
-            .map(|position| position.to_string())
-            .unwrap_or_default(),
+        sessions: listed.items.iter().map(summary).collect(),
+        next_page_token: listed.next.map(|next| next.to_string()).unwrap_or_default(),
         latched: latched.iter().map(ToString::to_string).collect(),
         log_index,
     })
@@ -66,10 +59,7 @@ pub async fn get(
         .await?;
     let found = found.ok_or(Refusal::SessionNotFound)?;
     if !ctx.principal().may_access(&found.session.organization) {
-        let resource = format!("session/{id}");
-        return Err(state
-            .admission
-            .deny_as_not_found(ctx, &resource, Refusal::SessionNotFound));
+        return Err(state.admission.deny_foreign_session(ctx, &id));
     }
     Ok(proto::SessionsGetResponse {
         session: Some(wire::agent::session::state(&found, DetailLevel::Full)),
@@ -90,20 +80,22 @@ pub async fn clear_labels(
 
 /// Generates the handlers of the four session actions, whose messages have the same fields.
 macro_rules! session_actions {
-    ($($function:ident($request:ident) -> $response:ident: $act:ident;)*) => {
+    ($($function:ident($request:ident) -> $response:ident: $action:ident;)*) => {
         $(pub async fn $function(
             state: &Arc<ServerState>,
             ctx: &RequestContext,
             message: proto::$request,
         ) -> Result<proto::$response, RpcError> {
-            let action = SessionCommand {
-                action: SessionAction::$act,
+            let command = SessionCommand {
+                action: SessionAction::$action,
                 request_id: &message.request_id,
                 session_id: &message.session_id,
                 justification: &message.justification,
             };
-            let (status, log_index) = act(state, ctx, action).await?;
-            Ok(proto::$response { log_index, status })
+            let (status, position) = state.propose(ctx, admin::session_command(command, ctx.principal())?).await?;
+            state.cluster.wait_applied(ctx, position.log_index).await;
+            let status = wire::enum_map::session_status(status).into();
+            Ok(proto::$response { log_index: position.log_index, status })
         })*
     };
 }
@@ -132,16 +124,4 @@ session_actions! {
     pause(SessionsPauseRequest) -> SessionsPauseResponse: Pause;
     resume(SessionsResumeRequest) -> SessionsResumeResponse: Resume;
     terminate(SessionsTerminateRequest) -> SessionsTerminateResponse: Terminate;
-}
-
-/// Commits a session action. Returns the session's new status and the log index.
-async fn act(
-    state: &ServerState,
-    ctx: &RequestContext,
-    action: SessionCommand<'_>,
-) -> Result<(i32, u64), RpcError> {
-    let act = admin::session_command(action, ctx.principal())?;
-    let (status, position) = state.propose(ctx, act).await?;
-    state.cluster.wait_applied(ctx, position.log_index).await;
-    Ok((wire::enum_map::session_status(status).into(), position.log_index))
 }

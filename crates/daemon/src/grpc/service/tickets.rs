@@ -49,28 +49,22 @@ pub async fn verify_authorization(
             let Some(session) = view.session(&ticket.session)? else {
                 return Ok(None);
             };
-            let (now, halt_epoch) = view
-                .cluster()?
-                .map(|cluster| (cluster.now, cluster.halt_epoch))
-                .unwrap_or_default();
+            let cluster = view.cluster()?.unwrap_or_default();
             let call = view.call(&ticket.session, ticket.call_number)?;
             let rejection = machine::ticket_check::rejection_reason(
                 view,
-                now,
+                cluster.now,
                 &ticket.session,
                 &session,
                 call.as_ref(),
                 &ticket.id,
             )?;
-            Ok(Some((session, rejection, halt_epoch)))
+            Ok(Some((session, rejection, cluster.halt_epoch)))
         })
         .await?;
     let (session, rejection, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
     if principal.organization.as_ref() != Some(&session.organization) {
-        let resource = format!("session/{}", ticket.session);
-        return Err(state
-            .admission
-            .deny_as_not_found(ctx, &resource, Refusal::SessionNotFound));
+        return Err(state.admission.deny_foreign_session(ctx, &ticket.session));
     }
     Ok(proto::VerifyAuthorizationResponse {
         redeemable: rejection.is_none(),
@@ -92,13 +86,11 @@ async fn verify_ticket(
         Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))
     };
     let (ring, chain_id) = access.read_local(keys)?;
-    match wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
-        Ok(ticket) => Ok(ticket),
-        // The ticket may have been signed by a new node, and this node may not have applied the
-        // registration of that node's key yet.
-        Err(_) => {
-            let (ring, chain_id) = access.read(ctx, keys).await?;
-            Ok(wire::agent::ticket::ticket(bytes, &chain_id, &ring)?)
-        }
+    if let Ok(ticket) = wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
+        return Ok(ticket);
     }
+    // The ticket may have been signed by a new node, and this node may not have applied the
+    // registration of that node's key yet.
+    let (ring, chain_id) = access.read(ctx, keys).await?;
+    Ok(wire::agent::ticket::ticket(bytes, &chain_id, &ring)?)
 }

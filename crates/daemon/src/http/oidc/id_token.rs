@@ -32,13 +32,10 @@ pub enum IdTokenError {
 
 /// Returns the provider's signing keys, skipping encryption keys and keys that cannot be parsed.
 pub fn signing_keys(keys: Vec<Value>) -> JwkSet {
-    let read = keys
-        .into_iter()
-        .filter_map(|key| serde_json::from_value::<Jwk>(key).ok());
-    let signs = |key: &Jwk| key.common.public_key_use != Some(PublicKeyUse::Encryption);
-    JwkSet {
-        keys: read.filter(signs).collect(),
-    }
+    let parse = |key| serde_json::from_value::<Jwk>(key).ok();
+    let mut keys: Vec<_> = keys.into_iter().filter_map(parse).collect();
+    keys.retain(|key| key.common.public_key_use != Some(PublicKeyUse::Encryption));
+    JwkSet { keys }
 }
 
 /// Returns the key that the token's `kid` header names. The header is optional if there is only one
@@ -63,12 +60,9 @@ pub fn verify(token: &str, keys: &JwkSet, issuer: &str, client_id: &str) -> Resu
     validation.set_issuer(&[issuer]);
     validation.validate_nbf = true;
     let claims = decode::<Claims>(token, &key, &validation)?.claims;
-    let is_shared = claims
-        .get("aud")
-        .and_then(Value::as_array)
-        .is_some_and(|all| all.len() > 1);
+    let audiences = claims.get("aud").and_then(Value::as_array).map_or(1, Vec::len);
     match claims.get("azp") {
-        None if !is_shared => Ok(claims),
+        None if audiences <= 1 => Ok(claims),
         Some(party) if party.as_str() == Some(client_id) => Ok(claims),
         _ => Err(IdTokenError::AuthorizedParty),
     }

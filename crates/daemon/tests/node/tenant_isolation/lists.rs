@@ -41,7 +41,7 @@ async fn all_lists(node: &TestNode) -> Vec<(&'static str, String)> {
         .await
         .unwrap()
         .into_inner();
-    let mut audited = String::new();
+    let mut audit_log = String::new();
     while let Some(message) = entries.message().await.unwrap() {
         // Ignore the signatures, because entries are signed asynchronously.
         if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item {
@@ -51,42 +51,41 @@ async fn all_lists(node: &TestNode) -> Vec<(&'static str, String)> {
                 chain_signature: Vec::new(),
                 ..entry
             };
-            audited += &format!("{unsigned:?}\n");
+            audit_log += &format!("{unsigned:?}\n");
         }
     }
-    let one = 1;
     let sessions = admin::SessionsListRequest {
         scope: "org/globex".to_owned(),
-        page_size: one,
+        page_size: 1,
         ..Default::default()
     };
     let budgets = admin::BudgetsListRequest {
-        page_size: one,
+        page_size: 1,
         ..Default::default()
     };
     let guards = admin::GuardsListRequest {
-        page_size: one,
+        page_size: 1,
         ..Default::default()
     };
     let halts = admin::HaltsListRequest {
-        page_size: one,
+        page_size: 1,
         ..Default::default()
     };
     let identities = admin::IdentitiesListRequest {
-        page_size: one,
+        page_size: 1,
         ..Default::default()
     };
     let keys = admin::CredentialsListRequest {
-        page_size: one,
+        page_size: 1,
         ..Default::default()
     };
     let approvals = admin::ApprovalsListRequest {
         all: true,
-        page_size: one,
+        page_size: 1,
         ..Default::default()
     };
     vec![
-        ("audit", audited),
+        ("audit", audit_log),
         (
             "sessions",
             pages!(SessionsClient::new(admin.clone()), sessions, sessions),
@@ -120,7 +119,7 @@ fn without_log_indexes(text: &str) -> String {
 /// Creates two resources of every kind in `globex`, so that each list has several pages.
 async fn populate_globex(node: &TestNode) {
     let root = node.connect("cluster/admin/root").await.unwrap();
-    let ann = node.connect("org/globex/admin/ann").await.unwrap();
+    let org_admin = node.connect("org/globex/admin/ann").await.unwrap();
     let mut agent = ShackleDaemonClient::new(node.connect("org/globex/agent/bot-1").await.unwrap());
     let require_approval = shackle::GuardConfig {
         hitl_mode: shackle::HitlMode::HitlAlways.into(),
@@ -159,21 +158,27 @@ async fn populate_globex(node: &TestNode) {
             reason: "looking".to_owned(),
             ..Default::default()
         };
-        HaltsClient::new(ann.clone()).engage(engage).await.unwrap();
+        HaltsClient::new(org_admin.clone()).engage(engage).await.unwrap();
         let revoke = admin::IdentitiesRevokeRequest {
             request_id: format!("revoke-{number}"),
             identity: format!("org/globex/agent/bot-{}", 7 + number),
             reason: "looking".to_owned(),
             ..Default::default()
         };
-        IdentitiesClient::new(ann.clone()).revoke(revoke).await.unwrap();
+        IdentitiesClient::new(org_admin.clone())
+            .revoke(revoke)
+            .await
+            .unwrap();
         let issue = admin::CredentialsIssueRequest {
             request_id: format!("key-{number}"),
             identity: "org/globex/agent/bot-1".to_owned(),
             ttl_seconds: 3_600,
             ..Default::default()
         };
-        CredentialsClient::new(ann.clone()).issue(issue).await.unwrap();
+        CredentialsClient::new(org_admin.clone())
+            .issue(issue)
+            .await
+            .unwrap();
     }
 }
 

@@ -15,11 +15,11 @@ import yaml
 DIRECTORY = Path(__file__).resolve().parents[1] / "prometheus"
 RULES = [rule for group in yaml.safe_load((DIRECTORY / "alerts.yaml").read_text())["groups"] for rule in group["rules"]]
 # Quote the series values, because YAML would parse `0x20` as a hexadecimal number.
-FILES = [yaml.safe_load(re.sub(r"values: (\w+)}", r'values: "\1"}', file.read_text())) for file in DIRECTORY.glob("tests/*.yaml")]
-TESTS = {test["name"]: {"evaluation_interval": file["evaluation_interval"], "tests": [test]} for file in FILES for test in file["tests"]}
+TEST_FILES = [yaml.safe_load(re.sub(r"values: (\w+)}", r'values: "\1"}', file.read_text())) for file in DIRECTORY.glob("tests/*.yaml")]
+TESTS = {test["name"]: {"evaluation_interval": file["evaluation_interval"], "tests": [test]} for file in TEST_FILES for test in file["tests"]}
 
 
-def passes(alert: dict) -> bool:
+def unit_test_passes(alert: dict) -> bool:
     recorded = [rule for rule in RULES if "record" in rule and rule["record"] in alert["expr"]]
     with tempfile.TemporaryDirectory() as workdir:
         Path(workdir, "rules").write_text(json.dumps({"groups": [{"name": "changed", "rules": [*recorded, alert]}]}))
@@ -30,13 +30,13 @@ def passes(alert: dict) -> bool:
 problems, count = [], 0
 for alert in (rule for rule in RULES if "alert" in rule):
     name, text = alert["alert"], alert["expr"]
-    if not passes(alert):
+    if not unit_test_passes(alert):
         problems.append(f"{name}: the test fails with the unmodified alert")
     for match in re.finditer(r"[<>] (?:1 - )?(-?[\d.]+)", text):
         number = float(match[1])
         for mutated in [number * 2, number / 2] if number else [1]:
             count += 1
-            if passes(alert | {"expr": f"{text[:match.start(1)]}{mutated}{text[match.end(1):]}"}):
+            if unit_test_passes(alert | {"expr": f"{text[:match.start(1)]}{mutated}{text[match.end(1):]}"}):
                 problems.append(f"{name}: the test still passes if the threshold in `{match[0]}` is {mutated}")
 
 print("\n".join(problems) or f"the tests detected all {count} threshold changes")

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests the alerts and runbooks on a three-node cluster with Prometheus and Alertmanager.
 
-Usage: live.py SCENARIO
+Usage: run_alert_scenario.py SCENARIO
 
 quiet    Checks that normal operation, a rolling restart and a leader change fire no alert, and
          that every dashboard panel has data.
@@ -37,14 +37,14 @@ import yaml
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "deploy/grafana"))
 sys.dont_write_bytecode = True
-import dashboards  # noqa: E402
+import generate_dashboards as dashboards  # noqa: E402
 
 RULES = ROOT / "deploy/prometheus/alerts.yaml"
 ALERTS = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"] if "alert" in rule}
 
 scratch = tempfile.TemporaryDirectory()
 workdir = Path(scratch.name)
-running: dict[object, subprocess.Popen] = {}
+processes: dict[object, subprocess.Popen] = {}
 (workdir / "bin").mkdir()
 (workdir / "bin/haltgate").symlink_to(Path(os.environ["HALTGATE_BIN"]).resolve())
 os.environ["PATH"] = f"{workdir}/bin:{os.environ['PATH']}"
@@ -73,8 +73,8 @@ def wait_until(description: str, seconds: float, condition) -> float:
 
 # The cluster. Faults are injected into node 3.
 
-layout = json.loads(run(f"haltgate local-cluster {workdir}/hg --base-port 0 --output json"))
-hg, nodes = workdir / "hg", {node["id"]: node for node in layout["nodes"]}
+layout = json.loads(run(f"haltgate local-cluster {workdir}/cluster --base-port 0 --output json"))
+cluster_dir, nodes = workdir / "cluster", {node["id"]: node for node in layout["nodes"]}
 os.environ |= {
     "HALTGATE_ENDPOINTS": ",".join(node["grpc"] for node in nodes.values()),
     "HALTGATE_CA": layout["ca"],
@@ -85,7 +85,7 @@ os.environ |= {
 
 # Use long election timeouts, so that other load on this machine does not cause leader changes.
 for node in nodes:
-    with (hg / f"node-{node}.toml").open("a") as config:
+    with (cluster_dir / f"node-{node}.toml").open("a") as config:
         config.write("\n[timing]\nheartbeat_ms = 500\nelection_min_ms = 5000\nelection_max_ms = 6000\n")
         config.write(f'\n[[channel]]\nname = "on-call"\nto.command = ["/bin/sh", "-c", "! test -e {workdir}/channel-fails"]\n')
 
@@ -110,20 +110,20 @@ def post(path: str, key: str, **body: object) -> dict:
 
 
 def start(node: int, config: str = "", **extra: str) -> None:
-    with (hg / f"{node}.log").open("a") as log:
-        command = ["haltgate", "server", "--config", str(hg / (config or f"node-{node}.toml"))]
-        running[node] = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | extra)
+    with (cluster_dir / f"{node}.log").open("a") as log:
+        command = ["haltgate", "server", "--config", str(cluster_dir / (config or f"node-{node}.toml"))]
+        processes[node] = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | extra)
 
 
 def stop(node: int, signal_number: int = signal.SIGTERM) -> None:
-    running[node].send_signal(signal_number)
-    running[node].wait()
+    processes[node].send_signal(signal_number)
+    processes[node].wait()
 
 
 def systemctl(verb: str) -> None:
     """Simulates systemctl on every node that is down, or on node 3 if all nodes are up."""
-    for node in [node for node in nodes if running[node].poll() is not None] or [3]:
-        if verb != "start" and running[node].poll() is None:
+    for node in [node for node in nodes if processes[node].poll() is not None] or [3]:
+        if verb != "start" and processes[node].poll() is None:
             stop(node, signal.SIGKILL if verb == "restart" else signal.SIGTERM)
         if verb != "stop":
             start(node)
@@ -142,7 +142,7 @@ def generate_traffic() -> None:
         if not result.returncode:
             # Node 1 may be down or may have no quorum.
             with suppress(OSError, SystemExit):
-                post(f"sessions/{json.loads(result.stdout)['session']}/calls/{name}/outcome", f"{name}-over", ok=True)
+                post(f"sessions/{json.loads(result.stdout)['session']}/calls/{name}/outcome", f"{name}-outcome", ok=True)
         time.sleep(2)
 
 
@@ -164,13 +164,13 @@ class Receiver(BaseHTTPRequestHandler):
         pass
 
 
-def free_port() -> str:
+def free_address() -> str:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{free.getsockname()[1]}"
 
 
-prometheus, alertmanager = free_port(), free_port()
+prometheus, alertmanager = free_address(), free_address()
 receiver = HTTPServer(("127.0.0.1", 0), Receiver)
 threading.Thread(target=receiver.serve_forever, daemon=True).start()
 alertmanager_config = yaml.safe_load((ROOT / "deploy/prometheus/alertmanager.yml").read_text())
@@ -190,17 +190,17 @@ def set_targets(*targets: int) -> None:
     (workdir / "targets").rename(workdir / "targets.json")
 
 
-def get(path: str, **extra: str) -> dict:
+def prometheus_api(path: str, **extra: str) -> dict:
     with urllib.request.urlopen(f"http://{prometheus}/api/v1/{path}?{urllib.parse.urlencode(extra)}") as response:
         return json.load(response)["data"]
 
 
 def has_result(expression: str) -> bool:
-    return bool(get("query", query=expression)["result"])
+    return bool(prometheus_api("query", query=expression)["result"])
 
 
 def firing() -> dict[str, str]:
-    alerts = get("alerts")["alerts"]
+    alerts = prometheus_api("alerts")["alerts"]
     return {alert["labels"]["alertname"]: alert["annotations"]["summary"] for alert in alerts if alert["state"] == "firing"}
 
 
@@ -222,13 +222,13 @@ def leader_killed() -> None:
     stop(3, signal.SIGKILL)
 
 
-def foreign_data() -> None:
+def foreign_data_directory() -> None:
     """Restarts node 3 with the data directory of a different cluster."""
     stop(3)
-    (hg / "data-3").rename(hg / "data-3.mine")
-    head, *members = (hg / "node-3.toml").read_text().split("[[cluster.members]]")
+    (cluster_dir / "data-3").rename(cluster_dir / "data-3.original")
+    head, *members = (cluster_dir / "node-3.toml").read_text().split("[[cluster.members]]")
     own_entry = next(member for member in members if "id = 3" in member).split("[timing]")[0]
-    (hg / "single-node.toml").write_text(f"{head}[cluster]\nbootstrap = true\n\n[[cluster.members]]{own_entry}")
+    (cluster_dir / "single-node.toml").write_text(f"{head}[cluster]\nbootstrap = true\n\n[[cluster.members]]{own_entry}")
     start(3, "single-node.toml")
     wait_until("node 3 has bootstrapped its own cluster", 30, lambda: "haltgate_ready 1" in run(f"curl -s http://{nodes[3]['http']}/metrics || true"))
     stop(3)
@@ -236,46 +236,46 @@ def foreign_data() -> None:
 
 
 def paused_and_halted() -> None:
-    running[3].send_signal(signal.SIGSTOP)
+    processes[3].send_signal(signal.SIGSTOP)
     time.sleep(3)
     run("haltgate kill engage org/acme --reason 'runaway spend'")
 
 
 def halt_and_emergency_stop() -> None:
     run("haltgate kill engage org/acme --reason 'runaway spend'")
-    run(f"haltgate emergency-stop --config {hg}/node-3.toml")
+    run(f"haltgate emergency-stop --config {cluster_dir}/node-3.toml")
 
 
 def disk_full(factor: float = 2) -> None:
     """Sets the minimum free disk space of node 3 to `factor` times the actual free space."""
-    config = hg / "node-3.toml"
-    (hg / "before.toml").write_text(config.read_text())
-    free = os.statvfs(hg)
+    config = cluster_dir / "node-3.toml"
+    (cluster_dir / "before.toml").write_text(config.read_text())
+    free = os.statvfs(cluster_dir)
     config.write_text(config.read_text().replace("[listen]", f"min_free_disk_mib = {int(free.f_bavail * free.f_frsize * factor) >> 20}\n\n[listen]", 1))
     systemctl("restart")
 
 
 def restore_disk_limit() -> None:
-    (hg / "before.toml").rename(hg / "node-3.toml")
+    (cluster_dir / "before.toml").rename(cluster_dir / "node-3.toml")
     systemctl("restart")
 
 
 def expiring_certificate() -> None:
-    run(f"haltgate pki issue node/3 --dir {hg} --name node-3 --host 127.0.0.1 --days 3 --force")
+    run(f"haltgate pki issue node/3 --dir {cluster_dir} --name node-3 --host 127.0.0.1 --days 3 --force")
     wait_until("the node has loaded the certificate", 60, lambda: has_result(ALERTS["HaltgateCertificateExpiring"]["expr"]))
-    (hg / "node-3.crt").write_text((hg / "ca.crt").read_text())
+    (cluster_dir / "node-3.crt").write_text((cluster_dir / "ca.crt").read_text())
 
 
 def clock_skew() -> None:
     stop(3)
-    run(f"gcc -O2 -shared -fPIC -o {workdir}/preload.so {ROOT}/chaos/src/rig/preload.c")
+    run(f"gcc -O2 -shared -fPIC -o {workdir}/preload.so {ROOT}/chaos/src/simulated_hosts/preload.c")
     start(3, LD_PRELOAD=f"{workdir}/preload.so", CHAOS_AHEAD_S="3")
 
 
 def unsigned_audit_log() -> None:
     """Retires every signing key and prevents the nodes from generating new ones."""
     for node in nodes:
-        (hg / f"data-{node}/audit.retired").mkdir()
+        (cluster_dir / f"data-{node}/audit.retired").mkdir()
     for key in json.loads(run("haltgate audit key list --output json")):
         if not key["retired_sequence"]:
             run(f"haltgate audit key retire {key['key_id']} --reason lost")
@@ -287,7 +287,7 @@ def revoked_agent() -> None:
     key = json.loads(run("haltgate api-key issue org/acme/agent/bot-2 --output json"))["key"]
     run("haltgate identity revoke org/acme/agent/bot-2 --reason 'lost laptop'")
     curl = ["curl", "-s", "--rate", "3/s", "--cacert", layout["ca"], "-H", f"x-api-key: {key}"]
-    running["bot-2"] = subprocess.Popen([*curl, f"https://{nodes[1]['https']}/v1/sessions/[1-9999]"], stdout=subprocess.DEVNULL)
+    processes["bot-2"] = subprocess.Popen([*curl, f"https://{nodes[1]['https']}/v1/sessions/[1-9999]"], stdout=subprocess.DEVNULL)
     wait_until("more than one request per second is rejected", 300, lambda: has_result(ALERTS["HaltgateIdentitiesRefused"]["expr"]))
 
 
@@ -300,9 +300,9 @@ def unpromoted_learner() -> None:
     """Adds node 3 again, but does not wait for its promotion to voter."""
     run("haltgate members remove 3 --justification 'a new machine'")
     stop(3)
-    shutil.rmtree(hg / "data-3")
+    shutil.rmtree(cluster_dir / "data-3")
     start(3)
-    run(f"haltgate join --config {hg}/node-3.toml --wait 1ms || true")
+    run(f"haltgate join --config {cluster_dir}/node-3.toml --wait 1ms || true")
     wait_until("node 3 is a learner", 30, lambda: has_result(ALERTS["HaltgateLearnerNotPromoted"]["expr"]))
 
 
@@ -327,8 +327,8 @@ def uncharged_cost() -> None:
 
 def pending_approval() -> None:
     """Makes a call that requires approval and leaves it undecided."""
-    (hg / "guard.toml").write_text('rules = [{ id = "refund", effect = "ask", tools = ["refund"] }]\n')
-    run(f"haltgate guard put org/acme {hg}/guard.toml")
+    (cluster_dir / "guard.toml").write_text('rules = [{ id = "refund", effect = "ask", tools = ["refund"] }]\n')
+    run(f"haltgate guard put org/acme {cluster_dir}/guard.toml")
     session = post("sessions", f"refund-{time.time_ns()}")["session"]
     examples["apr_0123"] = post(f"sessions/{session}/calls", "refund-1", tool="refund", params={})["approval"]["id"]
     wait_until("the approval request is almost three minutes old", 200, lambda: has_result("haltgate_approvals_oldest_seconds > 170"))
@@ -344,7 +344,7 @@ def failing_channel() -> None:
 SCENARIOS = {
     "no-verdicts": (quorum_lost, ["HaltgateNoVerdicts"]),
     "node-down": (leader_killed, ["HaltgateNodeDown"]),
-    "diverged": (foreign_data, ["HaltgateNodeDiverged"]),
+    "diverged": (foreign_data_directory, ["HaltgateNodeDiverged"]),
     "halted": (halt_and_emergency_stop, ["HaltgateCallsHalted", "HaltgateEmergencyStop"]),
     "halt-not-confirmed": (paused_and_halted, ["HaltgateHaltNotConfirmed"]),
     "disk": (disk_full, ["HaltgateDiskFull"]),
@@ -367,21 +367,21 @@ REPAIRS = {
     "disk": restore_disk_limit,
     "metrics-absent": lambda: set_targets(*nodes),
     "channels": lambda: (workdir / "channel-fails").unlink(),
-    "audit-log": lambda: run(f"rmdir {hg}/data-?/audit.retired"),
+    "audit-log": lambda: run(f"rmdir {cluster_dir}/data-?/audit.retired"),
 }
 
 # The example values in the runbooks, and their replacements in this test.
 approver = layout["clients"]["approver"]
 examples = {
     "haltgate approvals reject": f"HALTGATE_CERT={approver['cert']} HALTGATE_KEY={approver['key']} haltgate approvals reject",
-    "/etc/haltgate/node.toml": f"{hg}/node-3.toml",
-    "/etc/haltgate": str(hg),
-    "/var/lib/haltgate": f"{hg}/data-3",
+    "/etc/haltgate/node.toml": f"{cluster_dir}/node-3.toml",
+    "/etc/haltgate": str(cluster_dir),
+    "/var/lib/haltgate": f"{cluster_dir}/data-3",
     "10.0.0.3": "127.0.0.1",
     "127.0.0.1:9091": nodes[3]["http"],
     "127.0.0.1:9090": prometheus,
-    "journalctl -u haltgate -n 50": f"tail -n 50 {hg}/3.log",
-    "journalctl -u haltgate": f"cat {hg}/3.log",
+    "journalctl -u haltgate -n 50": f"tail -n 50 {cluster_dir}/3.log",
+    "journalctl -u haltgate": f"cat {cluster_dir}/3.log",
 }
 SIMULATED_COMMANDS = {
     "systemctl start haltgate": lambda: systemctl("start"),
@@ -415,11 +415,11 @@ def run_runbook(page: str) -> None:
                 run(line)
 
 
-FIRED = 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))'
+FIRED_ALERTS_QUERY = 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))'
 
 
 def check_no_alert_fired() -> None:
-    if fired := get("query", query=FIRED)["result"]:
+    if fired := prometheus_api("query", query=FIRED_ALERTS_QUERY)["result"]:
         raise SystemExit(f"FAILED: a healthy cluster fired {[alert['metric']['alertname'] for alert in fired]}")
 
 
@@ -443,7 +443,7 @@ def day(minutes: int = 60) -> None:
     time.sleep(30 + 60 * minutes)
     check_no_alert_fired()
     scraped = '{job="haltgate", __name__!~"ALERTS.*|haltgate_halt_lag_epochs"}'
-    recorded = get("query_range", query=scraped, start=str(started), stop=str(started + 60 * minutes), step="60")["result"]
+    recorded = prometheus_api("query_range", query=scraped, start=str(started), stop=str(started + 60 * minutes), step="60")["result"]
     series = []
     for result in recorded:
         name, values = result["metric"].pop("__name__"), [float(value) for _, value in result["values"]]
@@ -454,7 +454,7 @@ def day(minutes: int = 60) -> None:
         labels = ",".join(f"{label}={json.dumps(value)}" for label, value in result["metric"].items())
         repeated = (values[minute % minutes] + minute // minutes * growth - offset for minute in range(24 * 60 + 1))
         series.append({"series": f"{name}{{{labels}}}", "values": " ".join(f"{value:f}" for value in repeated)})
-    fired = {"expr": FIRED, "eval_time": "1d", "exp_samples": []}
+    fired = {"expr": FIRED_ALERTS_QUERY, "eval_time": "1d", "exp_samples": []}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [fired]}
     (workdir / "day.json").write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}))
     run("promtool test rules day.json")
@@ -467,7 +467,7 @@ def check_panels() -> None:
         for panel in dashboards.dashboard(name)["panels"]:
             for target in panel["targets"]:
                 count += 1
-                if not get("query", query=target["expr"].replace("$cluster", ".*"))["result"]:
+                if not prometheus_api("query", query=target["expr"].replace("$cluster", ".*"))["result"]:
                     raise SystemExit(f"FAILED: no data for {name}, {panel['title']}: {target['expr']}")
     print(f"all {count} dashboard queries returned data")
     for node in nodes.values():
@@ -481,33 +481,33 @@ def runbook_scenario(page: str) -> None:
     for name in expected:
         amount, unit = re.fullmatch(r"(\d+)([smh])", ALERTS[name].get("for", "0s")).groups()
         pending_seconds = int(amount) * {"s": 1, "m": 60, "h": 3600}[unit]
-        took = wait_until(f"{name} fires", pending_seconds + 30, lambda: name in firing())
+        elapsed = wait_until(f"{name} fires", pending_seconds + 30, lambda: name in firing())
         wait_until(f"the receiver is notified of {name}", 30, lambda: (name, "firing") in notifications)
-        print(f"  fires after {took:.0f} s (for {pending_seconds} s): {name}: {firing().get(name)}", flush=True)
+        print(f"  fires after {elapsed:.0f} s (for {pending_seconds} s): {name}: {firing().get(name)}", flush=True)
     run_runbook(page.partition(":")[0])
     run("haltgate kill release org/acme --justification 'over' || true")
     # An alert keeps firing for the length of its range. Wait only for ranges of a few minutes.
     for name in expected:
         if not re.search("increase|offset 1h", ALERTS[name]["expr"]):
             lookback = 60 * max(map(int, re.findall(r"\[(\d+)m]", ALERTS[name]["expr"])), default=0)
-            took = wait_until(f"{name} resolves", lookback + 60, lambda: name not in firing())
-            print(f"  resolves after {took:.0f} s: {name}", flush=True)
+            elapsed = wait_until(f"{name} resolves", lookback + 60, lambda: name not in firing())
+            print(f"  resolves after {elapsed:.0f} s: {name}", flush=True)
             wait_until(f"the receiver is notified that {name} has resolved", 30, lambda: (name, "resolved") in notifications)
 
 
 try:
     for node in nodes:
         start(node)
-    wait_until("the cluster is formed", 60, lambda: not subprocess.run(["haltgate", "init", "--config", f"{hg}/node-1.toml"], capture_output=True).returncode)
+    wait_until("the cluster is formed", 60, lambda: not subprocess.run(["haltgate", "init", "--config", f"{cluster_dir}/node-1.toml"], capture_output=True).returncode)
     run("haltgate budget set org/acme 1000.00")
     set_targets(*nodes)
     with (workdir / "prometheus.log").open("w") as log:
-        running["prometheus"] = subprocess.Popen(
+        processes["prometheus"] = subprocess.Popen(
             ["prometheus", f"--config.file={workdir}/prometheus.yaml", f"--storage.tsdb.path={workdir}/tsdb", f"--web.listen-address={prometheus}"],
             stdout=log, stderr=log)
         # Debian's Alertmanager reads its templates only from /usr/share, so bind-mount them there.
         share = Path(shutil.which("prometheus-alertmanager")).parents[1] / "share"
-        running["alertmanager"] = subprocess.Popen(
+        processes["alertmanager"] = subprocess.Popen(
             ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind "$0" /usr/share && exec "$@"', share,
              "prometheus-alertmanager", f"--config.file={workdir}/alertmanager.yaml", f"--storage.path={workdir}/alerts",
              f"--web.listen-address={alertmanager}", "--cluster.listen-address="],
@@ -516,15 +516,15 @@ try:
     for name, address in {"Prometheus": prometheus, "Alertmanager": alertmanager}.items():
         ready = ["curl", "-sf", "-o", "/dev/null", f"http://{address}/-/ready"]
         wait_until(f"{name} is ready", 60, lambda: subprocess.run(ready).returncode == 0)
-    seen = 'count(count_over_time(up{job="haltgate"}[5m]) > 2) == 3'
-    wait_until("Prometheus has scraped every node", 60, lambda: has_result(seen))
+    all_scraped = 'count(count_over_time(up{job="haltgate"}[5m]) > 2) == 3'
+    wait_until("Prometheus has scraped every node", 60, lambda: has_result(all_scraped))
     [scenario] = sys.argv[1:]
     {"quiet": quiet, "day": day}.get(scenario, lambda: runbook_scenario(scenario))()
 except SystemExit:
-    print(run(f"tail -n 10 {hg}/?.log"))
+    print(run(f"tail -n 10 {cluster_dir}/?.log"))
     raise
 finally:
-    for process in running.values():
+    for process in processes.values():
         if process.poll() is None:
             process.kill()
             process.wait()

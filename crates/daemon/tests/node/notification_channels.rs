@@ -32,7 +32,7 @@ struct Delivery {
 impl Delivery {
     fn header(&self, name: &str) -> &str {
         let mut lines = self.head.lines().filter_map(|line| line.split_once(": "));
-        let found = lines.find(|(known, _)| known.eq_ignore_ascii_case(name));
+        let found = lines.find(|(header_name, _)| header_name.eq_ignore_ascii_case(name));
         found.map_or("", |(_, text)| text)
     }
 }
@@ -85,7 +85,7 @@ async fn webhook_is_retried_until_it_succeeds() {
     .await
     .unwrap();
     let mut agent = node.agent().await.unwrap();
-    node.session(&mut agent).await.unwrap();
+    node.fund_and_register(&mut agent).await.unwrap();
     let root = node.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
     let approval = create_pending_call(&node, &root, &key.key, "1", r#"{"to":"ada"}"#).await;
@@ -96,8 +96,8 @@ async fn webhook_is_retried_until_it_succeeds() {
         receive(&webhook_requests),
         receive(&webhook_requests),
     ];
-    for again in [&second, &third] {
-        assert_eq!(again.header("webhook-id"), first.header("webhook-id"));
+    for retry in [&second, &third] {
+        assert_eq!(retry.header("webhook-id"), first.header("webhook-id"));
     }
     assert_eq!(third.header("webhook-signature").split(' ').count(), 2);
     assert_eq!(third.body["type"], "approval.requested");
@@ -118,13 +118,13 @@ async fn webhook_is_retried_until_it_succeeds() {
             .ends_with(&format!("/console/approvals/{approval}"))
     );
 
-    let mut ada = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
-    let no = admin::ApprovalsDecideRequest {
+    let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
+    let rejection = admin::ApprovalsDecideRequest {
         decision: admin::ApprovalDecision::Reject.into(),
         note: "not today".to_owned(),
         ..admin::ApprovalsDecideRequest::default()
     };
-    decide(&mut ada, &approval, no).await;
+    decide(&mut approver, &approval, rejection).await;
     let decided = receive(&webhook_requests);
     assert_eq!(decided.body["type"], "approval.decided");
     let data = &decided.body["data"];
@@ -135,7 +135,7 @@ async fn webhook_is_retried_until_it_succeeds() {
     // The call costs less than the Slack channel's minimum, and the channel `others` belongs to
     // another organization, so neither is notified.
     assert!(slack_requests.try_recv().is_err());
-    let status = node.http("/metrics").unwrap();
+    let status = node.http_get("/metrics").unwrap();
     for healthy in ["on-call", "others"] {
         let line = format!("haltgate_channel_failing_seconds{{channel=\"{healthy}\"}} 0");
         assert!(status.contains(&line), "{status}");
@@ -160,7 +160,7 @@ async fn slack_button_decides_as_the_mapped_user() {
     .await
     .unwrap();
     let mut agent = node.agent().await.unwrap();
-    node.session(&mut agent).await.unwrap();
+    node.fund_and_register(&mut agent).await.unwrap();
     let root = node.connect("cluster/admin/root").await.unwrap();
     let key = issue(&root, "org/acme/agent/bot-1").await;
     let approval = create_pending_call(&node, &root, &key.key, "1", "{}").await;
@@ -238,6 +238,6 @@ async fn press(node: &TestNode, slack: &str, user: &str, value: &str, secret: &s
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    let response = node.send(None, request.as_bytes()).await.unwrap();
+    let response = node.send_https(None, request.as_bytes()).await.unwrap();
     response[9..12].parse().unwrap()
 }

@@ -14,7 +14,7 @@ import yaml
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "deploy/grafana"))
 sys.dont_write_bytecode = True
-import dashboards  # noqa: E402
+import generate_dashboards as dashboards  # noqa: E402
 
 METRICS = (ROOT / "docs/reference/metrics.md").read_text()
 RUNBOOKS = ROOT / "docs/runbooks"
@@ -25,46 +25,47 @@ TARGET_LABELS = {"job", "instance", "cluster"}
 problems: list[str] = []
 
 
-def quoted(cell: str) -> set[str]:
+def code_spans(cell: str) -> set[str]:
+    """Returns the names in backticks in a Markdown table cell."""
     return set(re.findall(r"`([^`]+)`", cell))
 
 
-def documented() -> tuple[dict[str, set[str]], dict[tuple[str, str], set[str]]]:
+def documented_metrics() -> tuple[dict[str, set[str]], dict[tuple[str, str], set[str]]]:
     """Returns the labels of each series, and the values of each (series, label) that lists them."""
     series, values = {"up": set()}, {}
     for row in re.findall(r"^\| (`.+) \|$", METRICS, re.M):
         cells = row.split(" | ")
         if len(cells) == 4:
-            [name], labels = quoted(cells[0]), quoted(cells[2])
+            [name], labels = code_spans(cells[0]), code_spans(cells[2])
             series[name] = labels
             if cells[1] == "histogram":
                 series |= {f"{name}_bucket": labels | {"le"}, f"{name}_count": labels, f"{name}_sum": labels}
         elif len(cells) == 3 and cells[2].startswith("`"):
-            [label] = quoted(cells[1])
-            values |= {(name, label): quoted(cells[2]) for name in quoted(cells[0])}
+            [label] = code_spans(cells[1])
+            values |= {(name, label): code_spans(cells[2]) for name in code_spans(cells[0])}
     return series, values
 
 
-SERIES, VALUES = documented()
+SERIES, VALUES = documented_metrics()
 
 
-def check(context: str, expression: str, text: str = "") -> None:
+def check_expression(context: str, expression: str, text: str = "") -> None:
     """Checks the metrics, labels and values in an expression, and the labels that `text` uses."""
-    known = set(TARGET_LABELS)
-    grouped = re.findall(r"\$labels\.(\w+)", text)
+    available_labels = set(TARGET_LABELS)
+    used_labels = re.findall(r"\$labels\.(\w+)", text)
 
     def visit(node: promql.Expr) -> None:
         modifier = getattr(node, "modifier", None)
         if isinstance(node, promql.AggregateExpr) and modifier:
-            grouped.extend(modifier.labels)
+            used_labels.extend(modifier.labels)
         if isinstance(node, promql.BinaryExpr) and modifier and modifier.matching:
-            grouped.extend(modifier.matching.labels)
+            used_labels.extend(modifier.matching.labels)
         if not isinstance(node, promql.VectorSelector):
             return
         if node.name not in SERIES:
             problems.append(f"{context}: {node.name} is not in docs/reference/metrics.md")
             return
-        known.update(SERIES[node.name])
+        available_labels.update(SERIES[node.name])
         for matcher in node.matchers.matchers:
             if matcher.name not in SERIES[node.name] | TARGET_LABELS:
                 problems.append(f"{context}: {node.name} has no label {matcher.name}")
@@ -74,7 +75,7 @@ def check(context: str, expression: str, text: str = "") -> None:
                     problems.append(f"{context}: {value} is not a documented value of the label {matcher.name}")
 
     promql.walk(promql.parse(expression), visit)
-    problems.extend(f"{context}: no metric in the expression has the label {label}" for label in set(grouped) - known)
+    problems.extend(f"{context}: no metric in the expression has the label {label}" for label in set(used_labels) - available_labels)
 
 
 rules = [rule for group in yaml.safe_load((ROOT / "deploy/prometheus/alerts.yaml").read_text())["groups"] for rule in group["rules"]]
@@ -85,11 +86,11 @@ tests = [
 ]
 
 for rule in rules:
-    check(rule.get("alert") or rule["record"], rule["expr"], rule.get("annotations", {}).get("summary", ""))
+    check_expression(rule.get("alert") or rule["record"], rule["expr"], rule.get("annotations", {}).get("summary", ""))
 
 for test in tests:
     for series in test["input_series"]:
-        check(f"test {test['name']}", series["series"])
+        check_expression(f"test {test['name']}", series["series"])
 
 for name, alert in alerts.items():
     if alert["labels"].get("severity") not in ("page", "ticket"):
@@ -103,12 +104,12 @@ for name, alert in alerts.items():
     if not any(not case["exp_samples"] or 'cluster="good"' in str(test) for test, case in cases):
         problems.append(f"{name}: add a test in which the alert does not fire")
 
-scenarios = (ROOT / "deploy/tests/live.py").read_text()
-process_tests = "".join(test.read_text() for test in (ROOT / "chaos/tests/proc").glob("*.rs"))
+scenarios = (ROOT / "deploy/tests/run_alert_scenario.py").read_text()
+process_tests = "".join(test.read_text() for test in (ROOT / "chaos/tests/process_tests").glob("*.rs"))
 for page in RUNBOOKS.glob("*.md"):
     text = page.read_text()
     if f'\n    "{page.stem}": (' not in scenarios and f'"docs/runbooks/{page.name}"' not in process_tests:
-        problems.append(f"{page.name}: no test runs its commands; add a scenario to deploy/tests/live.py")
+        problems.append(f"{page.name}: no test runs its commands; add a scenario to deploy/tests/run_alert_scenario.py")
     problems.extend(f"{page.name}: the alert {name} does not exist" for name in set(re.findall(r"`(Haltgate\w+)`", text)) - set(alerts))
     sections = re.findall(r"^## (.+)", text, re.M)
     if sections != RUNBOOK_SECTIONS:
@@ -116,11 +117,11 @@ for page in RUNBOOKS.glob("*.md"):
 
 for path, generated in dashboards.files().items():
     if not path.exists() or path.read_text() != generated:
-        problems.append(f"{path.name} is out of date; run deploy/grafana/dashboards.py")
+        problems.append(f"{path.name} is out of date; run deploy/grafana/generate_dashboards.py")
 for name, panels in dashboards.DASHBOARDS.items():
     for title, _, queries in panels:
         for expression in queries.values():
-            check(f"dashboard {name}, {title}", dashboards.filter_by_cluster(expression))
+            check_expression(f"dashboard {name}, {title}", dashboards.filter_by_cluster(expression))
 
 print("\n".join(problems) or f"{len(alerts)} alerts, {len(tests)} tests and {len(list(RUNBOOKS.glob('*.md')))} runbooks are consistent")
 sys.exit(bool(problems))
