@@ -11,35 +11,36 @@ macro_rules! examples {
 }
 
 mod access;
-mod agent;
+mod approvals;
 mod audit;
 mod budget;
+mod call;
 mod cluster;
 mod development;
 mod guards;
 pub mod help;
+mod hook;
 mod kill;
 #[cfg(test)]
 mod reference;
+mod session;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-#[cfg(test)]
-pub use access::PkiIssue;
-pub use access::{ApiKey, CommandSigning, Console, ConsoleCommand, Identity, Pki, SetCommandSigning};
-pub use agent::{Approvals, Call, ClaudeCode, DecideApproval, Hook, ResetCircuit, Session, SessionLabels};
-pub use audit::{Audit, AuditKey, Explain, ServeWitness, TakeCheckpoint, VerifyAudit, Witness};
-pub use budget::{Budget, Meter, SetMeter};
-pub use cluster::{
-    ActivateVersion, Backup, Doctor, Init, Join, MemberAction, Members, Probe, Restore, Server, Status,
-    TransferLeader,
-};
-pub use development::{Bench, Conformance, Dev, LocalCluster};
-pub use guards::{Breakers, Bundle, Check, CheckPolicy, Guard, Policy, Preset, Tools};
-pub use kill::{EmergencyStop, Kill, KillMode};
+pub use access::*;
+pub use approvals::*;
+pub use audit::*;
+pub use budget::*;
+pub use call::*;
+pub use cluster::*;
+pub use development::*;
+pub use guards::*;
+pub use hook::*;
+pub use kill::*;
+pub use session::*;
 
 /// Allow, deny or require approval for an AI agent's tool calls before they run.
 #[derive(Debug, Parser)]

@@ -1,19 +1,22 @@
 //! The implementations of the commands, grouped by topic.
 
 mod access;
-mod agent;
+mod approvals;
 mod audit;
 mod budget;
+mod call;
 mod cluster;
 mod development;
 mod emergency_stop;
 mod guard;
+mod hook;
 mod kill;
 mod policy;
+mod session;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::{Cli, Command, Conformance, Hook, help};
+use crate::args::{Breakers, Cli, Command, Conformance, Hook, help};
 use crate::error::{CliError, file_error};
 use crate::output::outln;
 
@@ -23,15 +26,15 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
     match cli.command {
         Command::Demo => until_signal(Box::pin(development::demo::run())).await,
         Command::Dev(args) => Box::pin(development::dev::run(args, output)).await,
-        Command::Call(args) => agent::call::run(args, output).await,
-        Command::Session(command) => agent::session::run(command, output).await,
-        Command::Approvals(command) => agent::approvals::run(command, output).await,
+        Command::Call(args) => call::run(args, output).await,
+        Command::Session(command) => session::run(command, output).await,
+        Command::Approvals(command) => approvals::run(command, output).await,
         Command::Console(args) => access::console::run(args, output).await,
-        Command::Hook(Hook::ClaudeCode(args)) => agent::hook::claude_code(args).await,
+        Command::Hook(Hook::ClaudeCode(args)) => hook::claude_code(args).await,
         Command::Guard(command) => guard::run(command, output).await,
         Command::Policy(command) => policy::run(command, output).await,
-        Command::Check(args) => policy::check::run(args, output),
-        Command::Breakers(command) => policy::breakers::run(&command, output),
+        Command::Check(args) => policy::inspect_text::run(args, output),
+        Command::Breakers(Breakers::Simulate(args)) => policy::breakers::simulate(&args, output),
         Command::Budget(command) => budget::run(command, output).await,
         Command::Kill(command) => kill::run(command, output).await,
         Command::EmergencyStop(args) => emergency_stop::run(&args, output),

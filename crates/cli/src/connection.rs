@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use client::{Credentials, Pool};
+use client::{Client, Credentials, Pool, request_id};
 use decision::NanoUsd;
 use tonic::Streaming;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::SessionState;
 use wire::rpc::{ServerStreaming, Unary};
 
-use crate::args;
+use crate::args::RemoteArgs;
 use crate::error::CliError;
 
 /// The number of items to request per page.
@@ -21,12 +21,35 @@ pub struct Remote {
     pub timeout: Duration,
 }
 
+impl RemoteArgs {
+    /// Creates a connection pool for all nodes in `--endpoints`.
+    pub fn connect(&self) -> Result<Remote, CliError> {
+        Remote::new(&self.endpoints, &self.credentials(), self.timeout)
+    }
+
+    /// Creates a connection pool for a single node.
+    pub fn connect_to(&self, endpoint: &str) -> Result<Remote, CliError> {
+        Remote::new(&[endpoint.to_owned()], &self.credentials(), self.timeout)
+    }
+
+    /// Creates a client for the RPCs that an agent makes.
+    pub fn agent_client(&self) -> Result<Client, CliError> {
+        Ok(Client::open(&self.endpoints, &self.credentials())?.timeout(self.timeout))
+    }
+
+    pub fn credentials(&self) -> Credentials {
+        Credentials {
+            ca: self.ca.clone(),
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+        }
+    }
+}
+
 impl Remote {
-    pub fn open(args: &args::RemoteArgs) -> Result<Self, CliError> {
-        Ok(Self {
-            pool: Pool::open(&args.endpoints, &credentials(args))?,
-            timeout: args.timeout,
-        })
+    pub fn new(endpoints: &[String], credentials: &Credentials, timeout: Duration) -> Result<Self, CliError> {
+        let pool = Pool::open(endpoints, credentials)?;
+        Ok(Self { pool, timeout })
     }
 
     /// Sends a request, retrying until a node responds. The request ID makes retries idempotent.
@@ -34,32 +57,43 @@ impl Remote {
         Ok(self.pool.call(&message, self.timeout).await?)
     }
 
-    /// Fetches all pages of a list.
-    pub async fn list<M: Paginated>(&self, request: M) -> Result<Vec<M::Item>, CliError> {
-        self.pages(|token| request.clone().page(token), M::items).await
+    /// Returns the status of the first node that responds.
+    pub async fn status(&self) -> Result<admin::ClusterStatusResponse, CliError> {
+        self.call(admin::ClusterStatusRequest::default()).await
     }
 
-    /// Fetches all pages of a list. `page` builds the request for a page token, and `rows` extracts
-    /// the items and the next token from a response.
-    pub async fn pages<M: Unary, T>(
-        &self,
-        page: impl Fn(String) -> M,
-        mut rows: impl FnMut(M::Reply) -> (Vec<T>, String),
-    ) -> Result<Vec<T>, CliError> {
-        let mut all = Vec::new();
-        let mut token = String::new();
+    /// Sets the spending limit of an account to an amount in nano-USD.
+    pub async fn set_budget(&self, scope: &str, nanos: i64, justification: &str) -> Result<(), CliError> {
+        let request = admin::BudgetsSetRequest {
+            request_id: request_id(),
+            scope: scope.to_owned(),
+            limit: Some(admin::budgets_set_request::Limit::AmountNanos(nanos)),
+            justification: justification.to_owned(),
+        };
+        self.call(request).await.map(drop)
+    }
+
+    /// Returns the items on all pages of a list.
+    pub async fn list<M: Paginated>(&self, request: M) -> Result<Vec<M::Item>, CliError> {
+        let pages = self.pages(request).await?;
+        Ok(pages.into_iter().flat_map(M::items).collect())
+    }
+
+    /// Returns the response for each page of a list.
+    pub async fn pages<M: Paginated>(&self, request: M) -> Result<Vec<M::Reply>, CliError> {
+        let (mut pages, mut token) = (Vec::new(), String::new());
         loop {
-            let (items, next) = rows(self.call(page(token)).await?);
-            all.extend(items);
-            if next.is_empty() {
-                return Ok(all);
+            let page = self.call(request.clone().page(token)).await?;
+            token = M::next_token(&page);
+            pages.push(page);
+            if token.is_empty() {
+                return Ok(pages);
             }
-            token = next;
         }
     }
 
     /// Opens a server stream, retrying until a node responds.
-    pub async fn follow<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, CliError> {
+    pub async fn subscribe<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, CliError> {
         Ok(self.pool.subscribe(&message, self.timeout).await?)
     }
 }
@@ -71,8 +105,11 @@ pub trait Paginated: Unary + Clone {
     /// Returns this request for the page that `token` identifies.
     fn page(self, token: String) -> Self;
 
-    /// Returns the items of a page and the token of the next page, which is empty after the last.
-    fn items(page: Self::Reply) -> (Vec<Self::Item>, String);
+    /// Returns the token of the next page, which is empty after the last page.
+    fn next_token(page: &Self::Reply) -> String;
+
+    /// Returns the items of a page.
+    fn items(page: Self::Reply) -> Vec<Self::Item>;
 }
 
 /// Implements [`Paginated`] for each `Request: response_field of ItemType;` line.
@@ -86,8 +123,12 @@ macro_rules! paginated {
                 self
             }
 
-            fn items(page: Self::Reply) -> (Vec<$item>, String) {
-                (page.$field, page.next_page_token)
+            fn next_token(page: &Self::Reply) -> String {
+                page.next_page_token.clone()
+            }
+
+            fn items(page: Self::Reply) -> Vec<$item> {
+                page.$field
             }
         }
     )*};
@@ -103,22 +144,14 @@ paginated! {
     SessionsListRequest: sessions of SessionState;
 }
 
-pub fn credentials(args: &args::RemoteArgs) -> Credentials {
-    Credentials {
-        ca: args.ca.clone(),
-        cert: args.cert.clone(),
-        key: args.key.clone(),
-    }
-}
-
-/// Parses a positive amount of US dollars.
-pub fn parse_dollars(text: &str) -> Result<NanoUsd, CliError> {
-    match text.parse::<NanoUsd>() {
-        Ok(amount) if amount > NanoUsd::ZERO => Ok(amount),
-        Ok(_) => Err(CliError::usage(format!(
-            "invalid amount {text:?}: it must be greater than zero"
-        ))),
-        Err(error) => Err(CliError::usage(format!("invalid amount {text:?}: {error}"))
-            .with_hint("give US dollars without a currency sign, such as 2.50")),
-    }
+/// Parses a positive amount of US dollars, and returns it in nano-USD for use in a request.
+pub fn dollars_to_nanos(text: &str) -> Result<i64, CliError> {
+    let error = match text.parse::<NanoUsd>() {
+        Ok(amount) if amount > NanoUsd::ZERO => return Ok(amount.nanos()),
+        Ok(_) => CliError::usage("it must be greater than zero"),
+        Err(error) => {
+            CliError::usage(error).with_hint("give US dollars without a currency sign, such as 2.50")
+        }
+    };
+    Err(error.context(format!("invalid amount {text:?}")))
 }

@@ -4,8 +4,7 @@
 //! as lowercase hexadecimal, and amounts are in nano-USD.
 
 use audit::{Entry, Kind, PublicKey, Seal};
-pub use decision::hex;
-use decision::{DenyReason, NanoUsd, Timestamp, Verdict};
+use decision::{DenyReason, NanoUsd, Timestamp, Verdict, hex, unhex};
 use serde::{Deserialize, Deserializer, Serialize};
 use wire::enum_map::{deny_reason, read_deny_reason};
 
@@ -26,13 +25,13 @@ pub struct KeyLine {
     pub public_key: String,
     pub node: String,
     pub registered_sequence: u64,
-    #[serde(deserialize_with = "present")]
+    #[serde(deserialize_with = "required_nullable")]
     pub retired_sequence: Option<u64>,
 }
 
 /// Deserializes a field that may be null but must be present, so that removing it is detected.
-fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(field: D) -> Result<Option<T>, D::Error> {
-    Option::deserialize(field)
+fn required_nullable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Option<T>, D::Error> {
+    Option::deserialize(json)
 }
 
 /// Defines `EntryLine` and its conversions from `json_name: JsonType = entry_field;` lines.
@@ -70,7 +69,7 @@ entry_line! {
     call_number: u64 = call_number;
     tool_name: String = tool_name;
     tool_params_hash: String = tool_params_hash;
-    #[serde(deserialize_with = "present")]
+    #[serde(deserialize_with = "required_nullable")]
     verdict: Option<String> = verdict;
     deny_reason: i32 = deny_reason;
     budget_before_nanos: i64 = budget_before;
@@ -84,7 +83,7 @@ entry_line! {
     policy_digest: String = policy_digest;
     approval_id: String = approval_id;
     info_digest: String = info_digest;
-    #[serde(deserialize_with = "present")]
+    #[serde(deserialize_with = "required_nullable")]
     nonce: Option<u64> = nonce;
     request_id: String = request_id;
     chain_id: String = chain_id;
@@ -100,10 +99,10 @@ entry_line! {
 }
 
 /// Converts a field of [`Entry`] to and from its type in the export.
-trait ExportField<Line>: Sized {
-    fn write(&self) -> Line;
+trait ExportField<Json>: Sized {
+    fn write(&self) -> Json;
     /// Returns `None` if the value is malformed.
-    fn read(line: Line) -> Option<Self>;
+    fn read(json: Json) -> Option<Self>;
 }
 
 impl<T: Clone> ExportField<T> for T {
@@ -111,8 +110,8 @@ impl<T: Clone> ExportField<T> for T {
         self.clone()
     }
 
-    fn read(line: T) -> Option<T> {
-        Some(line)
+    fn read(json: T) -> Option<T> {
+        Some(json)
     }
 }
 
@@ -121,8 +120,8 @@ impl ExportField<String> for Vec<u8> {
         hex(self)
     }
 
-    fn read(line: String) -> Option<Self> {
-        unhex(&line, "").ok()
+    fn read(json: String) -> Option<Self> {
+        unhex(&json)
     }
 }
 
@@ -131,8 +130,8 @@ impl ExportField<String> for Option<audit::facts::Bytes> {
         self.as_ref().map_or(String::new(), |bytes| hex(bytes))
     }
 
-    fn read(line: String) -> Option<Self> {
-        let bytes = decision::unhex(&line)?;
+    fn read(json: String) -> Option<Self> {
+        let bytes = unhex(&json)?;
         Some((!bytes.is_empty()).then(|| bytes.into()))
     }
 }
@@ -142,8 +141,8 @@ impl<const N: usize> ExportField<String> for [u8; N] {
         hex(self)
     }
 
-    fn read(line: String) -> Option<Self> {
-        fixed(&line, "").ok()
+    fn read(json: String) -> Option<Self> {
+        unhex(&json)?.try_into().ok()
     }
 }
 
@@ -152,8 +151,8 @@ impl ExportField<String> for Kind {
         self.as_str().to_owned()
     }
 
-    fn read(line: String) -> Option<Self> {
-        Self::from_name(&line)
+    fn read(json: String) -> Option<Self> {
+        Self::from_name(&json)
     }
 }
 
@@ -162,8 +161,8 @@ impl ExportField<u64> for Timestamp {
         self.nanos()
     }
 
-    fn read(line: u64) -> Option<Self> {
-        Some(Self::from_nanos(line))
+    fn read(json: u64) -> Option<Self> {
+        Some(Self::from_nanos(json))
     }
 }
 
@@ -172,8 +171,8 @@ impl ExportField<i64> for NanoUsd {
         self.nanos()
     }
 
-    fn read(line: i64) -> Option<Self> {
-        Some(Self::new(line))
+    fn read(json: i64) -> Option<Self> {
+        Some(Self::new(json))
     }
 }
 
@@ -182,8 +181,8 @@ impl ExportField<Option<String>> for Option<Verdict> {
         self.map(|verdict| verdict.as_str().to_owned())
     }
 
-    fn read(line: Option<String>) -> Option<Self> {
-        match line {
+    fn read(json: Option<String>) -> Option<Self> {
+        match json {
             Some(name) => Verdict::from_name(&name).map(Some),
             None => Some(None),
         }
@@ -196,8 +195,8 @@ impl ExportField<i32> for DenyReason {
         deny_reason(*self).into()
     }
 
-    fn read(line: i32) -> Option<Self> {
-        read_deny_reason("deny_reason", line).ok()
+    fn read(json: i32) -> Option<Self> {
+        read_deny_reason("deny_reason", json).ok()
     }
 }
 
@@ -229,12 +228,6 @@ impl From<&PublicKey> for KeyLine {
     }
 }
 
-impl KeyLine {
-    pub fn public(&self) -> Result<[u8; 32], MalformedFieldError> {
-        fixed(&self.public_key, "public_key")
-    }
-}
-
 impl From<&Seal> for SealLine {
     fn from(seal: &Seal) -> Self {
         Self {
@@ -251,30 +244,21 @@ impl TryFrom<SealLine> for Seal {
     type Error = MalformedFieldError;
 
     fn try_from(line: SealLine) -> Result<Self, MalformedFieldError> {
+        let signatures = line.signatures.iter().map(|text| unhex_array(text, "signatures"));
         Ok(Self {
             from: line.from,
             to: line.to,
             key_id: line.key_id,
-            signatures: line
-                .signatures
-                .iter()
-                .map(|text| fixed(text, "signatures"))
-                .collect::<Result<_, _>>()?,
-            chain_signature: fixed(&line.chain_signature, "chain_signature")?,
+            signatures: signatures.collect::<Result<_, _>>()?,
+            chain_signature: unhex_array(&line.chain_signature, "chain_signature")?,
         })
     }
 }
 
-/// Decodes hexadecimal. `field` is used in the error.
-pub fn unhex(text: &str, field: &'static str) -> Result<Vec<u8>, MalformedFieldError> {
-    decision::unhex(text).ok_or(MalformedFieldError(field))
-}
-
-/// Decodes hexadecimal that must contain exactly `N` bytes.
-pub fn fixed<const N: usize>(text: &str, field: &'static str) -> Result<[u8; N], MalformedFieldError> {
-    unhex(text, field)?
-        .try_into()
-        .map_err(|_| MalformedFieldError(field))
+/// Decodes hexadecimal that must contain exactly `N` bytes. `field` is used in the error.
+pub fn unhex_array<const N: usize>(text: &str, field: &'static str) -> Result<[u8; N], MalformedFieldError> {
+    let array = unhex(text).and_then(|bytes| bytes.try_into().ok());
+    array.ok_or(MalformedFieldError(field))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod command;
 mod connection;
 mod error;
 mod export;
+mod input_file;
 mod output;
 mod trust_anchors;
 
@@ -21,8 +22,8 @@ use clap::error::ErrorKind;
 use crate::args::Cli;
 use crate::error::CliError;
 
-/// A node makes thousands of small allocations per verdict, and the system allocator does not
-/// return the memory that its many threads free.
+/// The process uses jemalloc, because a node makes thousands of small allocations per verdict on
+/// many threads, and the system allocator does not return that memory to the operating system.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -33,28 +34,23 @@ fn main() -> ExitCode {
         Err(error) => return report_usage(&error),
     };
     // Report the result before the runtime is dropped, because dropping it waits for blocking tasks.
-    match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => report_result(runtime.block_on(command::run(cli))),
-        Err(error) => report_result(Err(
-            CliError::failure(error).context("cannot start the async runtime")
-        )),
-    }
-}
-
-fn report_result(result: Result<(), CliError>) -> ExitCode {
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output::error(&error);
-            error.exit_code()
-        }
-    }
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let result = match &runtime {
+        Ok(runtime) => runtime.block_on(command::run(cli)),
+        Err(error) => Err(CliError::failure(error).context("cannot start the async runtime")),
+    };
+    let Err(error) = result else {
+        return ExitCode::SUCCESS;
+    };
+    output::error(&error);
+    error.exit_code()
 }
 
 /// Prints a usage error, or the help or version text, which clap also returns as an error.
 fn report_usage(error: &clap::Error) -> ExitCode {
     let _ = error.print();
-    // Each missing argument is on its own line. The usage line mentions `--ca` in any case.
+    // clap lists each missing argument on its own line. Match that line, because the usage summary
+    // mentions `--ca` even if it was given.
     if error.kind() == ErrorKind::MissingRequiredArgument && error.to_string().contains("\n  --ca <") {
         output::hint(
             "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; for a cluster created by \

@@ -7,6 +7,7 @@
 //!
 //! A timestamp field is called `NAME_ns` in JSON. Tables show it in UTC under `NAME`.
 
+use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 
 use serde_json::Value;
@@ -121,46 +122,52 @@ fn escape_except(text: &str, is_exempt: impl Fn(char) -> bool) -> String {
     escaped
 }
 
-/// Prints an object as JSON, or as one line per field. `fields` is a space-separated list of the
-/// fields to show, in order. If it is empty, all fields are shown.
-pub fn object(output: Output, value: &Value, fields: &str) {
-    match output {
-        Output::Json => outln!("{value}"),
-        Output::Table => print_fields(value, fields),
+impl Output {
+    /// Prints the result of a command: `value` as JSON, or `message` as text.
+    pub fn summary(self, value: Value, message: impl Display) {
+        match self {
+            Self::Json => outln!("{value}"),
+            Self::Table => outln!("{message}"),
+        }
+    }
+
+    /// Prints an object as JSON, or as one line per field. `fields` is a space-separated list of
+    /// the fields to show, in order. If it is empty, all fields are shown.
+    pub fn object(self, value: &Value, fields: &str) {
+        match self {
+            Self::Json => outln!("{value}"),
+            Self::Table => print_fields(value, fields),
+        }
+    }
+
+    /// Prints objects as a JSON array or as a [`table`].
+    pub fn list(self, rows: &[Value], columns: &str) {
+        match self {
+            Self::Json => outln!("{}", Value::from(rows.to_vec())),
+            Self::Table => table(rows, columns),
+        }
+    }
+}
+
+/// Adds the fields of the JSON object `extra` to the JSON object `value`.
+pub fn add_fields(value: &mut Value, extra: Value) {
+    if let (Value::Object(fields), Value::Object(extra)) = (value, extra) {
+        fields.extend(extra);
     }
 }
 
 fn print_fields(value: &Value, fields: &str) {
-    let Some(all) = value.as_object() else {
+    let Some(object) = value.as_object() else {
         return outln!("{}", cell(value));
     };
-    let all = all
-        .keys()
-        .map(|name| name.strip_suffix(TIMESTAMP_SUFFIX).unwrap_or(name));
-    let names: Vec<&str> = if fields.is_empty() {
-        all.collect()
-    } else {
-        fields.split(' ').collect()
-    };
+    let mut names: Vec<&str> = fields.split(' ').collect();
+    if fields.is_empty() {
+        let all = object.keys();
+        names = Vec::from_iter(all.map(|name| name.strip_suffix(TIMESTAMP_SUFFIX).unwrap_or(name)));
+    }
     let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
     for name in names {
         outln!("{:width$}  {}", label(name), field(value, name));
-    }
-}
-
-/// Prints the result of a command: `value` as JSON, or `message` as text.
-pub fn summary(output: Output, value: &Value, message: &str) {
-    match output {
-        Output::Json => outln!("{value}"),
-        Output::Table => outln!("{message}"),
-    }
-}
-
-/// Prints objects as a JSON array or as a [`table`].
-pub fn list(output: Output, rows: &[Value], columns: &str) {
-    match output {
-        Output::Json => outln!("{}", Value::from(rows.to_vec())),
-        Output::Table => table(rows, columns),
     }
 }
 
@@ -170,21 +177,15 @@ pub fn table(rows: &[Value], columns: &str) {
         return outln!("no results");
     }
     let columns: Vec<&str> = columns.split(' ').collect();
-    let texts: Vec<Vec<String>> = rows
-        .iter()
-        .map(|row| columns.iter().map(|column| field(row, column)).collect())
-        .collect();
-    let widths: Vec<usize> = columns
-        .iter()
-        .enumerate()
-        .map(|(index, column)| {
-            let cells = texts
-                .iter()
-                .filter_map(|row| row.get(index))
-                .map(|text| text.chars().count());
-            cells.chain([column.len()]).max().unwrap_or(0)
-        })
-        .collect();
+    let mut widths: Vec<usize> = columns.iter().map(|column| column.len()).collect();
+    let mut texts = Vec::new();
+    for row in rows {
+        let cells: Vec<String> = columns.iter().map(|column| field(row, column)).collect();
+        for (width, cell) in widths.iter_mut().zip(&cells) {
+            *width = cell.chars().count().max(*width);
+        }
+        texts.push(cells);
+    }
     let headings = columns.iter().map(|column| label(column).to_uppercase());
     headline(Style::Heading, &align(headings, &widths));
     for row in texts {
@@ -193,11 +194,8 @@ pub fn table(rows: &[Value], columns: &str) {
 }
 
 fn align(cells: impl Iterator<Item = String>, widths: &[usize]) -> String {
-    let cells: Vec<String> = cells
-        .zip(widths)
-        .map(|(cell, width)| format!("{cell:width$}"))
-        .collect();
-    cells.join("  ").trim_end().to_owned()
+    let padded = cells.zip(widths).map(|(cell, width)| format!("{cell:width$}"));
+    Vec::from_iter(padded).join("  ").trim_end().to_owned()
 }
 
 fn label(name: &str) -> String {
@@ -206,29 +204,22 @@ fn label(name: &str) -> String {
 
 /// Formats the field `name`, or the timestamp `name_ns` if there is no such field.
 fn field(row: &Value, name: &str) -> String {
-    match row.get(name) {
-        Some(value) => cell(value),
-        None => time_cell(
-            row.get(format!("{name}{TIMESTAMP_SUFFIX}"))
-                .unwrap_or(&Value::Null),
-        ),
+    if let Some(value) = row.get(name) {
+        return cell(value);
     }
+    let timestamp = row.get(format!("{name}{TIMESTAMP_SUFFIX}"));
+    let timestamp = timestamp.unwrap_or(&Value::Null);
+    timestamp.as_i64().map_or_else(|| cell(timestamp), utc)
 }
 
 /// Formats nanoseconds since the Unix epoch as an RFC 3339 UTC time with a precision of one second.
 /// Zero means that the time is unset, and is shown as `-`.
-pub fn utc(nanos: i128) -> String {
+pub fn utc(nanos: impl Into<i128>) -> String {
+    let nanos = nanos.into();
     match u64::try_from(nanos) {
         Ok(0) => "-".to_owned(),
         Ok(nanos) => decision::Timestamp::from_nanos(nanos).utc(),
         Err(_) => nanos.to_string(),
-    }
-}
-
-fn time_cell(value: &Value) -> String {
-    match value.as_i64() {
-        Some(nanos) => utc(i128::from(nanos)),
-        None => cell(value),
     }
 }
 
@@ -270,7 +261,7 @@ pub mod tests {
 
     #[test]
     fn timestamps_are_formatted_as_utc_seconds() {
-        assert_eq!(utc(1_709_210_096_999_999_999), "2024-02-29T12:34:56Z");
+        assert_eq!(utc(1_709_210_096_999_999_999_i64), "2024-02-29T12:34:56Z");
         assert_eq!(utc(0), "-");
     }
 
@@ -279,8 +270,8 @@ pub mod tests {
         assert_sanitized(&one_line(HOSTILE));
         assert_sanitized(&cell(&json!([{ "name": HOSTILE }, HOSTILE])));
         assert_sanitized(&sanitize(HOSTILE).replace(['\n', '\t'], ""));
-        for plain in ["Zoë \"paid\" 5 € \\ 'ok'", "e\u{301}", "हिन्दी", "支付", "🙂"] {
-            assert_eq!(one_line(plain), plain);
+        for text in ["Zoë \"paid\" 5 € \\ 'ok'", "e\u{301}", "हिन्दी", "支付", "🙂"] {
+            assert_eq!(one_line(text), text);
         }
     }
 

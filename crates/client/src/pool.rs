@@ -52,7 +52,7 @@ const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The signing time and signature of an admin command.
-type Signed = (Timestamp, Vec<u8>);
+type CommandSignature = (Timestamp, Vec<u8>);
 
 /// Connections to all nodes of a cluster. Each one is opened on first use, and reopened after a
 /// failure or a certificate renewal.
@@ -60,6 +60,7 @@ type Signed = (Timestamp, Vec<u8>);
 pub struct Pool {
     endpoints: Vec<String>,
     credentials: Arc<Credentials>,
+    /// The index of the preferred node, to which requests are sent first.
     current: AtomicUsize,
     connections: Mutex<Connections>,
 }
@@ -70,6 +71,7 @@ struct Connections {
     channels: Vec<Channel>,
     file_versions: FileVersions,
     opened: Instant,
+    /// The time at which the certificate files were last checked for changes.
     checked: Instant,
 }
 
@@ -183,26 +185,24 @@ impl Pool {
             Some(command) => Box::pin(self.sign(command, timeout)).await?,
             None => None,
         };
-        self.send(
-            message,
-            signed.as_ref(),
-            timeout.saturating_sub(started.elapsed()),
-        )
-        .await
+        let remaining = timeout.saturating_sub(started.elapsed());
+        self.send(message, signed.as_ref(), remaining).await
     }
 
     /// Signs a command. Returns `None` if the certificate does not belong to a user, in which case
     /// the cluster decides whether to accept the unsigned command.
-    async fn sign(&self, command: AdminCommand, timeout: Duration) -> Result<Option<Signed>, Status> {
+    async fn sign(
+        &self,
+        command: AdminCommand,
+        timeout: Duration,
+    ) -> Result<Option<CommandSignature>, Status> {
         let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
         let (_, by) = self.credentials.name().map_err(unusable)?;
         if parse_user(&by).is_none() {
             return Ok(None);
         }
-        let cluster = self
-            .send(&IdentitiesGetAuthoritiesRequest {}, None, timeout)
-            .await?
-            .cluster_id;
+        let request = IdentitiesGetAuthoritiesRequest {};
+        let cluster = self.send(&request, None, timeout).await?.cluster_id;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let at = Timestamp::from_nanos(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         let statement = Statement {
@@ -217,7 +217,7 @@ impl Pool {
     async fn send<M: Unary>(
         &self,
         message: &M,
-        signed: Option<&Signed>,
+        signed: Option<&CommandSignature>,
         timeout: Duration,
     ) -> Result<M::Reply, Status> {
         let invoke = |mut grpc: Grpc<Channel>, mut request: Request<M>| async move {
@@ -234,11 +234,11 @@ impl Pool {
         let (started, first) = (Instant::now(), self.current.load(Ordering::Relaxed));
         let mut in_flight: FuturesUnordered<_> = (0..self.endpoints.len())
             .zip(0..)
-            .map(async |(next, before)| {
-                let delay = HEDGE_DELAY * before;
+            .map(async |(offset, position)| {
+                let delay = HEDGE_DELAY * position;
                 tokio::time::sleep(delay.min(timeout)).await;
                 let remaining = timeout.saturating_sub(delay);
-                let node = first.wrapping_add(next) % self.endpoints.len().max(1);
+                let node = first.wrapping_add(offset) % self.endpoints.len().max(1);
                 self.retry(Some(node), message, remaining, invoke).await
             })
             .collect();
@@ -295,6 +295,8 @@ impl Pool {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + timeout;
+        // `first` applies only to the first attempt. `pinned` is set if the loop must stay on one
+        // node.
         let (mut first, mut pinned, mut backoff) = (assigned, None, BACKOFF_INITIAL);
         // An error from a node is more informative than a later failure to reach another node.
         let mut node_error: Option<Status> = None;
@@ -342,10 +344,10 @@ impl Pool {
                     node_error = Some(status.clone());
                     status
                 }
-                None => Status::new(
-                    status.code(),
-                    format!("{}: {}", self.endpoint(node), describe(&status)),
-                ),
+                None => {
+                    let endpoint = self.endpoints.get(node).map_or("", String::as_str);
+                    Status::new(status.code(), format!("{endpoint}: {}", describe(&status)))
+                }
             };
             if Instant::now() + backoff >= deadline {
                 return Err(node_error.unwrap_or(status));
@@ -358,21 +360,20 @@ impl Pool {
     /// Switches from a node that failed to the leader that its error names, or otherwise to the
     /// next node.
     fn fail_over(&self, node: usize, status: &Status) {
-        let leader = error_detail(status)
-            .and_then(|error| error.leader)
-            .map(|leader| leader.grpc_addr);
-        let named = leader.and_then(|leader| self.endpoints.iter().position(|endpoint| *endpoint == leader));
-        let next = named
-            .filter(|named| *named != node)
-            .unwrap_or(node.wrapping_add(1) % self.endpoints.len().max(1));
+        let leader = error_detail(status).and_then(|error| error.leader);
+        let leader = leader.and_then(|leader| {
+            self.endpoints
+                .iter()
+                .position(|address| *address == leader.grpc_addr)
+        });
+        let next = match leader {
+            Some(leader) if leader != node => leader,
+            _ => node.wrapping_add(1) % self.endpoints.len().max(1),
+        };
         // If another task has already switched nodes, keep its choice.
         let _moved = self
             .current
             .compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
-    }
-
-    fn endpoint(&self, index: usize) -> &str {
-        self.endpoints.get(index).map_or("", String::as_str)
     }
 }
 
@@ -416,6 +417,7 @@ fn path(rpc: Rpc) -> PathAndQuery {
     PathAndQuery::from_static(rpc.route())
 }
 
+/// Formats an error and its chain of causes.
 fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -28,8 +28,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct GuardedSession {
     client: Arc<Client>,
-    session: String,
-    calls: AtomicU64,
+    session_id: String,
+    last_call_number: AtomicU64,
     heartbeat_task: JoinHandle<()>,
     watch_task: JoinHandle<()>,
     /// The reason why running tools must stop, if there is one.
@@ -43,11 +43,11 @@ impl Drop for GuardedSession {
     }
 }
 
-async fn run_heartbeat_loop(client: Arc<Client>, session: String) {
+async fn run_heartbeat_loop(client: Arc<Client>, session_id: String) {
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let heartbeat = sp::Heartbeat {
-            session_id: session.clone(),
+            session_id: session_id.clone(),
             ..sp::Heartbeat::default()
         };
         // A failure is harmless, because a session becomes stale only after three missed
@@ -153,21 +153,25 @@ impl<T> ToolOutput<T> {
 impl Client {
     /// Registers a session and starts its background tasks.
     pub async fn guarded(self, registration: &Registration) -> Result<GuardedSession, tonic::Status> {
-        let session = self.register(registration).await?;
-        Ok(GuardedSession::new(self, session.session_id))
+        let response = self.register(registration).await?;
+        Ok(GuardedSession::new(self, response.session_id))
     }
 }
 
 impl GuardedSession {
-    pub(crate) fn new(client: Client, session: String) -> Self {
+    pub(crate) fn new(client: Client, session_id: String) -> Self {
         let client = Arc::new(client);
-        let heartbeat_task = tokio::spawn(run_heartbeat_loop(Arc::clone(&client), session.clone()));
+        let heartbeat_task = tokio::spawn(run_heartbeat_loop(Arc::clone(&client), session_id.clone()));
         let (stop_sender, stop) = watch::channel(None);
-        let watch_task = tokio::spawn(run_watch_loop(Arc::clone(&client), session.clone(), stop_sender));
+        let watch_task = tokio::spawn(run_watch_loop(
+            Arc::clone(&client),
+            session_id.clone(),
+            stop_sender,
+        ));
         Self {
             client,
-            session,
-            calls: AtomicU64::new(0),
+            session_id,
+            last_call_number: AtomicU64::new(0),
             heartbeat_task,
             watch_task,
             stop,
@@ -176,7 +180,7 @@ impl GuardedSession {
 
     /// Returns the session ID.
     pub fn session(&self) -> &str {
-        &self.session
+        &self.session_id
     }
 
     /// Returns the underlying client.
@@ -201,7 +205,7 @@ impl GuardedSession {
         let approval_timeout = call.approval_timeout;
         let prepared = PreparedCall {
             request: sp::PreExecRequest {
-                session_id: self.session.clone(),
+                session_id: self.session_id.clone(),
                 call_number: self.next_number(0),
                 tool_name: call.tool,
                 params_json: call.params.to_string().into_bytes(),
@@ -224,7 +228,7 @@ impl GuardedSession {
             Err(error) => (None, error.to_string()),
         };
         let report = sp::PostExecNotification {
-            session_id: self.session.clone(),
+            session_id: self.session_id.clone(),
             call_number: number,
             success: outcome.is_ok(),
             error_message: error,
@@ -243,9 +247,8 @@ impl GuardedSession {
     /// approver has edited, `at_least` is the number that the cluster suggested. Otherwise it is 0.
     fn next_number(&self, at_least: u64) -> u64 {
         let next = |last: u64| Some(last.saturating_add(1).max(at_least));
-        let last = self
-            .calls
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let counter = &self.last_call_number;
+        let last = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         next(last.unwrap_or(u64::MAX)).unwrap_or(u64::MAX)
     }
 
@@ -257,72 +260,48 @@ impl GuardedSession {
         approval_timeout: Option<Duration>,
     ) -> Result<PreparedCall, RunError<E>> {
         loop {
-            let response = match self.client.pre_exec(prepared.request.clone()).await {
-                Ok(response) => response,
-                Err(status) => {
-                    return Err(RunError::Denied {
-                        reason: local_reason(&status),
-                    });
-                }
-            };
-            match (response.verdict(), approval_timeout) {
+            let response = self.client.pre_exec(prepared.request.clone()).await;
+            let response = response.map_err(|status| RunError::Denied {
+                reason: local_reason(&status),
+            })?;
+            let (verdict, reason, approval_id) = (response.verdict(), response.reason, response.approval_id);
+            match (verdict, approval_timeout) {
                 (sp::Verdict::Allow, _) => return Ok(prepared),
                 (sp::Verdict::Hitl, Some(timeout)) => {
-                    prepared = self.await_approval(prepared, &response, timeout).await?;
+                    let waiting = self.client.wait_approval(&self.session_id, &approval_id, timeout);
+                    let Ok(decision) = waiting.await else {
+                        return Err(RunError::Hitl { reason, approval_id });
+                    };
+                    prepared.request.approval_id = approval_id;
+                    self.apply_decision(&mut prepared, decision)?;
                 }
-                (sp::Verdict::Hitl, None) => {
-                    return Err(RunError::Hitl {
-                        reason: response.reason,
-                        approval_id: response.approval_id,
-                    });
-                }
+                (sp::Verdict::Hitl, None) => return Err(RunError::Hitl { reason, approval_id }),
                 // Fail closed if the verdict is missing.
-                (sp::Verdict::Deny | sp::Verdict::Unspecified, _) => {
-                    return Err(RunError::Denied {
-                        reason: response.reason,
-                    });
-                }
+                (sp::Verdict::Deny | sp::Verdict::Unspecified, _) => return Err(RunError::Denied { reason }),
             }
         }
     }
 
-    /// Waits for an approver's decision. Returns the call to submit next. That is the original call
-    /// or, if the approver edited the parameters, its replacement (the successor).
-    async fn await_approval<E>(
+    /// Replaces the call with its successor if the approver edited the parameters. Otherwise the
+    /// original call is submitted again, and its verdict reflects the decision.
+    fn apply_decision<E>(
         &self,
-        prepared: PreparedCall,
-        pending: &sp::PreExecResponse,
-        timeout: Duration,
-    ) -> Result<PreparedCall, RunError<E>> {
-        let approval = pending.approval_id.as_str();
-        let Ok(decision) = self.client.wait_approval(&self.session, approval, timeout).await else {
-            return Err(RunError::Hitl {
-                reason: pending.reason.clone(),
-                approval_id: approval.to_owned(),
-            });
-        };
-        let request = sp::PreExecRequest {
-            approval_id: approval.to_owned(),
-            ..prepared.request
-        };
-        match decision.successor {
-            Some(successor) if decision.status == i32::from(sp::ApprovalStatus::Modified) => {
-                let params =
-                    serde_json::from_slice(&successor.params_json).map_err(|_| RunError::Denied {
-                        reason: UNAVAILABLE.to_owned(),
-                    })?;
-                let request = sp::PreExecRequest {
-                    call_number: self.next_number(successor.call_number),
-                    params_json: successor.params_json,
-                    nonce: successor.nonce,
-                    request_id: request_id(),
-                    ..request
-                };
-                Ok(PreparedCall { request, params })
-            }
-            // Resubmit the original request. Its verdict will reflect the decision.
-            Some(_) | None => Ok(PreparedCall { request, ..prepared }),
+        prepared: &mut PreparedCall,
+        decision: sp::WaitApprovalResponse,
+    ) -> Result<(), RunError<E>> {
+        if decision.status() == sp::ApprovalStatus::Modified
+            && let Some(successor) = decision.successor
+        {
+            prepared.params =
+                serde_json::from_slice(&successor.params_json).map_err(|_| RunError::Denied {
+                    reason: UNAVAILABLE.to_owned(),
+                })?;
+            prepared.request.call_number = self.next_number(successor.call_number);
+            prepared.request.params_json = successor.params_json;
+            prepared.request.nonce = successor.nonce;
+            prepared.request.request_id = request_id();
         }
+        Ok(())
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use audit::signed_command::Statement;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme,
@@ -86,7 +86,7 @@ impl Credentials {
         let (domain, _) = self.name()?;
         let verifier = NodeVerifier {
             roots,
-            provider: ring::default_provider(),
+            algorithms: ring::default_provider().signature_verification_algorithms,
             domain,
         };
         let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -106,13 +106,9 @@ impl Credentials {
     /// # Errors
     /// Fails if the certificate cannot be read or has no SPIFFE ID.
     pub fn name(&self) -> Result<(String, String), OpenError> {
-        let named = certificates(&self.cert)?.first().and_then(|leaf| name(leaf));
-        named.ok_or_else(|| {
-            malformed(
-                &self.cert,
-                "the certificate has no SPIFFE ID, such as spiffe://DOMAIN/org/ORG/agent/AGENT",
-            )
-        })
+        let id = certificates(&self.cert)?.first().and_then(|leaf| spiffe_id(leaf));
+        let reason = "the certificate has no SPIFFE ID, such as spiffe://DOMAIN/org/ORG/agent/AGENT";
+        id.ok_or_else(|| malformed(&self.cert, reason))
     }
 
     /// Signs an admin command with the certificate's key. TLS uses the same key, which is safe
@@ -130,15 +126,10 @@ impl Credentials {
             ED25519,
             RSA_PSS_SHA256,
         ]);
-        let signer = signer.ok_or_else(|| {
-            malformed(
-                &self.key,
-                "this key type cannot sign commands; use ECDSA, Ed25519 or RSA",
-            )
-        })?;
-        signer
-            .sign(statement.to_string().as_bytes())
-            .map_err(|error| malformed(&self.key, error))
+        let reason = "this key type cannot sign commands; use ECDSA, Ed25519 or RSA";
+        let signer = signer.ok_or_else(|| malformed(&self.key, reason))?;
+        let signature = signer.sign(statement.to_string().as_bytes());
+        signature.map_err(|error| malformed(&self.key, error))
     }
 
     fn private_key(&self) -> Result<PrivateKeyDer<'static>, OpenError> {
@@ -176,7 +167,7 @@ impl Credentials {
 #[derive(Debug)]
 struct NodeVerifier {
     roots: RootCertStore,
-    provider: CryptoProvider,
+    algorithms: WebPkiSupportedAlgorithms,
     domain: String,
 }
 
@@ -195,9 +186,9 @@ impl ServerCertVerifier for NodeVerifier {
             &self.roots,
             intermediates,
             now,
-            self.provider.signature_verification_algorithms.all,
+            self.algorithms.all,
         )?;
-        match names(end_entity).as_slice() {
+        match uri_names(end_entity).as_slice() {
             [name] if is_node(&self.domain, name) => Ok(ServerCertVerified::assertion()),
             _ => Err(CertificateError::NotValidForName.into()),
         }
@@ -218,37 +209,33 @@ impl ServerCertVerifier for NodeVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, known)
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
 /// Returns a certificate's URI subject alternative names. The list is empty if the certificate is
 /// malformed.
-fn names(der: &[u8]) -> Vec<String> {
+fn uri_names(der: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else {
         return Vec::new();
     };
     let Ok(Some(names)) = certificate.subject_alternative_name() else {
         return Vec::new();
     };
-    let names = names.value.general_names.iter();
-    names
-        .filter_map(|name| match name {
-            GeneralName::URI(uri) => Some((*uri).to_owned()),
-            _ => None,
-        })
-        .collect()
+    let uris = names.value.general_names.iter().filter_map(|name| match name {
+        GeneralName::URI(uri) => Some((*uri).to_owned()),
+        _ => None,
+    });
+    uris.collect()
 }
 
-fn name(leaf: &[u8]) -> Option<(String, String)> {
-    let names = names(leaf);
+/// Returns the trust domain and the path of a certificate's SPIFFE ID.
+fn spiffe_id(leaf: &[u8]) -> Option<(String, String)> {
+    let names = uri_names(leaf);
     let (domain, path) = names.first()?.strip_prefix("spiffe://")?.split_once('/')?;
     Some((domain.to_owned(), path.to_owned()))
 }
@@ -256,21 +243,17 @@ fn name(leaf: &[u8]) -> Option<(String, String)> {
 /// Returns whether `name` is `spiffe://DOMAIN/node/ID`, where `ID` is a positive integer in
 /// canonical form.
 fn is_node(domain: &str, name: &str) -> bool {
-    let id = name
-        .strip_prefix("spiffe://")
-        .and_then(|rest| rest.strip_prefix(domain))
-        .and_then(|rest| rest.strip_prefix("/node/"));
-    id.is_some_and(|id| {
-        id.parse::<u32>()
-            .is_ok_and(|number| number > 0 && number.to_string() == id)
-    })
+    let Some(id) = name.strip_prefix(&format!("spiffe://{domain}/node/")) else {
+        return false;
+    };
+    matches!(id.parse::<u32>(), Ok(number) if number > 0 && number.to_string() == id)
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, OpenError> {
-    let found = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
-    match found.map_err(|error| malformed(path, error))? {
-        found if found.is_empty() => Err(malformed(path, "the file contains no certificate")),
-        found => Ok(found),
+    let certificates = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
+    match certificates.map_err(|error| malformed(path, error))? {
+        certificates if certificates.is_empty() => Err(malformed(path, "the file contains no certificate")),
+        certificates => Ok(certificates),
     }
 }
 
@@ -299,7 +282,7 @@ mod tests {
     use rustls::{CertificateError, RootCertStore};
     use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-    use super::{NodeVerifier, name};
+    use super::{NodeVerifier, spiffe_id};
 
     /// A test CA's issuer and its self-signed certificate.
     struct Authority(Issuer<'static, KeyPair>, CertificateDer<'static>);
@@ -334,8 +317,8 @@ mod tests {
         let leaf = authority.issue(&["spiffe://haltgate/org/acme/agent/bot-1"], &[ClientAuth]);
         let verifier = NodeVerifier {
             roots,
-            provider: ring::default_provider(),
-            domain: name(&leaf).unwrap().0,
+            algorithms: ring::default_provider().signature_verification_algorithms,
+            domain: spiffe_id(&leaf).unwrap().0,
         };
         let verify = |certificate: &CertificateDer<'_>| {
             let host = ServerName::try_from("127.0.0.1").unwrap();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 use wire::proto::shackle::v1 as sp;
 
 use crate::client::Client;
@@ -79,10 +79,7 @@ impl Client {
 fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
-        tonic::Code::Unavailable
-            | tonic::Code::Cancelled
-            | tonic::Code::Unknown
-            | tonic::Code::DeadlineExceeded
+        Code::Unavailable | Code::Cancelled | Code::Unknown | Code::DeadlineExceeded
     )
 }
 

@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-pub use crate::ssrf::is_public;
+use crate::ssrf::is_public;
 
 /// The timeout for a complete request, from DNS resolution to the last byte of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,38 +92,28 @@ impl HttpClient {
     /// # Errors
     /// Fails if the file cannot be read or contains no valid certificate.
     pub fn new(ca: Option<&Path>, allow_private_addresses: bool) -> Result<Self, CaError> {
+        let ca_error = |reason: &dyn fmt::Display| CaError {
+            file: ca.unwrap_or(Path::new("tls")).to_owned(),
+            reason: reason.to_string(),
+        };
         let mut roots = RootCertStore::empty();
-        match ca {
-            Some(file) => {
-                let ca_error = |reason: String| CaError {
-                    file: file.to_owned(),
-                    reason,
-                };
-                let certificates =
-                    CertificateDer::pem_file_iter(file).map_err(|error| ca_error(error.to_string()))?;
-                for certificate in certificates {
-                    let certificate = certificate.map_err(|error| ca_error(error.to_string()))?;
-                    roots
-                        .add(certificate)
-                        .map_err(|error| ca_error(error.to_string()))?;
-                }
-                if roots.is_empty() {
-                    return Err(ca_error("the file contains no certificates".to_owned()));
-                }
+        if let Some(file) = ca {
+            for certificate in CertificateDer::pem_file_iter(file).map_err(|error| ca_error(&error))? {
+                let certificate = certificate.map_err(|error| ca_error(&error))?;
+                roots.add(certificate).map_err(|error| ca_error(&error))?;
             }
+            if roots.is_empty() {
+                return Err(ca_error(&"the file contains no certificates"));
+            }
+        } else {
             // An empty system trust store is not an error here. Each HTTPS request fails instead.
-            None => {
-                let _counts = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            }
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map(|config| config.with_root_certificates(roots).with_no_client_auth())
-            .map_err(|error| CaError {
-                file: ca.unwrap_or(Path::new("tls")).to_owned(),
-                reason: error.to_string(),
-            })?;
+            .map_err(|error| ca_error(&error))?;
         Ok(Self {
             tls: TlsConnector::from(Arc::new(config)),
             allow_private_addresses,
@@ -149,22 +139,15 @@ impl HttpClient {
             _ => return Err(invalid_url()),
         };
         let authority = parts.uri.authority().cloned().ok_or_else(invalid_url)?;
-        let host = authority
-            .host()
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .to_owned();
+        let host = authority.host().trim_start_matches('[').trim_end_matches(']');
         let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let name = ServerName::try_from(host.clone()).map_err(|_not_a_name| invalid_url())?;
+        let name = ServerName::try_from(host.to_owned()).map_err(|_not_a_name| invalid_url())?;
         let host_header = HeaderValue::from_str(authority.as_str()).map_err(|_not_text| invalid_url())?;
         parts.headers.insert(HOST, host_header);
-        parts.uri = parts
-            .uri
-            .path_and_query()
-            .cloned()
-            .map_or_else(Default::default, Into::into);
+        let path = parts.uri.path_and_query().cloned();
+        parts.uri = path.map(Into::into).unwrap_or_default();
         let request = Request::from_parts(parts, Full::new(Bytes::from(body)));
-        let stream = self.connect(&host, port).await?;
+        let stream = self.connect(host, port).await?;
         if is_tls {
             exchange(self.tls.connect(name, stream).await?, request).await
         } else {
@@ -173,12 +156,9 @@ impl HttpClient {
     }
 
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, HttpError> {
-        let resolved: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
         // Connect to the checked addresses, because a second lookup would allow DNS rebinding.
-        let allowed: Vec<SocketAddr> = resolved
-            .into_iter()
-            .filter(|address| self.allow_private_addresses || is_public(address.ip()))
-            .collect();
+        let mut allowed: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
+        allowed.retain(|address| self.allow_private_addresses || is_public(address.ip()));
         if allowed.is_empty() {
             return Err(HttpError::PrivateAddress(host.to_owned()));
         }

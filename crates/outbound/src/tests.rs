@@ -1,3 +1,5 @@
+//! Tests the HTTP client's SSRF protection and limits against local servers.
+
 use std::time::Instant;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

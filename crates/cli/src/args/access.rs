@@ -16,18 +16,7 @@ pub enum ApiKey {
         "haltgate api-key issue org/acme/agent/bot-1 --ttl 90d",
         "haltgate api-key issue org/acme/sidecar/gateway --agents 'bot-*'",
     ])]
-    Issue {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// Identity that the key authenticates: `org/ORG/agent/AGENT` or `org/ORG/sidecar/NAME`.
-        identity: String,
-        /// Comma-separated agents that a sidecar may act as. A trailing `*` matches any suffix.
-        #[arg(long, value_delimiter = ',')]
-        agents: Vec<String>,
-        /// Lifetime of the key, from one hour to 400 days.
-        #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
-        ttl: Duration,
-    },
+    Issue(IssueApiKey),
     /// Revoke an API key.
     ///
     /// After this command returns, no node allows a call that uses the key.
@@ -44,10 +33,21 @@ pub enum ApiKey {
     },
     /// List the valid API keys, without their secrets.
     #[command(after_help = examples!["haltgate api-key list"])]
-    List {
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    List(RemoteArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct IssueApiKey {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Identity that the key authenticates: `org/ORG/agent/AGENT` or `org/ORG/sidecar/NAME`.
+    pub identity: String,
+    /// Comma-separated agents that a sidecar may act as. A trailing `*` matches any suffix.
+    #[arg(long, value_delimiter = ',')]
+    pub agents: Vec<String>,
+    /// Lifetime of the key, from one hour to 400 days.
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
+    pub ttl: Duration,
 }
 
 #[derive(Debug, Subcommand)]
@@ -59,38 +59,41 @@ pub enum Identity {
         "haltgate identity revoke org/acme/operator/olga --reason 'left the company'",
         "haltgate identity revoke serial/4f2a9c --reason 'lost laptop'",
     ])]
-    Revoke {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// An identity (`org/ORG/ROLE/NAME`, `cluster/ROLE/NAME` or `node/ID`), or one certificate
-        /// (`serial/HEX` or `spki/HEX`), as shown by `haltgate pki inspect`.
-        identity: String,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "justification")]
-        reason: String,
-        /// Require two different users to reinstate the identity.
-        #[arg(long)]
-        two_person: bool,
-    },
+    Revoke(RevokeIdentity),
     /// Reinstate a revoked identity or certificate.
     ///
     /// This exits with status 3 if a second person must also run it.
     #[command(after_help = examples!["haltgate identity reinstate serial/4f2a9c --justification 'laptop found'"])]
-    Reinstate {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// The identity or certificate, as shown by `haltgate identity list`.
-        identity: String,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "reason")]
-        justification: String,
-    },
+    Reinstate(ReinstateIdentity),
     /// List the revoked identities and certificates.
     #[command(after_help = examples!["haltgate identity list"])]
-    List {
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    List(RemoteArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct RevokeIdentity {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// An identity (`org/ORG/ROLE/NAME`, `cluster/ROLE/NAME` or `node/ID`), or one certificate
+    /// (`serial/HEX` or `spki/HEX`), as shown by `haltgate pki inspect`.
+    pub identity: String,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "justification")]
+    pub reason: String,
+    /// Require two different users to reinstate the identity.
+    #[arg(long)]
+    pub two_person: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ReinstateIdentity {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// The identity or certificate, as shown by `haltgate identity list`.
+    pub identity: String,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
 }
 
 #[derive(Debug, Subcommand)]
@@ -146,10 +149,7 @@ pub struct PkiIssue {
 pub enum CommandSigning {
     /// Show the command-signing CAs and whether signatures are required.
     #[command(after_help = examples!["haltgate command-signing show"])]
-    Show {
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    Show(RemoteArgs),
     /// Change the command-signing CAs or the signing requirement.
     ///
     /// Settings that you do not specify keep their values. Your own certificate must be valid under

@@ -13,19 +13,7 @@ use super::RemoteArgs;
 pub enum Audit {
     /// Print recent audit entries and follow new ones.
     #[command(after_help = examples!["haltgate audit tail", "haltgate audit tail org/acme --from 1 --no-follow"])]
-    Tail {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// Sequence number to start at. By default, the last 10 entries are printed, or the last
-        /// 10,000 are searched if a scope is given.
-        #[arg(long, value_name = "SEQUENCE")]
-        from: Option<u64>,
-        /// Print only entries about `org/ORG`, `org/ORG/agent/AGENT` or `session/SESSION`.
-        scope: Option<String>,
-        /// Exit after the newest entry instead of waiting for more.
-        #[arg(long)]
-        no_follow: bool,
-    },
+    Tail(TailAudit),
     /// Export all entries, signatures and public keys as JSON Lines.
     ///
     /// This waits until every entry is signed. It exits with status 4 if no new signature arrives
@@ -62,31 +50,52 @@ pub enum Audit {
     #[command(after_help = examples![
         "haltgate audit prove 42 --file audit.jsonl --checkpoint checkpoint.txt > proof.txt",
     ])]
-    Prove {
-        /// Sequence number of the entry.
-        sequence: u64,
-        /// An export that was created after the checkpoint.
-        #[arg(long)]
-        file: PathBuf,
-        /// Output of `haltgate audit checkpoint`.
-        #[arg(long, value_name = "FILE")]
-        checkpoint: PathBuf,
-    },
+    Prove(ProveEntry),
     /// Verify an inclusion proof and print its entry.
     #[command(after_help = examples!["haltgate audit verify-proof proof.txt --keys keys.json"])]
-    VerifyProof {
-        /// Output of `haltgate audit prove`.
-        file: PathBuf,
-        /// Trusted public keys: the output of `haltgate audit key list --output json`.
-        #[arg(long, value_name = "FILE")]
-        keys: PathBuf,
-        /// Require a co-signature from the witness with this key. Can be repeated.
-        #[arg(long, value_name = "KEY")]
-        witness_key: Vec<WitnessKey>,
-    },
+    VerifyProof(VerifyProof),
     /// Manage the keys that sign the audit log.
     #[command(subcommand, after_help = examples!["haltgate audit key list"])]
     Key(AuditKey),
+}
+
+#[derive(Debug, Args)]
+pub struct TailAudit {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Sequence number to start at. By default, the last 10 entries are printed, or the last
+    /// 10,000 are searched if a scope is given.
+    #[arg(long, value_name = "SEQUENCE")]
+    pub from: Option<u64>,
+    /// Print only entries about `org/ORG`, `org/ORG/agent/AGENT` or `session/SESSION`.
+    pub scope: Option<String>,
+    /// Exit after the newest entry instead of waiting for more.
+    #[arg(long)]
+    pub no_follow: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ProveEntry {
+    /// Sequence number of the entry.
+    pub sequence: u64,
+    /// An export that was created after the checkpoint.
+    #[arg(long)]
+    pub file: PathBuf,
+    /// Output of `haltgate audit checkpoint`.
+    #[arg(long, value_name = "FILE")]
+    pub checkpoint: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct VerifyProof {
+    /// Output of `haltgate audit prove`.
+    pub file: PathBuf,
+    /// Trusted public keys: the output of `haltgate audit key list --output json`.
+    #[arg(long, value_name = "FILE")]
+    pub keys: PathBuf,
+    /// Require a co-signature from the witness with this key. Can be repeated.
+    #[arg(long, value_name = "KEY")]
+    pub witness_key: Vec<WitnessKey>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -95,34 +104,37 @@ pub enum AuditKey {
     ///
     /// Store the JSON output outside the cluster, for use with `haltgate audit verify --keys`.
     #[command(after_help = examples!["haltgate audit key list --output json > keys.json"])]
-    List {
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    List(RemoteArgs),
     /// Retire a node's signing key and wait for the node to generate a new one.
     #[command(after_help = examples!["haltgate audit key rotate 2 --justification 'yearly rotation'"])]
-    Rotate {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// Node ID, as shown by `haltgate status`.
-        node: u32,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "reason")]
-        justification: String,
-    },
+    Rotate(RotateKey),
     /// Retire a lost or stolen signing key.
     ///
     /// The key can sign no further entries. A node that is still using it generates a new one.
     #[command(after_help = examples!["haltgate audit key retire KEY_ID --justification 'disk stolen'"])]
-    Retire {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// Key ID, as shown by `haltgate audit key list`.
-        key_id: String,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "reason")]
-        justification: String,
-    },
+    Retire(RetireKey),
+}
+
+#[derive(Debug, Args)]
+pub struct RotateKey {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Node ID, as shown by `haltgate status`.
+    pub node: u32,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
+}
+
+#[derive(Debug, Args)]
+pub struct RetireKey {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Key ID, as shown by `haltgate audit key list`.
+    pub key_id: String,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
 }
 
 #[derive(Debug, Args)]
@@ -198,16 +210,19 @@ pub enum Witness {
     #[command(after_help = examples![
         "haltgate witness latest http://127.0.0.1:7380 --chain CHAIN --witness-key WITNESS_KEY",
     ])]
-    Latest {
-        /// URL of the witness.
-        url: String,
-        /// Chain ID of the audit log.
-        #[arg(long, value_name = "ID")]
-        chain: String,
-        /// The witness's public key, as printed by `haltgate witness serve`.
-        #[arg(long, value_name = "KEY")]
-        witness_key: WitnessKey,
-    },
+    Latest(LatestWitnessed),
+}
+
+#[derive(Debug, Args)]
+pub struct LatestWitnessed {
+    /// URL of the witness.
+    pub url: String,
+    /// Chain ID of the audit log.
+    #[arg(long, value_name = "ID")]
+    pub chain: String,
+    /// The witness's public key, as printed by `haltgate witness serve`.
+    #[arg(long, value_name = "KEY")]
+    pub witness_key: WitnessKey,
 }
 
 #[derive(Debug, Args)]

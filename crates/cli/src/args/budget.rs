@@ -23,56 +23,23 @@ pub enum Budget {
     ])]
     Set {
         #[command(flatten)]
-        remote: RemoteArgs,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
+        account: AccountArgs,
         /// An amount in US dollars such as `5.00`, or `unlimited` or `suspended`.
         limit: String,
-        /// Reason to record in the audit log.
-        #[arg(
-            long,
-            value_name = "TEXT",
-            default_value = "",
-            hide_default_value = true,
-            alias = "reason"
-        )]
-        justification: String,
     },
     /// Raise an account's spending limit by an amount.
     #[command(after_help = examples!["haltgate budget grant org/acme 2.50"])]
     Grant {
         #[command(flatten)]
-        remote: RemoteArgs,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
+        account: AccountArgs,
         /// Amount in US dollars, such as `2.50`.
         amount: String,
-        /// Reason to record in the audit log.
-        #[arg(
-            long,
-            value_name = "TEXT",
-            default_value = "",
-            hide_default_value = true,
-            alias = "reason"
-        )]
-        justification: String,
     },
     /// Correct the amount that an account has spent.
     ///
     /// The adjustment is recorded as a separate audit entry.
     #[command(after_help = examples!["haltgate budget adjust org/acme -0.25 --justification refund"])]
-    Adjust {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// US dollars to add to the amount spent. A negative amount, such as `-0.25`, reduces it.
-        #[arg(allow_negative_numbers = true)]
-        amount: String,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "reason")]
-        justification: String,
-    },
+    Adjust(AdjustBudget),
     /// Manage meters, which limit cost, tokens or calls per calendar period.
     #[command(subcommand, after_help = examples!["haltgate budget meter set org/acme daily 10.00 --period day"])]
     Meter(Meter),
@@ -80,14 +47,7 @@ pub enum Budget {
     ///
     /// Only sessions under that guard can spend the allocation, and they cannot spend more.
     #[command(after_help = examples!["haltgate budget allocate org/acme research 25.00"])]
-    Allocate {
-        #[command(flatten)]
-        account: AccountArgs,
-        /// ID of the guard that receives the allocation.
-        guard: String,
-        /// Amount in US dollars, such as `2.50`.
-        amount: String,
-    },
+    Allocate(AllocateBudget),
     /// Return the unspent part of a guard's allocation to the parent account.
     ///
     /// Calls under the guard are then denied until it receives a new budget.
@@ -96,19 +56,39 @@ pub enum Budget {
 }
 
 #[derive(Debug, Args)]
+pub struct AdjustBudget {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
+    pub scope: String,
+    /// US dollars to add to the amount spent. A negative amount, such as `-0.25`, reduces it.
+    #[arg(allow_negative_numbers = true)]
+    pub amount: String,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
+}
+
+#[derive(Debug, Args)]
+pub struct AllocateBudget {
+    #[command(flatten)]
+    pub account: AccountArgs,
+    /// ID of the guard that receives the allocation.
+    pub guard: String,
+    /// Amount in US dollars, such as `2.50`.
+    pub amount: String,
+}
+
+#[derive(Debug, Args)]
 pub struct AccountArgs {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Scope of the account, such as `org/ORG` or `org/ORG/guard/GUARD`.
+    /// Scope of the account, such as `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or
+    /// `session/SESSION`.
     pub scope: String,
     /// Reason to record in the audit log.
-    #[arg(
-        long,
-        value_name = "TEXT",
-        default_value = "",
-        hide_default_value = true,
-        alias = "reason"
-    )]
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(default_value = "", hide_default_value = true)]
     pub justification: String,
 }
 
@@ -175,8 +155,8 @@ fn parse_utc_offset(text: &str) -> Result<i32, FormatError> {
     let parse = || {
         let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_once(':')?;
         let minutes = minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)?;
-        let size = i32::from(hours.parse::<u8>().ok()?) * 60 + i32::from(minutes);
-        Some(if text.starts_with('-') { -size } else { size })
+        let total = i32::from(hours.parse::<u8>().ok()?) * 60 + i32::from(minutes);
+        Some(if text.starts_with('-') { -total } else { total })
     };
     parse().ok_or(FormatError("a UTC offset such as +01:00 or -11:30"))
 }

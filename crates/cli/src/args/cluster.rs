@@ -143,20 +143,12 @@ pub struct Restore {
     #[arg(long)]
     pub check: bool,
     /// Configuration file of the new cluster's first node. Its data directory must be empty.
-    #[arg(
-        long,
-        env = "HALTGATE_CONFIG",
-        value_name = "FILE",
-        required_unless_present = "check"
-    )]
+    #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
+    #[arg(required_unless_present = "check")]
     pub config: Option<PathBuf>,
     /// Your name and the reason for the restore, recorded in the first entry of the new audit log.
-    #[arg(
-        long,
-        value_name = "TEXT",
-        alias = "reason",
-        required_unless_present = "check"
-    )]
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(required_unless_present = "check")]
     pub justification: Option<String>,
     /// Identity, `serial/HEX` or `spki/HEX` that was revoked after the backup was taken and must
     /// stay revoked. Can be repeated.

@@ -12,26 +12,7 @@ pub enum Guard {
     ///
     /// The file replaces the entire guard. docs/reference/guard-file.md describes its keys.
     #[command(after_help = examples!["haltgate guard put org/acme guard.toml --justification 'limit payments'"])]
-    Put {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
-        scope: String,
-        /// Guard file (TOML).
-        file: PathBuf,
-        /// Reason to record in the audit log.
-        #[arg(
-            long,
-            value_name = "TEXT",
-            default_value = "",
-            hide_default_value = true,
-            alias = "reason"
-        )]
-        justification: String,
-        /// Signature that `haltgate guard bundle sign` printed for this single guard.
-        #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
-        signature: String,
-    },
+    Put(PutGuard),
     /// Print the guard that applies to a scope, in the format that `put` accepts.
     #[command(after_help = examples!["haltgate guard show org/acme > guard.toml"])]
     Show {
@@ -43,10 +24,7 @@ pub enum Guard {
     },
     /// List the guards that you may access, with their main limits.
     #[command(after_help = examples!["haltgate guard list"])]
-    List {
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    List(RemoteArgs),
     /// Print predefined policy rules to append to a guard file.
     #[command(after_help = examples!["haltgate guard preset team flow >> guard.toml"])]
     Preset {
@@ -62,6 +40,23 @@ pub enum Guard {
         "haltgate guard bundle put org/acme=acme.toml org/acme/guard/ci=ci.toml",
     ])]
     Bundle(Bundle),
+}
+
+#[derive(Debug, Args)]
+pub struct PutGuard {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+    pub scope: String,
+    /// Guard file (TOML).
+    pub file: PathBuf,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(default_value = "", hide_default_value = true)]
+    pub justification: String,
+    /// Signature that `haltgate guard bundle sign` printed for this single guard.
+    #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
+    pub signature: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -99,25 +94,7 @@ pub enum Tools {
 pub enum Bundle {
     /// Create or replace several guards atomically.
     #[command(after_help = examples!["haltgate guard bundle put org/acme=acme.toml org/acme/guard/ci=ci.toml"])]
-    Put {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// Scopes and their guard files. List parents before their children.
-        #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
-        guards: Vec<(String, String)>,
-        /// Reason to record in the audit log.
-        #[arg(
-            long,
-            value_name = "TEXT",
-            default_value = "",
-            hide_default_value = true,
-            alias = "reason"
-        )]
-        justification: String,
-        /// Signature printed by `haltgate guard bundle sign`.
-        #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
-        signature: String,
-    },
+    Put(PutBundle),
     /// Sign guard files offline and print the signature.
     ///
     /// The `version` key in each file must be the version of the guard that it replaces.
@@ -136,6 +113,22 @@ pub enum Bundle {
         /// Private key file. A new key is generated if the file does not exist.
         file: PathBuf,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct PutBundle {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Scopes and their guard files. List parents before their children.
+    #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
+    pub guards: Vec<(String, String)>,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    #[arg(default_value = "", hide_default_value = true)]
+    pub justification: String,
+    /// Signature printed by `haltgate guard bundle sign`.
+    #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
+    pub signature: String,
 }
 
 #[derive(Debug, Subcommand)]
@@ -225,17 +218,20 @@ pub enum Breakers {
     /// ARGUMENTS and RESULT can be any JSON values, including digests, because they are only
     /// compared for equality. SUCCESS is `true`, `false`, or `null` if no outcome was reported.
     #[command(after_help = examples!["haltgate breakers simulate sessions.jsonl --guard guard.toml --sessions"])]
-    Simulate {
-        /// Recorded sessions as JSON Lines, optionally compressed with gzip.
-        file: PathBuf,
-        /// Guard file to evaluate. The default is the built-in guard.
-        #[arg(long, value_name = "FILE")]
-        guard: Option<PathBuf>,
-        /// Also report the effect of varying each setting separately.
-        #[arg(long)]
-        each_setting: bool,
-        /// Also list each stopped session, with the call and the setting that stopped it.
-        #[arg(long)]
-        sessions: bool,
-    },
+    Simulate(SimulateBreakers),
+}
+
+#[derive(Debug, Args)]
+pub struct SimulateBreakers {
+    /// Recorded sessions as JSON Lines, optionally compressed with gzip.
+    pub file: PathBuf,
+    /// Guard file to evaluate. The default is the built-in guard.
+    #[arg(long, value_name = "FILE")]
+    pub guard: Option<PathBuf>,
+    /// Also report the effect of varying each setting separately.
+    #[arg(long)]
+    pub each_setting: bool,
+    /// Also list each stopped session, with the call and the setting that stopped it.
+    #[arg(long)]
+    pub sessions: bool,
 }

@@ -66,10 +66,8 @@ pub(super) const EXIT_STATUSES: [&str; 7] = [
 /// Returns the definition of the command line, including the grouped help page.
 pub fn command() -> clap::Command {
     let command = Cli::command();
-    let (header, literal) = (
-        command.get_styles().get_header(),
-        command.get_styles().get_literal(),
-    );
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");

@@ -17,58 +17,58 @@ pub enum Kill {
         "haltgate kill engage org/acme --reason 'runaway spend' --incident INC-7",
         "haltgate kill engage global --mode drain --ttl 10m --reason maintenance",
     ])]
-    Engage {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Reason to send to the agents and record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "justification")]
-        reason: String,
-        /// Incident ID to record in the audit log.
-        #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
-        incident: String,
-        /// What to stop. If a stricter mode is already engaged, it stays in effect.
-        #[arg(long, value_enum, default_value = "halt")]
-        mode: KillMode,
-        /// End `--mode drain` automatically after this time, such as `10m`. By default it lasts
-        /// until it is released.
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        ttl: Option<Duration>,
-        /// Require two different users to release this halt.
-        #[arg(long)]
-        two_person: bool,
-    },
+    Engage(EngageKill),
     /// Release the kill switch for a scope.
     ///
     /// This needs the admin role. It exits with status 3 if a second person must also run it.
     #[command(after_help = examples!["haltgate kill release org/acme --justification 'agent fixed'"])]
-    Release {
-        #[command(flatten)]
-        remote: RemoteArgs,
-        /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT", alias = "reason")]
-        justification: String,
-        /// Incident ID to record in the audit log.
-        #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
-        incident: String,
-    },
+    Release(ReleaseKill),
     /// List the active halts and show whether every node has applied them.
     #[command(after_help = examples!["haltgate kill list"])]
-    List {
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    List(RemoteArgs),
     /// Test the kill switch without affecting any agent.
     ///
     /// This halts a probe session and reports how long each node took to deny its calls.
     #[command(after_help = examples!["haltgate kill drill"])]
-    Drill {
-        #[command(flatten)]
-        remote: RemoteArgs,
-    },
+    Drill(RemoteArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct EngageKill {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
+    pub scope: String,
+    /// Reason to send to the agents and record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "justification")]
+    pub reason: String,
+    /// Incident ID to record in the audit log.
+    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+    pub incident: String,
+    /// What to stop. If a stricter mode is already engaged, it stays in effect.
+    #[arg(long, value_enum, default_value = "halt")]
+    pub mode: KillMode,
+    /// End `--mode drain` automatically after this time, such as `10m`. By default it lasts
+    /// until it is released.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub ttl: Option<Duration>,
+    /// Require two different users to release this halt.
+    #[arg(long)]
+    pub two_person: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ReleaseKill {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
+    pub scope: String,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
+    /// Incident ID to record in the audit log.
+    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+    pub incident: String,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

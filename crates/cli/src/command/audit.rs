@@ -7,14 +7,13 @@ use std::path::Path;
 
 use audit::{Entry, KeyRing};
 use machine::Scope;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
-use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1::AuditEntry;
 
-use crate::args::{Audit, Output};
+use crate::args::{Audit, Output, TailAudit};
 use crate::atomic_file::AtomicFile;
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
@@ -35,44 +34,17 @@ const TAIL_SEARCH_ENTRIES: u64 = 10_000;
 
 pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     match command {
-        Audit::Tail {
-            remote,
-            from,
-            scope,
-            no_follow,
-        } => {
-            if scope.as_ref().is_some_and(|scope| scope.contains("/guard/")) {
-                return Err(CliError::usage("the audit log cannot be filtered by guard")
-                    .with_hint("pass the scope of an organization, an agent or a session"));
-            }
-            let filter = scope.map(|scope| scope.parse::<Scope>().map_err(CliError::usage));
-            tail(
-                &Remote::open(&remote)?,
-                from,
-                filter.transpose()?.as_ref(),
-                !no_follow,
-                output,
-            )
-            .await
-        }
+        Audit::Tail(args) => tail(args, output).await,
         Audit::Verify(args) => verify::run(&args, output),
         Audit::Export { remote, to } => {
-            let entries = export(&Remote::open(&remote)?, &to).await?;
+            let entries = export(&remote.connect()?, &to).await?;
             let message = format!("exported {entries} signed entries to {}", to.display());
-            output::summary(output, &json!({ "file": to, "entries": entries }), &message);
+            output.summary(json!({ "file": to, "entries": entries }), message);
             Ok(())
         }
         Audit::Checkpoint(args) => Box::pin(checkpoint::run(&args, output)).await,
-        Audit::Prove {
-            sequence,
-            file,
-            checkpoint,
-        } => proof::prove(sequence, &file, &checkpoint, output),
-        Audit::VerifyProof {
-            file,
-            keys,
-            witness_key,
-        } => proof::verify(&file, &keys, &witness_key, output),
+        Audit::Prove(args) => proof::prove(&args, output),
+        Audit::VerifyProof(args) => proof::verify(&args, output),
         Audit::Key(command) => key::run(command, output).await,
     }
 }
@@ -81,10 +53,8 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
 fn is_about(entry: &Entry, scope: &Scope) -> bool {
     // The detail of an admin command starts with the scope that it targets.
     let target = entry.detail.split(' ').next().unwrap_or_default();
-    if target
-        .strip_prefix(&scope.to_string())
-        .is_some_and(|below| below.is_empty() || below.starts_with(['/', '#']))
-    {
+    let suffix = target.strip_prefix(&scope.to_string());
+    if suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['/', '#'])) {
         return true;
     }
     match scope {
@@ -97,30 +67,21 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
     }
 }
 
-async fn tail(
-    remote: &Remote,
-    from: Option<u64>,
-    filter: Option<&Scope>,
-    follow: bool,
-    output: Output,
-) -> Result<(), CliError> {
-    let from_sequence = match from {
-        Some(from) => from.max(1),
-        None => checkpoint::fetch(remote, 0)
-            .await?
-            .size
-            .saturating_sub(if filter.is_some() {
-                TAIL_SEARCH_ENTRIES
-            } else {
-                TAIL_ENTRIES
-            })
-            .saturating_add(1),
+async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
+    if args.scope.as_ref().is_some_and(|scope| scope.contains("/guard/")) {
+        return Err(CliError::usage("the audit log cannot be filtered by guard")
+            .with_hint("pass the scope of an organization, an agent or a session"));
+    }
+    let (remote, follow) = (args.remote.connect()?, !args.no_follow);
+    let filter = args.scope.map(|scope| scope.parse::<Scope>());
+    let filter = filter.transpose().map_err(CliError::usage)?;
+    let log_size = async || Ok::<_, CliError>(checkpoint::fetch(&remote, 0).await?.size);
+    let from_sequence = match (args.from, &filter) {
+        (Some(from), _) => from.max(1),
+        (None, Some(_)) => log_size().await?.saturating_sub(TAIL_SEARCH_ENTRIES) + 1,
+        (None, None) => log_size().await?.saturating_sub(TAIL_ENTRIES) + 1,
     };
-    let to_sequence = if follow {
-        0
-    } else {
-        checkpoint::fetch(remote, 0).await?.size
-    };
+    let to_sequence = if follow { 0 } else { log_size().await? };
     if !follow && from_sequence > to_sequence {
         return Ok(());
     }
@@ -129,7 +90,7 @@ async fn tail(
         follow,
         to_sequence,
     };
-    let mut items = remote.follow(request).await?;
+    let mut items = remote.subscribe(request).await?;
     if output == Output::Table {
         output::headline(output::Style::Heading, &columns(HEADER));
     }
@@ -138,11 +99,8 @@ async fn tail(
             continue;
         };
         let entry = wire::audit::entry(&message).map_err(CliError::failure)?;
-        let is_wanted = filter.is_none_or(|scope| is_about(&entry, scope));
-        match output {
-            _ if !is_wanted => {}
-            Output::Json => output::outln!("{}", to_json(&Line::Entry(Box::new(EntryLine::from(&entry))))?),
-            Output::Table => output::outln!("{}", row(&entry)),
+        if filter.as_ref().is_none_or(|scope| is_about(&entry, scope)) {
+            output.summary(json!(entry_line(&entry)), row(&entry));
         }
         if !follow && entry.sequence >= to_sequence {
             break;
@@ -155,32 +113,29 @@ async fn tail(
 fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
     let entry = wire::audit::entry(message).map_err(CliError::failure)?;
     if entry.sequence != entries.saturating_add(1) {
-        return Err(
-            CliError::failure("this certificate can read only its own organization's audit entries")
-                .with_hint("use a cluster auditor's certificate to read the entire log"),
-        );
+        let error = CliError::failure("this certificate can read only its own organization's audit entries");
+        return Err(error.with_hint("use a cluster auditor's certificate to read the entire log"));
     }
     Ok(entry)
 }
 
 /// Exports the current audit log with its keys, and returns the number of entries. If the nodes
 /// have stopped signing, this writes the signed entries and then fails.
-pub async fn export(remote: &Remote, to: &Path) -> Result<u64, CliError> {
+pub async fn export(remote: &Remote, path: &Path) -> Result<u64, CliError> {
     let size = match checkpoint::fetch(remote, 0).await {
         Ok(checkpoint) => checkpoint.size,
         Err(error) => unsigned_size(remote).await.ok_or(error)?,
     };
-    let mut export = Export::to(to)?;
-    let mut items = remote.follow(stream_from_start(true)).await?;
+    let mut export = Export::create(path)?;
+    let mut items = remote.subscribe(stream_from_start(true)).await?;
     let mut seal_deadline = Instant::now() + remote.timeout;
     while export.sealed < size {
         let Ok(item) = tokio::time::timeout_at(seal_deadline, items.message()).await else {
             break;
         };
         let Some(item) = item? else {
-            return Err(CliError::failure(
-                "the node closed the stream before all entries were signed",
-            ));
+            let message = "the node closed the stream before all entries were signed";
+            return Err(CliError::failure(message));
         };
         if matches!(item.item, Some(Item::Seal(_))) {
             seal_deadline = Instant::now() + remote.timeout;
@@ -193,7 +148,7 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, CliError> {
     }
     export.finish()?;
     if sealed < size {
-        let written = format!("{} ends with entry {sealed}", to.display());
+        let written = format!("{} ends with entry {sealed}", path.display());
         return Err(not_sealed(size.saturating_sub(sealed), &written));
     }
     Ok(sealed)
@@ -201,14 +156,14 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, CliError> {
 
 /// Exports one node's entries, including unsigned ones, which cannot be signed without a quorum.
 /// Returns the number of entries.
-pub async fn export_local(remote: &Remote, to: &Path) -> Result<u64, CliError> {
-    let mut export = Export::to(to)?;
-    let mut items = remote.follow(stream_from_start(false)).await?;
+pub async fn export_local(remote: &Remote, path: &Path) -> Result<u64, CliError> {
+    let mut export = Export::create(path)?;
+    let mut items = remote.subscribe(stream_from_start(false)).await?;
     while let Some(item) = items.message().await? {
         export.push(item)?;
     }
     while let Some(entry) = export.unsealed.pop_front() {
-        export.write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
+        export.write(&entry_line(&entry))?;
     }
     let entries = export.entries;
     export.finish().map(|()| entries)
@@ -224,20 +179,22 @@ fn stream_from_start(follow: bool) -> proto::AuditStreamRequest {
 
 /// An export file that is being written.
 struct Export<'p> {
-    to: &'p Path,
-    new: AtomicFile,
+    path: &'p Path,
+    file: AtomicFile,
     keys: KeyRing,
-    /// Entries that are buffered until their seal arrives.
+    /// Entries that are buffered until their seal (the signatures that cover them) arrives.
     unsealed: VecDeque<Entry>,
+    /// The number of entries that have been received.
     entries: u64,
+    /// The number of entries that a seal covers.
     sealed: u64,
 }
 
 impl<'p> Export<'p> {
-    fn to(to: &'p Path) -> Result<Self, CliError> {
+    fn create(path: &'p Path) -> Result<Self, CliError> {
         Ok(Self {
-            to,
-            new: AtomicFile::create(to).map_err(file_error(to))?,
+            path,
+            file: AtomicFile::create(path).map_err(file_error(path))?,
             keys: KeyRing::default(),
             unsealed: VecDeque::new(),
             entries: 0,
@@ -256,7 +213,7 @@ impl<'p> Export<'p> {
                 let seal = wire::audit::seal(&message).map_err(CliError::failure)?;
                 while let Some(entry) = self.unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
                     self.keys.learn(&entry)?;
-                    self.write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
+                    self.write(&entry_line(&entry))?;
                 }
                 self.sealed = self.sealed.max(seal.to);
                 self.write(&Line::Seal(SealLine::from(&seal)))?;
@@ -267,43 +224,40 @@ impl<'p> Export<'p> {
     }
 
     fn write(&mut self, line: &Line) -> Result<(), CliError> {
-        writeln!(self.new.out, "{}", to_json(line)?).map_err(file_error(self.to))
+        writeln!(self.file.out, "{}", json!(line)).map_err(file_error(self.path))
     }
 
     fn finish(mut self) -> Result<(), CliError> {
         for key in std::mem::take(&mut self.keys).iter() {
             self.write(&Line::Key(KeyLine::from(key)))?;
         }
-        self.new.finish().map_err(file_error(self.to))
+        self.file.finish().map_err(file_error(self.path))
     }
 }
 
 /// Returns the length of the audit log if the cluster has a leader. This is the fallback when no
 /// node can sign a checkpoint.
 async fn unsigned_size(remote: &Remote) -> Option<u64> {
-    let status = remote.call(admin::ClusterStatusRequest::default()).await.ok()?;
+    let status = remote.status().await.ok()?;
     let head = status.chain_head.filter(|_| status.leader_id != 0)?;
     Some(head.sequence)
 }
 
 fn not_sealed(entries: u64, written: &str) -> CliError {
-    CliError::unavailable(format!(
-        "no node has signed the last {entries} entries; {written}"
-    ))
-    .with_hint("check the signing keys with `haltgate audit key list`")
+    let message = format!("no node has signed the last {entries} entries; {written}");
+    CliError::unavailable(message).with_hint("check the signing keys with `haltgate audit key list`")
 }
 
-fn to_json(line: &impl serde::Serialize) -> Result<Value, CliError> {
-    serde_json::to_value(line).map_err(CliError::failure)
+fn entry_line(entry: &Entry) -> Line {
+    Line::Entry(Box::new(EntryLine::from(entry)))
 }
 
 const HEADER: [&str; 7] = ["SEQUENCE", "TIME", "KIND", "ACTOR", "VERDICT", "REASON", "DETAIL"];
 
 /// Formats a line of `tail`. The columns have fixed widths, because later rows are not known yet.
 fn columns([sequence, time, kind, actor, verdict, reason, detail]: [&str; 7]) -> String {
-    format!("{sequence:>8}  {time:20}  {kind:21}  {actor:28}  {verdict:7}  {reason:24}  {detail}")
-        .trim_end()
-        .to_owned()
+    let line = format!("{sequence:>8}  {time:20}  {kind:21}  {actor:28}  {verdict:7}  {reason:24}  {detail}");
+    line.trim_end().to_owned()
 }
 
 fn row(entry: &Entry) -> String {
@@ -311,7 +265,7 @@ fn row(entry: &Entry) -> String {
         [actor(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
     columns([
         &entry.sequence.to_string(),
-        &output::utc(i128::from(entry.timestamp.nanos())),
+        &output::utc(entry.timestamp.nanos()),
         entry.kind.as_str(),
         &actor,
         entry.verdict.map_or("-", decision::Verdict::as_str),
@@ -337,17 +291,10 @@ fn detail(entry: &Entry) -> String {
         0 => String::new(),
         number => format!("call {number}"),
     };
-    [
-        call.as_str(),
-        &entry.tool_name,
-        &entry.approval_id,
-        &entry.session_id,
-        &entry.detail,
-    ]
-    .into_iter()
-    .filter(|part| !part.is_empty())
-    .collect::<Vec<_>>()
-    .join(" ")
+    let (tool, approval, session) = (&entry.tool_name, &entry.approval_id, &entry.session_id);
+    let mut parts = vec![call.as_str(), tool, approval, session, &entry.detail];
+    parts.retain(|part| !part.is_empty());
+    parts.join(" ")
 }
 
 fn or_dash(text: &str) -> &str {

@@ -10,7 +10,7 @@ use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
 use crate::args::{Budget, Meter, Output, SetMeter};
-use crate::connection::{Remote, parse_dollars};
+use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
 use crate::output;
 
@@ -20,127 +20,108 @@ const METER_COLUMNS: &str =
 
 pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
     let updated = match command {
-        Budget::Set {
-            remote,
-            scope,
-            limit,
-            justification,
-        } => {
+        Budget::Set { account, limit } => {
+            let scope = account.scope;
             let request = admin::BudgetsSetRequest {
                 request_id: request_id(),
                 scope: scope.clone(),
                 limit: Some(parse_limit(&limit)?),
-                justification,
+                justification: account.justification,
             };
-            let remote = Remote::open(&remote)?;
+            let remote = account.remote.connect()?;
             let before = admin::BudgetsGetRequest { scope: scope.clone() };
             let before = remote.pool.call(&before, remote.timeout).await;
-            let set = remote.call(request).await?.account;
+            let updated = remote.call(request).await?.account;
             if before.is_err_and(|status| status.code() == Code::NotFound) {
                 output::warning(&format!(
                     "created a new account for {scope}; check that the name is correct"
                 ));
             }
-            set
+            updated
         }
-        Budget::Grant {
-            remote,
-            scope,
-            amount,
-            justification,
-        } => {
+        Budget::Grant { account, amount } => {
             let request = admin::BudgetsGrantRequest {
                 request_id: request_id(),
-                scope,
-                amount_nanos: parse_dollars(&amount)?.nanos(),
-                justification,
+                scope: account.scope,
+                amount_nanos: dollars_to_nanos(&amount)?,
+                justification: account.justification,
             };
-            Remote::open(&remote)?.call(request).await?.account
+            account.remote.connect()?.call(request).await?.account
         }
-        Budget::Adjust {
-            remote,
-            scope,
-            amount,
-            justification,
-        } => {
+        Budget::Adjust(args) => {
             let request = admin::BudgetsAdjustRequest {
                 request_id: request_id(),
-                scope,
-                amount_nanos: parse_adjustment(&amount)?.nanos(),
-                justification,
+                scope: args.scope,
+                amount_nanos: parse_adjustment(&args.amount)?.nanos(),
+                justification: args.justification,
             };
-            Remote::open(&remote)?.call(request).await?.account
+            args.remote.connect()?.call(request).await?.account
         }
-        Budget::Show {
-            remote,
-            scope: Some(scope),
-        } => {
-            let request = admin::BudgetsGetRequest { scope };
-            Remote::open(&remote)?.call(request).await?.account
+        Budget::Show { remote, scope } => {
+            let remote = remote.connect()?;
+            let Some(scope) = scope else {
+                let accounts = remote.list(admin::BudgetsListRequest::default()).await?;
+                output.list(&Vec::from_iter(accounts.iter().map(account_json)), COLUMNS);
+                return Ok(());
+            };
+            remote.call(admin::BudgetsGetRequest { scope }).await?.account
         }
         Budget::Meter(command) => return meter(command, output).await,
-        Budget::Allocate {
-            account: target,
-            guard,
-            amount,
-        } => {
+        Budget::Allocate(args) => {
+            let account = args.account;
             let request = admin::BudgetsAllocateRequest {
                 request_id: request_id(),
-                scope: target.scope,
-                guard_id: guard,
-                amount_nanos: parse_dollars(&amount)?.nanos(),
-                justification: target.justification,
+                scope: account.scope,
+                guard_id: args.guard,
+                amount_nanos: dollars_to_nanos(&args.amount)?,
+                justification: account.justification,
             };
-            Remote::open(&target.remote)?.call(request).await?.allocation
+            account.remote.connect()?.call(request).await?.allocation
         }
-        Budget::Return(target) => {
+        Budget::Return(account) => {
             let request = admin::BudgetsReturnRequest {
                 request_id: request_id(),
-                scope: target.scope,
-                justification: target.justification,
+                scope: account.scope,
+                justification: account.justification,
             };
-            Remote::open(&target.remote)?.call(request).await?.account
+            account.remote.connect()?.call(request).await?.account
         }
-        Budget::Show { remote, scope: None } => return list(&Remote::open(&remote)?, output).await,
     };
-    output::object(output, &updated.as_ref().map_or(Value::Null, account), COLUMNS);
+    output.object(&updated.as_ref().map_or(Value::Null, account_json), COLUMNS);
     print_meters(output, &meters(updated.as_slice()));
     Ok(())
 }
 
 async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
-    let (limit, target) = match command {
+    let (limit, account) = match command {
         Meter::Set(set) => (Limit::Meter(build_meter(&set)?), set.account),
-        Meter::Remove {
-            account: target,
-            name,
-        } => (Limit::RemoveMeter(name), target),
+        Meter::Remove { account, name } => (Limit::RemoveMeter(name), account),
         Meter::Show { remote, scope } => {
             let request = admin::BudgetsListRequest {
                 scope: scope.unwrap_or_default(),
                 ..Default::default()
             };
-            let accounts = Remote::open(&remote)?.list(request).await?;
-            output::list(output, &meters(&accounts), METER_COLUMNS);
+            let accounts = remote.connect()?.list(request).await?;
+            output.list(&meters(&accounts), METER_COLUMNS);
             return Ok(());
         }
     };
     let request = admin::BudgetsSetRequest {
         request_id: request_id(),
-        scope: target.scope,
+        scope: account.scope,
         limit: Some(limit),
-        justification: target.justification,
+        justification: account.justification,
     };
-    let account = Remote::open(&target.remote)?.call(request).await?.account;
-    output::list(output, &meters(account.as_slice()), METER_COLUMNS);
+    let account = account.remote.connect()?.call(request).await?.account;
+    output.list(&meters(account.as_slice()), METER_COLUMNS);
     Ok(())
 }
 
 fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
+    let (amount, unit) = (&set.amount, set.unit);
     let invalid = |_| {
         CliError::usage(format!(
-            "invalid amount {:?}: expected a whole number of {}",
-            set.amount, set.unit
+            "invalid amount {amount:?}: expected a whole number of {unit}"
         ))
     };
     Ok(admin::Meter {
@@ -151,7 +132,7 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
         tools: set.tool.clone(),
         models: set.model.clone(),
         amount: match set.unit {
-            Unit::Usd => parse_dollars(&set.amount)?.nanos(),
+            Unit::Usd => dollars_to_nanos(&set.amount)?,
             Unit::Tokens | Unit::Calls => set.amount.parse().map_err(invalid)?,
         },
         alerts: set.alert.clone(),
@@ -187,18 +168,11 @@ pub fn print_meters(output: Output, meters: &[Value]) {
     }
 }
 
-async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
-    let accounts = remote.list(admin::BudgetsListRequest::default()).await?;
-    let rows: Vec<Value> = accounts.iter().map(account).collect();
-    output::list(output, &rows, COLUMNS);
-    Ok(())
-}
-
 fn parse_limit(text: &str) -> Result<Limit, CliError> {
     Ok(match text {
         "unlimited" => Limit::Unlimited(()),
         "suspended" => Limit::Suspended(()),
-        amount => Limit::AmountNanos(parse_dollars(amount)?.nanos()),
+        amount => Limit::AmountNanos(dollars_to_nanos(amount)?),
     })
 }
 
@@ -212,7 +186,7 @@ fn parse_adjustment(text: &str) -> Result<NanoUsd, CliError> {
     }
 }
 
-fn account(account: &admin::Account) -> Value {
+fn account_json(account: &admin::Account) -> Value {
     let usd = |nanos: i64| NanoUsd::new(nanos).to_string();
     json!({
         "scope": account.scope,

@@ -7,7 +7,10 @@ pub mod members;
 pub mod server;
 pub mod status;
 
-use client::{Credentials, Pool, request_id};
+use std::path::Path;
+use std::time::Duration;
+
+use client::{Credentials, request_id};
 use daemon::Config;
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -15,45 +18,34 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{ActivateVersion, Init, Output, TransferLeader};
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
 
 pub async fn init(args: Init, output: Output) -> Result<(), CliError> {
-    let response = bootstrap(&args).await?;
-    let members: Vec<String> = response
-        .members
-        .iter()
-        .map(|member| member.grpc_addr.clone())
-        .collect();
+    let response = bootstrap(&args.config, args.timeout).await?;
+    let members = Vec::from_iter(response.members.into_iter().map(|member| member.grpc_addr));
+    let (count, addresses) = (members.len(), members.join(", "));
     let message = match response.created {
-        true => format!(
-            "initialized a cluster with {} members: {}",
-            members.len(),
-            members.join(", ")
-        ),
-        false => format!(
-            "the cluster is already initialized, with members {}",
-            members.join(", ")
-        ),
+        true => format!("initialized a cluster with {count} members: {addresses}"),
+        false => format!("the cluster is already initialized, with members {addresses}"),
     };
     let value = json!({ "cluster_id": response.cluster_id, "created": response.created, "members": members });
-    output::summary(output, &value, &message);
+    output.summary(value, message);
     Ok(())
 }
 
 /// Bootstraps the cluster through the configured node, authenticating with that node's certificate.
-pub async fn bootstrap(args: &Init) -> Result<admin::ClusterInitResponse, CliError> {
-    let config = Config::load(&args.config)?;
+pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::ClusterInitResponse, CliError> {
+    let config = Config::load(config)?;
     let credentials = Credentials {
         ca: config.tls.ca.clone(),
         cert: config.tls.cert.clone(),
         key: config.tls.key.clone(),
     };
-    let pool = Pool::open(&[config.member().client], &credentials)?;
+    let remote = Remote::new(&[config.member().client], &credentials, timeout)?;
     let request = admin::ClusterInitRequest {
         request_id: request_id(),
         members: Vec::new(),
     };
-    Ok(pool.call(&request, args.timeout).await?)
+    remote.call(request).await
 }
 
 pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(), CliError> {
@@ -61,44 +53,27 @@ pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(),
         request_id: request_id(),
         to_raft_id: args.to.unwrap_or(0),
     };
-    let response = Remote::open(&args.remote)?.call(request).await?;
-    let message = format!(
-        "leadership transferred to the member with Raft ID {}",
-        response.leader_id
-    );
-    output::summary(
-        output,
-        &json!({ "leader_id": response.leader_id, "term": response.term }),
-        &message,
-    );
+    let response = args.remote.connect()?.call(request).await?;
+    let leader_id = response.leader_id;
+    let message = format!("leadership transferred to the member with Raft ID {leader_id}");
+    output.summary(json!({ "leader_id": leader_id, "term": response.term }), message);
     Ok(())
 }
 
 pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), CliError> {
-    let remote = Remote::open(&args.remote)?;
+    let remote = args.remote.connect()?;
     // Resolve the default here, because the signed command must state the version.
     let version = match args.version {
         Some(version) => version,
-        None => {
-            remote
-                .call(admin::ClusterStatusRequest::default())
-                .await?
-                .newest_version
-        }
+        None => remote.status().await?.newest_version,
     };
     let request = admin::ClusterActivateVersionRequest {
         request_id: request_id(),
         version,
     };
     let response = remote.call(request).await?;
-    let message = format!(
-        "state machine version {} is active (log index {})",
-        response.version, response.log_index
-    );
-    output::summary(
-        output,
-        &json!({ "version": response.version, "log_index": response.log_index }),
-        &message,
-    );
+    let (version, log_index) = (response.version, response.log_index);
+    let message = format!("state machine version {version} is active (log index {log_index})");
+    output.summary(json!({ "version": version, "log_index": log_index }), message);
     Ok(())
 }

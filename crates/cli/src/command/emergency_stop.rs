@@ -8,7 +8,6 @@ use serde_json::json;
 
 use crate::args::{EmergencyStop, Output};
 use crate::error::{CliError, file_error};
-use crate::output;
 
 pub fn run(args: &EmergencyStop, output: Output) -> Result<(), CliError> {
     let config = Config::load(&args.config)?;
@@ -17,25 +16,19 @@ pub fn run(args: &EmergencyStop, output: Output) -> Result<(), CliError> {
         (false, true) => ControlCommand::Query,
         (false, false) => ControlCommand::Stop,
     };
-    let data_dir = &config.node.data_dir;
+    let (node, data_dir) = (config.node.id, &config.node.data_dir);
     let (engaged, running) = send_command(data_dir, command).map_err(|error| match error.kind() {
-        ErrorKind::TimedOut => CliError::unavailable(error).context(format!("node {}", config.node.id)),
+        ErrorKind::TimedOut => CliError::unavailable(error).context(format!("node {node}")),
         _ => file_error(data_dir)(error),
     })?;
-    let state = if engaged {
-        "engaged; the node denies all calls"
-    } else {
-        "not engaged"
+    let mut message = match engaged {
+        true => format!("node {node}: emergency stop is engaged; the node denies all calls"),
+        false => format!("node {node}: emergency stop is not engaged"),
     };
-    let remark = if running {
-        ""
-    } else {
-        " (the node is not running, so this applies when it starts)"
-    };
-    output::summary(
-        output,
-        &json!({"node": config.node.id, "stopped": engaged, "confirmed_by_node": running}),
-        &format!("node {}: emergency stop is {state}{remark}", config.node.id),
-    );
+    if !running {
+        message += " (the node is not running, so this applies when it starts)";
+    }
+    let value = json!({ "node": node, "stopped": engaged, "confirmed_by_node": running });
+    output.summary(value, message);
     Ok(())
 }

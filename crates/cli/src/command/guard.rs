@@ -6,11 +6,11 @@ pub mod files;
 mod import;
 
 use client::request_id;
-use serde_json::Value;
+use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::GuardConfig;
+use wire::proto::shackle::v1::{GuardConfig, GuardMode};
 
-use crate::args::{Guard, Output, Tools};
+use crate::args::{Guard, Output, PutGuard, Tools};
 use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus};
 use crate::output;
@@ -20,83 +20,91 @@ const COLUMNS: &str =
 
 pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     match command {
-        Guard::Put {
-            remote,
-            scope,
-            file: path,
-            justification,
-            signature,
-        } => {
-            let config = files::read(&path)?;
-            let remote = Remote::open(&remote)?;
-            let warnings = match replaced(&remote, &scope).await? {
-                Some(before) => removals(&before, &config),
-                None => vec![format!(
-                    "{scope} had no guard before; check that the name is correct"
-                )],
-            };
-            let request = admin::GuardsPutRequest {
-                request_id: request_id(),
-                scope: scope.clone(),
-                config: Some(config),
-                justification,
-                signature: bundle::signature(&signature)?,
-            };
-            let response = remote.call(request).await?;
-            warnings.iter().for_each(|warning| output::warning(warning));
-            bundle::print_lint_warnings(&response.lint_warnings);
-            let guard = response.guard.unwrap_or_default();
-            let GuardConfig {
-                version,
-                rules,
-                tools,
-                ..
-            } = guard.config.clone().unwrap_or_default();
-            let message = format!(
-                "guard {scope} saved as version {version} (rules: {}, tools: {})",
-                rules.len(),
-                tools.len()
-            );
-            output::summary(output, &json(guard)?, &message);
-            Ok(())
-        }
-        Guard::Preset { presets } => {
-            output::outln!("{}", files::presets(&presets).trim_end());
-            Ok(())
-        }
-        Guard::Tools(Tools::Import { file, prefix }) => import::run(&file, &prefix),
-        Guard::Bundle(command) => bundle::run(command, output).await,
+        Guard::Put(args) => put(args, output).await?,
+        Guard::Preset { presets } => output::outln!("{}", files::presets(&presets).trim_end()),
+        Guard::Tools(Tools::Import { file, prefix }) => import::run(&file, &prefix)?,
+        Guard::Bundle(command) => bundle::run(command, output).await?,
         Guard::Show { remote, scope } => {
-            let request = admin::GuardsGetRequest {
-                scope: scope.clone(),
-                effective: true,
-            };
-            let response = Remote::open(&remote)?.call(request).await?;
-            show(output, &scope, response.guard)
+            let guard = fetch(&remote.connect()?, &scope, true).await?;
+            match output {
+                Output::Json => output::outln!("{}", guard_json(guard)?),
+                Output::Table => output::outln!("{}", as_file(&scope, guard)?.trim_end()),
+            }
         }
-        Guard::List { remote } => {
-            let guards = Remote::open(&remote)?
+        Guard::List(remote) => {
+            let guards = remote
+                .connect()?
                 .list(admin::GuardsListRequest::default())
                 .await?;
-            let mut rows = guards.into_iter().map(json).collect::<Result<Vec<_>, _>>()?;
+            let mut rows = guards
+                .into_iter()
+                .map(guard_json)
+                .collect::<Result<Vec<_>, _>>()?;
             if output == Output::Table {
                 rows.iter_mut().for_each(count_rules);
             }
-            output::list(output, &rows, COLUMNS);
-            Ok(())
+            output.list(&rows, COLUMNS);
         }
     }
+    Ok(())
+}
+
+async fn put(args: PutGuard, output: Output) -> Result<(), CliError> {
+    let (scope, config) = (args.scope, files::read(&args.file)?);
+    let remote = args.remote.connect()?;
+    let warnings = match replaced_guard(&remote, &scope).await? {
+        Some(mut before) => {
+            // A rule is not removed if the new guard inherits it from its parent.
+            if let Some(parent) = enforced_parent(&remote, &scope, &config).await {
+                before.rules.retain(|rule| !parent.rules.contains(rule));
+            }
+            removals(&before, &config)
+        }
+        None => vec![format!(
+            "{scope} had no guard before; check that the name is correct"
+        )],
+    };
+    let request = admin::GuardsPutRequest {
+        request_id: request_id(),
+        scope: scope.clone(),
+        config: Some(config),
+        justification: args.justification,
+        signature: bundle::parse_signature(&args.signature)?,
+    };
+    let response = remote.call(request).await?;
+    warnings.iter().for_each(|warning| output::warning(warning));
+    bundle::print_lint_warnings(&response.lint_warnings);
+    let guard = response.guard.unwrap_or_default();
+    let saved = guard.config.clone().unwrap_or_default();
+    let (version, rules, tools) = (saved.version, saved.rules.len(), saved.tools.len());
+    let message = format!("guard {scope} saved as version {version} (rules: {rules}, tools: {tools})");
+    output.summary(guard_json(guard)?, message);
+    Ok(())
+}
+
+/// Fetches the guard of a scope. If `effective` is set, a scope without its own guard returns the
+/// guard that it inherits.
+async fn fetch(remote: &Remote, scope: &str, effective: bool) -> Result<admin::Guard, CliError> {
+    let scope = scope.to_owned();
+    let response = remote.call(admin::GuardsGetRequest { scope, effective }).await?;
+    Ok(response.guard.unwrap_or_default())
+}
+
+/// Returns the parent of a new guard, or `None` if it has none, if the parent cannot be read, or if
+/// the parent is in observe mode.
+async fn enforced_parent(remote: &Remote, scope: &str, config: &GuardConfig) -> Option<GuardConfig> {
+    let parent_id = Some(&config.parent_guard_id).filter(|id| !id.is_empty())?;
+    let organization = scope.strip_prefix("org/")?.split('/').next()?;
+    let parent_scope = format!("org/{organization}/guard/{parent_id}");
+    let parent = fetch(remote, &parent_scope, false).await.ok()?.config?;
+    (parent.mode() != GuardMode::Observe).then_some(parent)
 }
 
 /// Returns the guard that a put will replace: the scope's own guard, or else the inherited one.
-async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, CliError> {
+async fn replaced_guard(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, CliError> {
     for effective in [false, true] {
-        let request = admin::GuardsGetRequest {
-            scope: scope.to_owned(),
-            effective,
-        };
-        match remote.call(request).await {
-            Ok(response) => return Ok(response.guard.and_then(|guard| guard.config)),
+        match fetch(remote, scope, effective).await {
+            Ok(guard) => return Ok(guard.config),
             Err(error) if error.status() == ExitStatus::Failure => {}
             Err(error) => return Err(error),
         }
@@ -106,70 +114,57 @@ async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, C
 
 /// Describes the restrictions that are in `before` but not in `after`.
 fn removals(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
-    let rules = before
-        .rules
-        .iter()
-        .filter(|rule| after.rules.iter().all(|new| new.id != rule.id));
-    let tools = before
-        .tool_overrides
-        .iter()
-        .filter(|tool| after.tool_overrides.iter().all(|new| new.tool != tool.tool));
-    let rows = before
-        .tools
-        .iter()
-        .filter(|row| after.tools.iter().all(|new| new.tool != row.tool));
-    let every_tool = before.allowed_tools.is_some() && after.allowed_tools.is_none();
-    rules
-        .map(|rule| format!("the new guard removes rule {}", rule.id))
-        .chain(tools.map(|tool| format!("the new guard removes the limits for tool {}", tool.tool)))
-        .chain(rows.map(|row| format!("the new guard removes the catalog entry for tool {}", row.tool)))
-        .chain(every_tool.then(|| "the new guard removes allowed_tools, so every tool is allowed".to_owned()))
-        .collect()
-}
-
-/// Prints a guard as JSON, or as a file that `put` accepts.
-fn show(output: Output, scope: &str, guard: Option<admin::Guard>) -> Result<(), CliError> {
-    let guard = guard.unwrap_or_default();
-    match output {
-        Output::Json => output::outln!("{}", json(guard)?),
-        Output::Table => output::outln!("{}", as_file(scope, guard)?.trim_end()),
+    let mut removed = Vec::new();
+    for old in &before.rules {
+        if after.rules.iter().all(|new| new.id != old.id) {
+            removed.push(format!("the new guard removes rule {}", old.id));
+        }
     }
-    Ok(())
+    for tool in before.tool_overrides.iter().map(|old| &old.tool) {
+        if after.tool_overrides.iter().all(|new| new.tool != *tool) {
+            removed.push(format!("the new guard removes the limits for tool {tool}"));
+        }
+    }
+    for tool in before.tools.iter().map(|old| &old.tool) {
+        if after.tools.iter().all(|new| new.tool != *tool) {
+            removed.push(format!("the new guard removes the catalog entry for tool {tool}"));
+        }
+    }
+    if before.allowed_tools.is_some() && after.allowed_tools.is_none() {
+        removed.push("the new guard removes allowed_tools, so every tool is allowed".to_owned());
+    }
+    removed
 }
 
 /// Formats a guard as TOML. The version of an inherited guard is reset to 0, because a put for this
 /// scope would not replace that version.
 fn as_file(scope: &str, guard: admin::Guard) -> Result<String, CliError> {
     let mut config = guard.config.unwrap_or_default();
-    let mut head = format!("# {}, version {}\n", guard.scope, config.version);
+    let mut header = format!("# {}, version {}\n", guard.scope, config.version);
     if guard.scope != scope {
-        head = format!("# {scope} has no guard of its own and inherits this one:\n{head}");
+        header = format!("# {scope} has no guard of its own and inherits this one:\n{header}");
         config.version = 0;
     }
     let file = toml::to_string(&config).map_err(display_error)?;
-    Ok(head + &file)
+    Ok(header + &file)
 }
 
 /// Returns the guard with the same keys as in a file, plus its scope and version.
-fn json(guard: admin::Guard) -> Result<Value, CliError> {
+fn guard_json(guard: admin::Guard) -> Result<Value, CliError> {
     let config = guard.config.unwrap_or_default();
     let mut value = serde_json::to_value(&config).map_err(display_error)?;
-    if let Some(fields) = value.as_object_mut() {
-        fields.insert("scope".to_owned(), Value::from(guard.scope));
-        fields.insert("version".to_owned(), Value::from(config.version));
-    }
+    let identity = json!({ "scope": guard.scope, "version": config.version });
+    output::add_fields(&mut value, identity);
     Ok(value)
 }
 
 /// Replaces the rules with their count, which fits in a table cell.
 fn count_rules(row: &mut Value) {
-    if let Some(fields) = row.as_object_mut() {
-        let rules = fields.get("rules").and_then(Value::as_array).map_or(0, Vec::len);
-        fields.insert("rules".to_owned(), Value::from(rules));
-    }
+    let count = row.get("rules").and_then(Value::as_array).map_or(0, Vec::len);
+    output::add_fields(row, json!({ "rules": count }));
 }
 
-fn display_error(error: impl std::fmt::Display) -> CliError {
+pub fn display_error(error: impl std::fmt::Display) -> CliError {
     CliError::failure(format!("cannot display the guard: {error}"))
 }
 

@@ -15,8 +15,8 @@ use wire::admin::halt_text::{
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
 
-use crate::args::{Kill, KillMode, Output};
-use crate::connection::{Paginated as _, Remote};
+use crate::args::{EngageKill, Kill, KillMode, Output, ReleaseKill};
+use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Style};
 
@@ -25,75 +25,49 @@ const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
     match command {
-        Kill::Engage {
-            remote,
-            scope,
-            reason,
-            incident,
-            mode,
-            ttl,
-            two_person,
-        } => {
-            let request = admin::HaltsEngageRequest {
-                request_id: request_id(),
-                scope,
-                mode: match mode {
-                    KillMode::Halt => HaltMode::Halt,
-                    KillMode::Pause => HaltMode::Pause,
-                    KillMode::Drain => HaltMode::Drain,
-                }
-                .into(),
-                reason,
-                incident_id: incident,
-                ttl_seconds: ttl.map_or(0, |ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX)),
-                two_person,
-            };
-            engage(&Remote::open(&remote)?, request, output).await
-        }
-        Kill::Release {
-            remote,
-            scope,
-            justification,
-            incident,
-        } => {
-            let request = admin::HaltsReleaseRequest {
-                request_id: request_id(),
-                scope,
-                justification,
-                incident_id: incident,
-            };
-            release(&Remote::open(&remote)?, request, output).await
-        }
-        Kill::Drill { remote } => drill(&Remote::open(&remote)?, output).await,
-        Kill::List { remote } => list(&Remote::open(&remote)?, output).await,
+        Kill::Engage(args) => engage(args, output).await,
+        Kill::Release(args) => release(args, output).await,
+        Kill::Drill(remote) => drill(&remote.connect()?, output).await,
+        Kill::List(remote) => list(&remote.connect()?, output).await,
     }
 }
 
-async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Output) -> Result<(), CliError> {
-    let scope = request.scope.clone();
-    let requested = request.mode();
+async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
+    let (remote, scope) = (args.remote.connect()?, args.scope);
+    let requested = match args.mode {
+        KillMode::Halt => HaltMode::Halt,
+        KillMode::Pause => HaltMode::Pause,
+        KillMode::Drain => HaltMode::Drain,
+    };
+    let request = admin::HaltsEngageRequest {
+        request_id: request_id(),
+        scope: scope.clone(),
+        mode: requested.into(),
+        reason: args.reason,
+        incident_id: args.incident,
+        ttl_seconds: u32::try_from(args.ttl.unwrap_or_default().as_secs()).unwrap_or(u32::MAX),
+        two_person: args.two_person,
+    };
     let response = remote.pool.call(&request, remote.timeout).await;
     let response = response.map_err(engage_error)?;
     let (active_mode, until_ns) = match &response.halt {
         Some(halt) => (halt.mode(), halt.until_ns),
         None => (requested, 0),
     };
-    report(
-        output,
-        &Change {
-            scope: &scope,
-            engaged: true,
-            messages: engaged_messages(active_mode, requested, &until(until_ns)),
-            log_index: response.log_index,
-            epoch: response.halt_epoch,
-            pending: false,
-            extra_fields: json!({
-                "mode": mode_name(active_mode), "requested_mode": mode_name(requested), "until_ns": until_ns,
-                "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
-            }),
-        },
-        &response.nodes,
-    );
+    let until = (until_ns != 0).then(|| output::utc(until_ns));
+    let change = Change {
+        scope: &scope,
+        engaged: true,
+        messages: engaged_messages(active_mode, requested, &until.unwrap_or_default()),
+        log_index: response.log_index,
+        epoch: response.halt_epoch,
+        pending: false,
+        extra_fields: json!({
+            "mode": mode_name(active_mode), "requested_mode": mode_name(requested), "until_ns": until_ns,
+            "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
+        }),
+    };
+    report(output, change, &response.nodes);
     if response.scope_not_found {
         let message = format!("the halt was recorded, but {scope} matches no session, account or guard");
         return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint(
@@ -101,13 +75,6 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
         ));
     }
     Ok(())
-}
-
-fn until(nanos: i64) -> String {
-    match nanos {
-        0 => String::new(),
-        nanos => output::utc(i128::from(nanos)),
-    }
 }
 
 /// Converts a failure to engage into an error that starts with the consequence.
@@ -125,28 +92,26 @@ fn engage_error(status: Status) -> CliError {
     }
 }
 
-async fn release(
-    remote: &Remote,
-    request: admin::HaltsReleaseRequest,
-    output: Output,
-) -> Result<(), CliError> {
-    let scope = request.scope.clone();
-    let response = remote.call(request).await?;
+async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
+    let scope = args.scope;
+    let request = admin::HaltsReleaseRequest {
+        request_id: request_id(),
+        scope: scope.clone(),
+        justification: args.justification,
+        incident_id: args.incident,
+    };
+    let response = args.remote.connect()?.call(request).await?;
     let needs_second_approver = response.needs_second_approver;
-    let messages = released_messages(needs_second_approver).map(str::to_owned);
-    report(
-        output,
-        &Change {
-            scope: &scope,
-            engaged: needs_second_approver,
-            messages,
-            log_index: response.log_index,
-            epoch: response.halt_epoch,
-            pending: needs_second_approver,
-            extra_fields: json!({ "needs_second_approver": needs_second_approver }),
-        },
-        &response.nodes,
-    );
+    let change = Change {
+        scope: &scope,
+        engaged: needs_second_approver,
+        messages: released_messages(needs_second_approver).map(str::to_owned),
+        log_index: response.log_index,
+        epoch: response.halt_epoch,
+        pending: needs_second_approver,
+        extra_fields: json!({ "needs_second_approver": needs_second_approver }),
+    };
+    report(output, change, &response.nodes);
     if needs_second_approver {
         let message = format!("releasing {scope} requires a second user");
         return Err(CliError::new(ExitStatus::NeedsApproval, message)
@@ -155,30 +120,18 @@ async fn release(
     Ok(())
 }
 
-/// Returns the active halts, outermost scope first.
-pub async fn active_halts(remote: &Remote) -> Result<Vec<admin::Halt>, CliError> {
-    remote.list(admin::HaltsListRequest::default()).await
-}
-
-/// Returns a halt's scope and mode, such as `org/acme (halt)`.
-pub fn describe_halt(halt: &admin::Halt) -> String {
-    format!("{} ({})", halt.scope, mode_name(halt.mode()))
-}
-
 async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
-    let page = |token| admin::HaltsListRequest::default().page(token);
+    let mut rows = Vec::new();
     // Each page includes the nodes' current epochs, which show whether they have applied its halts.
-    let rows = |response: admin::HaltsListResponse| {
-        let rows = response.halts.iter().map(|row| halt(row, &response.nodes));
-        (rows.collect(), response.next_page_token)
-    };
-    let rows: Vec<Value> = remote.pages(page, rows).await?;
+    for page in remote.pages(admin::HaltsListRequest::default()).await? {
+        rows.extend(page.halts.iter().map(|halt| halt_json(halt, &page.nodes)));
+    }
     if output == Output::Table && rows.is_empty() {
         output::headline(Style::Good, "no active halts");
         return Ok(());
     }
     let columns = "scope state not_confirmed_by reason incident_id engaged_by engaged_at until two_person release_requested_by";
-    output::list(output, &rows, columns);
+    output.list(&rows, columns);
     Ok(())
 }
 
@@ -188,45 +141,36 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
     };
     // This quick request selects a responsive node. The slow drill request then goes to that node.
     let members = remote.call(admin::ClusterMembersRequest {}).await?.members;
-    let response = remote
-        .pool
-        .call(&request, remote.timeout.max(DRILL_TIMEOUT))
-        .await;
+    let timeout = remote.timeout.max(DRILL_TIMEOUT);
+    let response = remote.pool.call(&request, timeout).await;
     let mut response = response.map_err(|status| drill_error(status, &members))?;
     response.nodes.sort_by_key(|node| node.node_id);
-    let rows: Vec<Value> = response
-        .nodes
-        .iter()
-        .map(|node| {
-            json!({
-                "node": node.node_id,
-                "reachable": node.reachable,
-                "denied_after_ms": (node.denied_after_us > 0).then(|| millis(node.denied_after_us)),
-                "response": node.answer,
-            })
+    let rows = Vec::from_iter(response.nodes.iter().map(|node| {
+        json!({
+            "node": node.node_id,
+            "reachable": node.reachable,
+            "denied_after_ms": (node.denied_after_us > 0).then(|| millis(node.denied_after_us)),
+            "response": node.answer,
         })
-        .collect();
+    }));
     let engaged = millis(response.engaged_after_us);
     let (passed, message) = drill_summary(&response);
+    let value = json!({
+        "passed": passed, "engaged_after_ms": engaged, "log_index": response.log_index, "nodes": rows,
+    });
     match output {
-        Output::Json => output::outln!(
-            "{}",
-            json!({
-                "passed": passed, "engaged_after_ms": engaged, "log_index": response.log_index, "nodes": rows,
-            })
-        ),
+        Output::Json => output::outln!("{value}"),
         Output::Table => {
             output::headline(if passed { Style::Good } else { Style::Bad }, &message);
             output::table(&rows, "node reachable denied_after_ms response");
             output::outln!("the halt was acknowledged after {engaged} ms");
         }
     }
-    if passed {
-        Ok(())
-    } else {
-        Err(CliError::failure(message)
-            .with_hint("run `haltgate status`, and check the logs of the affected nodes"))
+    if !passed {
+        let hint = "run `haltgate status`, and check the logs of the affected nodes";
+        return Err(CliError::failure(message).with_hint(hint));
     }
+    Ok(())
 }
 
 fn drill_error(status: Status, members: &[admin::Member]) -> CliError {
@@ -243,23 +187,17 @@ fn drill_error(status: Status, members: &[admin::Member]) -> CliError {
 /// denied the probe anyway, so the timings are meaningless.
 fn drill_summary(response: &admin::HaltsDrillResponse) -> (bool, String) {
     let probe_reason = format!("run_halted:{}", decision::HaltScope::Session);
-    let halted = |node: &&admin::NodeDrill| node.denied_after_us > 0;
-    let wider = response
-        .nodes
-        .iter()
-        .filter(halted)
-        .find(|node| !node.answer.ends_with(&probe_reason));
-    let unreachable: Vec<String> = response
-        .nodes
-        .iter()
-        .filter(|node| !node.reachable)
-        .map(|node| node.node_id.to_string())
-        .collect();
-    let failed = response
-        .nodes
-        .iter()
-        .filter(|node| node.reachable && node.denied_after_us == 0);
-    let failed: Vec<String> = failed.map(|node| node.node_id.to_string()).collect();
+    let (mut wider, mut unreachable, mut failed) = (None, Vec::new(), Vec::new());
+    for node in &response.nodes {
+        if node.denied_after_us > 0 && !node.answer.ends_with(&probe_reason) {
+            wider.get_or_insert(node);
+        }
+        if !node.reachable {
+            unreachable.push(node.node_id.to_string());
+        } else if node.denied_after_us == 0 {
+            failed.push(node.node_id.to_string());
+        }
+    }
     let mut message = match (response.passed, wider) {
         (true, None) => "drill passed: every reachable node denied the probe call".to_owned(),
         (true, Some(node)) => format!(
@@ -298,47 +236,36 @@ struct Change<'a> {
 }
 
 /// Prints the change and which nodes have confirmed it.
-fn report(output: Output, change: &Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
-    let Change {
-        scope,
-        engaged,
-        messages: [everywhere, partial],
-        log_index,
-        epoch,
-        pending,
-        extra_fields,
-    } = change;
-    let confirmed = |node: &admin::NodeHaltEpoch| !pending && has_confirmed(node, *epoch);
-    let all = nodes.iter().all(confirmed) && !pending;
-    let message = if all { everywhere } else { partial };
-    match output {
-        Output::Json => {
-            let mut value = json!({
-                "scope": scope, "engaged": engaged, "log_index": log_index, "halt_epoch": epoch,
-                "confirmed_by_all": all,
-                "nodes": nodes.iter().map(|node| json!({
-                    "node": node.node_id, "applied_epoch": node.applied_epoch, "reachable": node.reachable,
-                    "confirmed": confirmed(node),
-                })).collect::<Vec<_>>(),
-            });
-            if let (Some(fields), Some(extra_fields)) = (value.as_object_mut(), extra_fields.as_object()) {
-                fields.extend(extra_fields.clone());
-            }
-            output::outln!("{value}");
-        }
-        Output::Table => {
-            let style = if *engaged && !all { Style::Bad } else { Style::Good };
-            let line = format!("{scope}: {message} (log index {log_index}, halt epoch {epoch})");
-            output::headline(style, &line);
-            for node in nodes.iter().filter(|_| !pending) {
-                output::outln!("  node {}: {}", node.node_id, confirmation_status(node, *epoch));
-            }
-        }
+fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
+    let (scope, log_index, epoch) = (change.scope, change.log_index, change.epoch);
+    let confirmed = |node: &admin::NodeHaltEpoch| !change.pending && has_confirmed(node, epoch);
+    let all_confirmed = nodes.iter().all(confirmed) && !change.pending;
+    if output == Output::Json {
+        let mut value = json!({
+            "scope": scope, "engaged": change.engaged, "log_index": log_index, "halt_epoch": epoch,
+            "confirmed_by_all": all_confirmed,
+            "nodes": nodes.iter().map(|node| json!({
+                "node": node.node_id, "applied_epoch": node.applied_epoch, "reachable": node.reachable,
+                "confirmed": confirmed(node),
+            })).collect::<Vec<_>>(),
+        });
+        output::add_fields(&mut value, change.extra_fields);
+        return output::outln!("{value}");
+    }
+    let (style, message) = match (all_confirmed, change.messages) {
+        (true, [everywhere, _]) => (Style::Good, everywhere),
+        (false, [_, partial]) if change.engaged => (Style::Bad, partial),
+        (false, [_, partial]) => (Style::Good, partial),
+    };
+    let line = format!("{scope}: {message} (log index {log_index}, halt epoch {epoch})");
+    output::headline(style, &line);
+    for node in nodes.iter().filter(|_| !change.pending) {
+        output::outln!("  node {}: {}", node.node_id, confirmation_status(node, epoch));
     }
 }
 
 /// Returns the row for a halt, including the nodes that have not confirmed it.
-fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
+fn halt_json(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
     let node_epochs: Vec<String> = nodes
         .iter()
         .map(|node| match (node.reachable, has_confirmed(node, halt.epoch)) {
@@ -416,19 +343,19 @@ mod tests {
 
     #[test]
     fn drill_summary_describes_each_outcome() {
-        let (own, global) = (
+        let (session, global) = (
             (true, 9, "DENY run_halted:session"),
             (true, 1, "DENY run_halted:global"),
         );
         let rows = [
             (
                 true,
-                vec![own, own],
+                vec![session, session],
                 "drill passed: every reachable node denied the probe call",
             ),
             (
                 true,
-                vec![own, (false, 0, "timed out")],
+                vec![session, (false, 0, "timed out")],
                 "drill passed: every reachable node denied the probe call; unreachable nodes: 2",
             ),
             (
@@ -439,7 +366,7 @@ mod tests {
             ),
             (
                 false,
-                vec![own, (true, 0, "ALLOW ")],
+                vec![session, (true, 0, "ALLOW ")],
                 "drill FAILED: node 2 did not deny the probe call",
             ),
             (false, vec![(false, 0, "")], "drill FAILED: no node is reachable"),

@@ -2,8 +2,8 @@
 //! which reports the verdict as the exit status.
 
 pub mod breakers;
-mod cases;
-pub mod check;
+pub mod inspect_text;
+mod test_calls;
 
 use decision::NanoUsd;
 use serde_json::json;
@@ -12,14 +12,15 @@ use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1::Verdict;
 
 use crate::args::{CheckPolicy, Output, Policy};
-use crate::connection::{Remote, parse_dollars};
+use crate::command::guard::display_error;
+use crate::connection::dollars_to_nanos;
 use crate::error::{CliError, ExitStatus};
 use crate::output;
 
 pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
     match command {
         Policy::Check(args) => check(*args, output).await,
-        Policy::Test { file, guard } => cases::run(&file, guard, output),
+        Policy::Test { file, guard } => test_calls::run(&file, guard, output),
     }
 }
 
@@ -29,21 +30,17 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         (None, Some(agent)) => Subject::Agent(agent),
         (None, None) => return Err(CliError::usage("either --session or --agent is required")),
     };
-    let estimated_cost_nanos = match &check.cost {
-        Some(cost) => Some(parse_dollars(cost)?.nanos()),
-        None => None,
-    };
     let request = admin::GuardsCheckRequest {
         subject: Some(subject),
         guard_id: check.guard.unwrap_or_default(),
         tool_name: check.tool,
         params_json: check.params.unwrap_or_default().into_bytes(),
-        estimated_cost_nanos,
+        estimated_cost_nanos: check.cost.as_deref().map(dollars_to_nanos).transpose()?,
         tags: check.tag.into_iter().collect(),
         model: check.metered.model.unwrap_or_default(),
         estimated_tokens: check.metered.tokens.unwrap_or_default(),
     };
-    let response = Remote::open(&check.remote)?.call(request).await?;
+    let response = check.remote.connect()?.call(request).await?;
     let verdict = response.verdict();
     let mut value = json!({
         "verdict": verdict.as_str_name(),
@@ -59,14 +56,14 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         "hold": NanoUsd::new(response.hold_nanos).to_string(),
         "log_index": response.log_index,
     });
-    if let (Output::Json, Some(fields)) = (output, value.as_object_mut()) {
-        let effective = serde_json::to_value(response.effective.unwrap_or_default())
-            .map_err(|error| CliError::failure(format!("cannot display the guard: {error}")))?;
-        fields.insert("effective".to_owned(), effective);
+    if output == Output::Json {
+        let effective =
+            serde_json::to_value(response.effective.unwrap_or_default()).map_err(display_error)?;
+        output::add_fields(&mut value, json!({ "effective": effective }));
     }
     let fields =
         "verdict reason all_reasons blocked_by findings signals labels points level hold guards log_index";
-    output::object(output, &value, fields);
+    output.object(&value, fields);
     verdict_result(verdict)
 }
 

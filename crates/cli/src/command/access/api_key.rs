@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{ApiKey, Output};
-use crate::connection::Remote;
 use crate::error::CliError;
 use crate::output;
 
@@ -13,32 +12,21 @@ const COLUMNS: &str = "id identity agents issued_at issued_by expires_at";
 
 pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
     match command {
-        ApiKey::Issue {
-            remote,
-            identity,
-            agents,
-            ttl,
-        } => {
+        ApiKey::Issue(args) => {
             let request = admin::CredentialsIssueRequest {
                 request_id: request_id(),
-                identity,
-                agents,
-                ttl_seconds: u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
+                identity: args.identity,
+                agents: args.agents,
+                ttl_seconds: u32::try_from(args.ttl.as_secs()).unwrap_or(u32::MAX),
             };
-            let issued = Remote::open(&remote)?.call(request).await?;
-            let expires_at = output::utc(issued.expires_at_ns.into());
-            match output {
-                Output::Json => output::outln!(
-                    "{}",
-                    json!({ "id": issued.key_id, "key": issued.key, "expires_at": expires_at })
-                ),
-                Output::Table => {
-                    output::outln!("{}", issued.key);
-                    output::note(&format!(
-                        "API key {} expires at {expires_at}; store it now, because it cannot be shown again",
-                        issued.key_id
-                    ));
-                }
+            let issued = args.remote.connect()?.call(request).await?;
+            let (id, expires_at) = (issued.key_id, output::utc(issued.expires_at_ns));
+            let value = json!({ "id": id, "key": issued.key, "expires_at": expires_at });
+            output.summary(value, &issued.key);
+            if output == Output::Table {
+                output::note(&format!(
+                    "API key {id} expires at {expires_at}; store it now, because it cannot be shown again"
+                ));
             }
         }
         ApiKey::Revoke { remote, id, reason } => {
@@ -47,16 +35,15 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 key_id: id.clone(),
                 reason,
             };
-            let revoked = Remote::open(&remote)?.call(request).await?;
+            let revoked = remote.connect()?.call(request).await?;
             let value = json!({ "id": id, "revoked": true, "log_index": revoked.log_index });
-            output::summary(output, &value, &format!("API key {id} revoked"));
+            output.summary(value, format!("API key {id} revoked"));
         }
-        ApiKey::List { remote } => {
-            let keys = Remote::open(&remote)?
-                .list(admin::CredentialsListRequest::default())
-                .await?;
+        ApiKey::List(remote) => {
+            let request = admin::CredentialsListRequest::default();
+            let keys = remote.connect()?.list(request).await?;
             let rows: Vec<Value> = keys.iter().map(row).collect();
-            output::list(output, &rows, COLUMNS);
+            output.list(&rows, COLUMNS);
         }
     }
     Ok(())

@@ -8,13 +8,13 @@ use wire::proto::haltgate::admin::v1 as admin;
 use x509_parser::prelude::{FromDer as _, Pem, X509Certificate};
 
 use crate::args::{CommandSigning, Output, SetCommandSigning};
-use crate::connection::{Remote, credentials};
+use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus, file_error};
 use crate::output;
 
 pub async fn run(command: CommandSigning, output: Output) -> Result<(), CliError> {
     let settings = match command {
-        CommandSigning::Show { remote } => get(&Remote::open(&remote)?).await?,
+        CommandSigning::Show(remote) => get(&remote.connect()?).await?,
         CommandSigning::Set(args) => set(args).await?,
     };
     show(settings, output);
@@ -22,48 +22,43 @@ pub async fn run(command: CommandSigning, output: Output) -> Result<(), CliError
 }
 
 async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, CliError> {
-    Ok(remote
-        .call(admin::IdentitiesGetAuthoritiesRequest {})
-        .await?
-        .authorities)
+    let response = remote.call(admin::IdentitiesGetAuthoritiesRequest {}).await?;
+    Ok(response.authorities)
 }
 
 /// Applies the given options on top of the current settings, and returns the new settings.
 async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliError> {
-    let remote = Remote::open(&args.remote)?;
-    let before = get(&remote).await?;
-    let from = args.from.as_ref().or(before.is_none().then_some(&args.remote.ca));
-    let mut new = before.unwrap_or_else(|| admin::Authorities {
+    let remote = args.remote.connect()?;
+    let current = get(&remote).await?;
+    let default_ca_file = current.is_none().then_some(&args.remote.ca);
+    let mut settings = current.unwrap_or_else(|| admin::Authorities {
         require_signed_commands: true,
         ..Default::default()
     });
-    if let Some(path) = from {
+    if let Some(path) = args.from.as_ref().or(default_ca_file) {
         let text = std::fs::read(path).map_err(file_error(path))?;
         let blocks = Pem::iter_from_buffer(&text).collect::<Result<Vec<_>, _>>();
         let blocks = blocks.map_err(file_error(path))?;
         // Never upload a private key that is stored in the same file.
         let certificates = blocks.into_iter().filter(|block| block.label == "CERTIFICATE");
-        new.certificates = certificates.map(|block| block.contents).collect();
+        settings.certificates = certificates.map(|block| block.contents).collect();
     }
-    new.trust_domain = credentials(&args.remote).name()?.0;
-    new.require_signed_commands = args
-        .require_signed_commands
-        .unwrap_or(new.require_signed_commands);
+    settings.trust_domain = args.remote.credentials().name()?.0;
+    if let Some(required) = args.require_signed_commands {
+        settings.require_signed_commands = required;
+    }
     if args.clear_exemptions || !args.signing_exempt.is_empty() {
-        for removed in new
-            .signing_exempt
-            .iter()
-            .filter(|name| !args.signing_exempt.contains(name))
-        {
+        let previous = settings.signing_exempt.iter();
+        for removed in previous.filter(|name| !args.signing_exempt.contains(name)) {
             output::warning(&format!(
                 "{removed} is no longer exempt from signing, because the list is replaced"
             ));
         }
-        new.signing_exempt = args.signing_exempt;
+        settings.signing_exempt = args.signing_exempt;
     }
     let request = admin::IdentitiesSetAuthoritiesRequest {
         request_id: request_id(),
-        authorities: Some(new.clone()),
+        authorities: Some(settings.clone()),
         justification: args.justification,
     };
     remote.call(request).await.map_err(|error| match error.status() {
@@ -72,7 +67,7 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
             "your certificate (--cert, --key) must be valid under both the current and the new CAs",
         ),
     })?;
-    Ok(Some(new))
+    Ok(Some(settings))
 }
 
 fn show(authorities: Option<admin::Authorities>, output: Output) {
@@ -106,6 +101,6 @@ fn show(authorities: Option<admin::Authorities>, output: Output) {
     };
     output::outln!("{}", output::one_line(&message));
     if !rows.is_empty() {
-        output::list(output, &rows, "subject not_after sha256");
+        output.list(&rows, "subject not_after sha256");
     }
 }

@@ -11,33 +11,30 @@ use crate::output;
 pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     match (console.command, console.remote) {
         (Some(ConsoleCommand::Revoke { remote, name, reason }), _) => {
-            sign_out(&Remote::open(&remote)?, name, reason, output).await
+            sign_out(&remote.connect()?, name, reason, output).await
         }
-        (None, Some(remote)) => open(&Remote::open(&remote)?, output).await,
+        (None, Some(remote)) => create_link(&remote.connect()?, output).await,
         (None, None) => {
             Err(CliError::usage("no client certificate was given").with_hint("pass --ca, --cert and --key"))
         }
     }
 }
 
-async fn open(remote: &Remote, output: Output) -> Result<(), CliError> {
+async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
     let secret = daemon::ConsoleToken::generate().secret().to_owned();
-    let opened = remote
-        .call(admin::CredentialsOpenConsoleRequest { secret })
-        .await?;
-    if opened.signing_unavailable {
+    let request = admin::CredentialsOpenConsoleRequest { secret };
+    let link = remote.call(request).await?;
+    if link.signing_unavailable {
         output::warning(
             "the cluster did not accept your signature, so this console session can only view data and stop agents",
         );
         output::hint("check this machine's clock and the output of `haltgate command-signing show`");
     }
-    let expires_at = output::utc(opened.expires_at_ns.into());
-    match output {
-        Output::Json => output::outln!("{}", json!({ "url": opened.url, "expires_at": expires_at })),
-        Output::Table => {
-            output::outln!("{}", opened.url);
-            output::note("this link can be used once and expires in one minute");
-        }
+    let expires_at = output::utc(link.expires_at_ns);
+    let value = json!({ "url": link.url, "expires_at": expires_at });
+    output.summary(value, &link.url);
+    if output == Output::Table {
+        output::note("this link can be used once and expires in one minute");
     }
     Ok(())
 }
@@ -66,10 +63,6 @@ async fn sign_out(
         true => format!("signed {user} out of the console in all browsers"),
         false => format!("found no console sessions for {user}"),
     };
-    output::summary(
-        output,
-        &json!({ "ended": ended, "log_index": log_index }),
-        &message,
-    );
+    output.summary(json!({ "ended": ended, "log_index": log_index }), message);
     Ok(())
 }

@@ -3,15 +3,16 @@
 //! A certificate carries its identity as a SPIFFE URI in a subject alternative name.
 
 use std::io::{ErrorKind, Write as _};
+use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use audit::signed_command::revocation_keys;
 use daemon::identity::Identity;
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, string::Ia5String,
-};
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::string::Ia5String;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType};
+use serde::Serialize;
 use serde_json::json;
 use tempfile::TempDir;
 use time::{Duration, OffsetDateTime};
@@ -21,7 +22,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::args::{Output, Pki};
 use crate::error::{CliError, file_error};
-use crate::output;
+use crate::input_file;
 
 /// The SPIFFE trust domain of the certificates that this CA issues. Nodes can be configured to use
 /// another.
@@ -36,38 +37,28 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
         Pki::Init { dir } => {
             let authority = CertificateAuthority::create(&dir)?;
             let files = json!({ "ca": authority.cert_path(), "key": dir.join("ca.key") });
-            output::object(output, &files, "ca key");
+            output.object(&files, "ca key");
         }
         Pki::Issue(issue) => {
             let name = Path::new(&issue.name);
             // Not even --force may overwrite the CA's own files.
             if name.file_name() != Some(name.as_os_str()) || issue.name == CA_FILE_NAME {
-                return Err(
-                    CliError::usage(format!("invalid --name {:?}", issue.name)).with_hint(format!(
-                        "use a file name without a directory, other than {CA_FILE_NAME:?}"
-                    )),
-                );
+                let hint = format!("use a file name without a directory, other than {CA_FILE_NAME:?}");
+                return Err(CliError::usage(format!("invalid --name {:?}", issue.name)).with_hint(hint));
             }
-            let days = Duration::days(i64::from(issue.days));
             let lifetime = match issue.ttl {
-                Some(lifetime) => {
-                    Duration::try_from(lifetime).map_err(|_| CliError::usage("--ttl is too long"))?
-                }
-                None => days,
+                Some(ttl) => Duration::try_from(ttl).map_err(|_| CliError::usage("--ttl is too long"))?,
+                None => Duration::days(i64::from(issue.days)),
             };
-            let authority = CertificateAuthority::open(&issue.dir)?;
-            let files = authority.issue(
-                &CertificateSpec {
-                    identity: &issue.identity,
-                    agents: &issue.agent,
-                    hosts: &issue.host,
-                    lifetime,
-                    replace: issue.force,
-                },
-                &issue.dir.join(name),
-            )?;
-            let value = json!({ "cert": files.cert, "key": files.key });
-            output::object(output, &value, "cert key");
+            let spec = CertificateSpec {
+                identity: &issue.identity,
+                agents: &issue.agent,
+                hosts: &issue.host,
+                lifetime,
+                replace: issue.force,
+            };
+            let files = CertificateAuthority::open(&issue.dir)?.issue(&spec, &issue.dir.join(name))?;
+            output.object(&json!(files), "cert key");
         }
         Pki::Inspect { cert } => inspect(&cert, output)?,
     }
@@ -93,8 +84,8 @@ pub struct CertificateSpec<'w> {
 }
 
 /// The paths of a certificate and its private key.
-#[derive(Debug, Clone)]
-pub struct Files {
+#[derive(Debug, Clone, Serialize)]
+pub struct CertificateFiles {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
@@ -103,15 +94,13 @@ impl CertificateAuthority {
     /// Creates a CA and its directory. Fails if the directory already contains a CA.
     pub fn create(dir: &Path) -> Result<Self, CliError> {
         create_private_dir(dir)?;
-        let files = Files::named(&dir.join(CA_FILE_NAME));
+        let files = CertificateFiles::named(&dir.join(CA_FILE_NAME));
         let key = KeyPair::generate().map_err(CliError::failure)?;
         let mut params = CertificateParams::default();
         // Two CAs are trusted at once during a rotation, so each needs a distinct subject name.
         let fingerprint = decision::Digest::sha256(key.public_key_raw()).to_string();
-        let name = format!(
-            "Haltgate development authority {}",
-            fingerprint.get(..8).unwrap_or_default()
-        );
+        let short_fingerprint = fingerprint.get(..8).unwrap_or_default();
+        let name = format!("Haltgate development authority {short_fingerprint}");
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -130,8 +119,7 @@ impl CertificateAuthority {
         let cert = std::fs::read_to_string(&cert).map_err(|error| {
             file_error(&cert)(error).with_hint("create a CA with `haltgate pki init DIR`")
         })?;
-        let key = std::fs::read_to_string(&key).map_err(file_error(&key))?;
-        let key = KeyPair::from_pem(&key).map_err(CliError::failure)?;
+        let key = KeyPair::from_pem(&input_file::read_text(&key)?).map_err(CliError::failure)?;
         Ok(Self {
             dir: dir.to_owned(),
             issuer: Issuer::from_ca_cert_pem(&cert, key).map_err(CliError::failure)?,
@@ -144,8 +132,8 @@ impl CertificateAuthority {
 
     /// Issues a certificate and writes it to `NAME.crt` and `NAME.key`. Only node certificates are
     /// valid for server authentication.
-    pub fn issue(&self, spec: &CertificateSpec<'_>, name: &Path) -> Result<Files, CliError> {
-        let (identity, uris) = identity(spec)?;
+    pub fn issue(&self, spec: &CertificateSpec<'_>, name: &Path) -> Result<CertificateFiles, CliError> {
+        let (identity, uris) = identity_and_uris(spec)?;
         let mut params = CertificateParams::new(spec.hosts.to_vec()).map_err(CliError::failure)?;
         params.distinguished_name.push(DnType::CommonName, spec.identity);
         for uri in uris {
@@ -155,16 +143,14 @@ impl CertificateAuthority {
         params.is_ca = IsCa::NoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if matches!(identity, Identity::Node(_)) {
-            params
-                .extended_key_usages
-                .push(ExtendedKeyUsagePurpose::ServerAuth);
-        }
+        params.extended_key_usages = match identity {
+            Identity::Node(_) => vec![ClientAuth, ServerAuth],
+            _ => vec![ClientAuth],
+        };
         set_validity(&mut params, spec.lifetime);
         let key = KeyPair::generate().map_err(CliError::failure)?;
         let cert = params.signed_by(&key, &self.issuer).map_err(CliError::failure)?;
-        let files = Files::named(name);
+        let files = CertificateFiles::named(name);
         if spec.replace {
             files.remove()?;
         }
@@ -174,17 +160,14 @@ impl CertificateAuthority {
 }
 
 /// Returns the certificate's identity and URI names. Fails if nodes would reject the identity.
-fn identity(spec: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), CliError> {
+fn identity_and_uris(spec: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), CliError> {
     let uri = |path: &str| format!("spiffe://{TRUST_DOMAIN}/{path}");
     let mut uris = vec![uri(spec.identity)];
     if !spec.agents.is_empty() {
-        let organization = spec
-            .identity
-            .strip_prefix("org/")
-            .and_then(|rest| rest.split('/').next())
-            .ok_or_else(|| {
-                CliError::usage("--agent is valid only for an identity of the form org/ORG/sidecar/NAME")
-            })?;
+        let path = spec.identity.strip_prefix("org/");
+        let organization = path.and_then(|path| path.split('/').next()).ok_or_else(|| {
+            CliError::usage("--agent is valid only for an identity of the form org/ORG/sidecar/NAME")
+        })?;
         let agents = spec.agents.iter();
         uris.extend(agents.map(|agent| uri(&format!("org/{organization}/agent/{agent}"))));
     }
@@ -196,7 +179,7 @@ fn identity(spec: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), CliEr
     Ok((identity, uris))
 }
 
-impl Files {
+impl CertificateFiles {
     fn named(name: &Path) -> Self {
         Self {
             cert: name.with_added_extension("crt"),
@@ -226,11 +209,11 @@ fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
         match name {
             GeneralName::URI(uri) => identities.push((*uri).to_owned()),
             GeneralName::DNSName(host) => hosts.push((*host).to_owned()),
-            GeneralName::IPAddress(bytes) => hosts.push(address(bytes)),
+            GeneralName::IPAddress(bytes) => hosts.push(format_ip_address(bytes)),
             _ => {}
         }
     }
-    let (serial_and_key, validity) = (revocation_keys(&pem.contents), cert.validity());
+    let validity = cert.validity();
     let value = json!({
         "identities": identities,
         "hosts": hosts,
@@ -238,10 +221,10 @@ fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
         "not_before": validity.not_before.to_string(),
         "not_after": validity.not_after.to_string(),
         "valid_now": validity.is_valid(),
-        "revocation_keys": serial_and_key,
+        "revocation_keys": revocation_keys(&pem.contents),
     });
     let fields = "identities valid_now not_before not_after hosts issuer revocation_keys";
-    output::object(output, &value, fields);
+    output.object(&value, fields);
     let chain = Pem::iter_from_buffer(&bytes)
         .map_while(Result::ok)
         .filter(|pem| pem.label == "CERTIFICATE");
@@ -253,14 +236,12 @@ fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
     }
 }
 
-fn address(bytes: &[u8]) -> String {
-    if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
-        return std::net::Ipv4Addr::from(octets).to_string();
+fn format_ip_address(bytes: &[u8]) -> String {
+    match (<[u8; 4]>::try_from(bytes), <[u8; 16]>::try_from(bytes)) {
+        (Ok(v4), _) => IpAddr::from(v4).to_string(),
+        (_, Ok(v6)) => IpAddr::from(v6).to_string(),
+        _ => "?".to_owned(),
     }
-    <[u8; 16]>::try_from(bytes).map_or_else(
-        |_| "?".to_owned(),
-        |octets| std::net::Ipv6Addr::from(octets).to_string(),
-    )
 }
 
 /// Sets the validity period. It starts an hour in the past to tolerate clock skew.
@@ -279,15 +260,15 @@ pub fn create_private_dir(path: &Path) -> Result<(), CliError> {
 
 /// Creates a temporary directory in `parent` that only its owner can access.
 pub fn private_temp_dir(parent: &Path, prefix: &str) -> Result<TempDir, CliError> {
-    let permissions = std::fs::Permissions::from_mode(0o700);
-    let created = tempfile::Builder::new()
+    let mut builder = tempfile::Builder::new();
+    builder
         .prefix(prefix)
-        .permissions(permissions)
-        .tempdir_in(parent);
-    created.map_err(file_error(parent))
+        .permissions(std::fs::Permissions::from_mode(0o700));
+    builder.tempdir_in(parent).map_err(file_error(parent))
 }
+
 /// Writes a certificate and its key. Fails if either file exists.
-fn write(files: &Files, cert: &str, key: &str) -> Result<(), CliError> {
+fn write(files: &CertificateFiles, cert: &str, key: &str) -> Result<(), CliError> {
     if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
         let existing = existing.display();
         return Err(CliError::failure(format!("{existing} already exists")).with_hint(
@@ -302,8 +283,8 @@ fn write(files: &Files, cert: &str, key: &str) -> Result<(), CliError> {
 pub fn write_private_file(path: &Path, text: &str) -> Result<(), CliError> {
     let mut options = std::fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
-    let mut opened = options.open(path).map_err(file_error(path))?;
-    opened.write_all(text.as_bytes()).map_err(file_error(path))
+    let mut file = options.open(path).map_err(file_error(path))?;
+    file.write_all(text.as_bytes()).map_err(file_error(path))
 }
 
 #[cfg(test)]

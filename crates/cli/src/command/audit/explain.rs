@@ -32,11 +32,10 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let mut guards = Guards::new();
     let entry = match (&args.file, &args.remote) {
         (Some(path), _) => find(path, sequence, &mut guards)?,
-        (None, Some(remote)) => fetch(&Remote::open(remote)?, sequence, &mut guards).await?,
+        (None, Some(remote)) => fetch(&remote.connect()?, sequence, &mut guards).await?,
         (None, None) => {
-            return Err(CliError::usage(
-                "either --file or the connection options are required",
-            ));
+            let message = "either --file or the connection options are required";
+            return Err(CliError::usage(message));
         }
     };
     let unreadable = || {
@@ -53,11 +52,13 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let decision = replayed.iter().flatten().next().map(|(decision, _)| decision);
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
     let metadata = DecisionInputs::from_entry(&entry).unwrap_or_default().metadata;
-    let rules = matched(&entry, &metadata, &guards);
+    let rules = matched_rules(&entry, &metadata, &guards);
     let findings = Findings {
         signals: metadata.signals,
         labels: metadata.labels,
     };
+    // R5, R5b, Q1 and Q2 are the built-in rules that check the budget accounts (see
+    // docs/internals/specification.md).
     let explanation = decision.map(|decision| match (decision.rule, facts.get("exceeded_meter")) {
         (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
             "An account or a meter has too little budget left; see the facts below."
@@ -67,16 +68,13 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     // The signature is only displayed here. `audit verify` verifies it.
     let proof = entry.signed_command.as_deref().and_then(Proof::parse);
     let signed = proof.and_then(|proof| {
-        let method = if proof.signed.len() > 1 {
-            "signed in the console for"
-        } else {
-            "signed with"
+        let method = match proof.signed.len() {
+            0 | 1 => "signed with",
+            _ => "signed in the console for",
         };
         let serial = revocation_keys(proof.certificates.first()?).into_iter().next()?;
-        Some(format!(
-            "{} command, {method} certificate {serial}",
-            proof.signed.last()?.0.command.verb
-        ))
+        let verb = &proof.signed.last()?.0.command.kind;
+        Some(format!("{verb} command, {method} certificate {serial}"))
     });
     let value = json!({
         "sequence": sequence, "kind": entry.kind.as_str(), "time_ns": entry.timestamp.nanos(),
@@ -90,21 +88,18 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     });
     let empty = [json!(null), json!(""), json!([])];
     let is_set = |field: &&str| value.get(field).is_none_or(|value| !empty.contains(value));
-    output::object(
-        output,
-        &value,
-        &Vec::from_iter(FIELDS.split(' ').filter(is_set)).join(" "),
-    );
+    let fields = Vec::from_iter(FIELDS.split(' ').filter(is_set));
+    output.object(&value, &fields.join(" "));
     match guard {
         _ if output == Output::Json => {}
-        Some(guard) => output::outln!(
-            "\n{}",
-            toml::to_string(&guard).map_err(CliError::failure)?.trim_end()
-        ),
+        Some(guard) => {
+            let text = toml::to_string(&guard).map_err(CliError::failure)?;
+            output::outln!("\n{}", text.trim_end());
+        }
         None if entry.facts.is_none() => output::outln!("\nThis entry has no recorded facts."),
         None => {
             output::headline(Style::Heading, "\nFacts (unset values are omitted)");
-            output::object(output, &facts, "");
+            output.object(&facts, "");
         }
     }
     match replayed {
@@ -115,28 +110,23 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
 
 /// Returns the policy rules that matched or could not be evaluated. A rule is identified by its ID,
 /// or by its position if its guard is not available.
-fn matched(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) -> Vec<String> {
+fn matched_rules(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) -> Vec<String> {
     let single_guard = Digest::from_slice(&entry.policy_digest);
     let mut rules = Vec::new();
     for (digest, hits) in metadata.guards.iter().chain(&single_guard).zip(&metadata.rules) {
-        for index in (0..decision::policy::RULES_MAX)
-            .filter(|index| (hits.matching | hits.unevaluable) >> index & 1 == 1)
-        {
-            let named = guards
-                .get(digest)
-                .and_then(|guard| Some(guard.rules.get(index)?.id.to_string()));
-            let numbered = || {
-                format!(
-                    "rule {} of guard {digest} (use --file with an export to see its ID)",
-                    index + 1
-                )
+        for index in 0..decision::policy::RULES_MAX {
+            // Each mask has one bit per rule of the guard.
+            let remark = match (hits.unevaluable >> index & 1, hits.matching >> index & 1) {
+                (1, _) => " (could not be evaluated)",
+                (_, 1) => "",
+                _ => continue,
             };
-            let remark = if hits.unevaluable >> index & 1 == 1 {
-                " (could not be evaluated)"
-            } else {
-                ""
+            let number = index + 1;
+            let name = match guards.get(digest).and_then(|guard| guard.rules.get(index)) {
+                Some(rule) => rule.id.to_string(),
+                None => format!("rule {number} of guard {digest} (use --file with an export to see its ID)"),
             };
-            rules.push(named.unwrap_or_else(numbered) + remark);
+            rules.push(name + remark);
         }
     }
     rules
@@ -174,8 +164,6 @@ fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, CliErr
             guards.insert(guard.digest(), guard);
         }
     }
-    Err(CliError::failure(format!(
-        "{} has no entry {sequence}",
-        path.display()
-    )))
+    let message = format!("{} has no entry {sequence}", path.display());
+    Err(CliError::failure(message))
 }

@@ -10,11 +10,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1 as proto;
 
 use crate::args::{AuditKey, Output};
-use crate::command::audit::to_json;
 use crate::connection::Remote;
 use crate::error::CliError;
 use crate::export::KeyLine;
-use crate::output;
 
 /// How long to wait for a node to generate a new key. It checks once per second whether it needs
 /// one.
@@ -23,31 +21,25 @@ const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
     match command {
-        AuditKey::List { remote } => {
-            let keys = keys(&Remote::open(&remote)?).await?;
-            let rows = keys.iter().map(|key| to_json(&KeyLine::from(key)));
-            let rows = rows.collect::<Result<Vec<_>, _>>()?;
+        AuditKey::List(remote) => {
+            let keys = keys(&remote.connect()?).await?;
+            let rows = Vec::from_iter(keys.iter().map(|key| json!(KeyLine::from(key))));
             let columns = "key_id node registered_sequence retired_sequence public_key";
-            output::list(output, &rows, columns);
-            Ok(())
+            output.list(&rows, columns);
         }
-        AuditKey::Retire {
-            remote,
-            key_id,
-            justification,
-        } => {
-            let log_index = retire(&Remote::open(&remote)?, &key_id, justification).await?;
+        AuditKey::Retire(args) => {
+            let key_id = args.key_id;
+            let log_index = retire(&args.remote.connect()?, &key_id, args.justification).await?;
             let message = format!("signing key {key_id} retired (log index {log_index})");
             let value = json!({ "key_id": key_id, "retired": true, "log_index": log_index });
-            output::summary(output, &value, &message);
-            Ok(())
+            output.summary(value, message);
         }
-        AuditKey::Rotate {
-            remote,
-            node,
-            justification,
-        } => rotate(&Remote::open(&remote)?, &node.to_string(), justification, output).await,
+        AuditKey::Rotate(args) => {
+            let remote = args.remote.connect()?;
+            rotate(&remote, &args.node.to_string(), args.justification, output).await?;
+        }
     }
+    Ok(())
 }
 
 async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, CliError> {
@@ -61,27 +53,22 @@ async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<
 
 /// Retires all of a node's active keys, including any from a lost disk, and waits for its new key.
 async fn rotate(remote: &Remote, node: &str, justification: String, output: Output) -> Result<(), CliError> {
-    let known = keys(remote).await?;
+    let all_keys = keys(remote).await?;
     let is_active_key = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
-    if !known.iter().any(|key| key.node == node) {
-        return Err(
-            CliError::failure(format!("node {node} has never had a signing key"))
-                .with_hint("run `haltgate audit key list` to see the nodes and their keys"),
-        );
+    if !all_keys.iter().any(|key| key.node == node) {
+        let error = CliError::failure(format!("node {node} has never had a signing key"));
+        return Err(error.with_hint("run `haltgate audit key list` to see the nodes and their keys"));
     }
     let mut retired = Vec::new();
     // There is no active key if it was just retired. The node then generates one anyway.
-    for old in known.iter().filter(is_active_key) {
+    for old in all_keys.iter().filter(is_active_key) {
         retire(remote, &old.key_id, justification.clone()).await?;
         retired.push(&old.key_id);
     }
     let deadline = Instant::now() + NEW_KEY_TIMEOUT;
     let new = loop {
         let new = keys(remote).await?.iter().find(is_active_key).cloned();
-        let sealed_to = remote
-            .call(admin::ClusterStatusRequest::default())
-            .await?
-            .sealed_to;
+        let sealed_to = remote.status().await?.sealed_to;
         // Wait until the new key's registration is sealed. After that it is safe to rotate the next
         // node's key.
         let is_sealed = new.as_ref().is_some_and(|key| key.registered_at <= sealed_to);
@@ -95,7 +82,7 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
         None => format!("node {node} is unreachable; it will generate a new key when it starts"),
     };
     let value = json!({ "node": node, "retired": retired, "key_id": new });
-    output::summary(output, &value, &message);
+    output.summary(value, message);
     Ok(())
 }
 

@@ -10,14 +10,15 @@ use std::path::Path;
 
 use audit::replay::{Replayed, Replayer};
 use audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
-use machine::signed_command::{SignedCommandError, SignedCommandVerifier};
+use decision::hex;
+use machine::signed_command::SignedCommandVerifier;
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
 use crate::error::{CliError, ExitStatus, file_error};
-use crate::export::{KeyLine, Line, fixed, hex};
+use crate::export::{KeyLine, Line, unhex_array};
 use crate::output;
-use crate::trust_anchors::{self, Witnessed};
+use crate::trust_anchors::{self, Cosignature};
 
 mod restore_link;
 
@@ -34,9 +35,18 @@ pub struct TrustedInputs {
     genesis: Option<[u8; 32]>,
     chain: Option<String>,
     checkpoint: Option<Checkpoint>,
-    witnesses: Vec<Witnessed>,
-    /// The sources of the keys and of the checkpoint, for the report.
-    sources: [String; 2],
+    witnesses: Vec<Cosignature>,
+    /// Where the keys came from, for the report.
+    keys_source: String,
+    /// Where the checkpoint came from, for the report.
+    checkpoint_source: String,
+}
+
+/// The result of a successful integrity check.
+struct Report {
+    verified: Verified,
+    commands: SignedCommandVerifier,
+    replayed: Option<Replayed>,
 }
 
 pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
@@ -46,101 +56,64 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
     } else {
         Unsealed::Refuse
     };
-    let (verified, commands, replayed) = verify_file(
-        &args.file,
-        ExportChecker::new(&trusted)?.replaying(args.replay),
-        unsealed,
-    )?;
-    let unauthenticated = not_authenticated(&verified);
+    let checker = ExportChecker::new(&trusted, args.replay)?;
+    let report = verify_file(&args.file, checker, unsealed)?;
     let restores = restore_link::Restores::load(&args.file, args.restored_as.as_deref())?;
-    match output {
-        Output::Json => {
-            let report = report_json(
-                &verified,
-                &commands,
-                replayed,
-                &trusted,
-                unauthenticated.as_deref(),
-            );
-            output::outln!("{}", restores.add_to_json(report));
-        }
-        Output::Table => {
-            for line in describe(&verified, &trusted)
-                .into_iter()
-                .chain([describe_commands(&commands)])
-                .chain(replayed.map(describe_replay))
-                .chain(restores.describe())
-            {
-                output::outln!("{line}");
-            }
-        }
+    let mut value = report_json(&report, &trusted);
+    output::add_fields(&mut value, restores.to_json());
+    let lines = [describe(&report, &trusted), restores.describe()].concat();
+    output.summary(value, lines.join("\n"));
+
+    if let Some(message) = not_authenticated(&report.verified) {
+        let hint = "pass --keys or --checkpoint with a file that you stored outside the cluster";
+        warn_or_fail(args.self_signed_ok, &message, hint)?;
     }
-    let gaps = [
-        (
-            unauthenticated,
-            args.self_signed_ok,
-            "pass --keys or --checkpoint with a file that you stored outside the cluster",
-        ),
-        (
-            not_witnessed(&verified, &trusted),
-            args.allow_unwitnessed,
-            "pass a newer witnessed checkpoint, or --allow-unwitnessed",
-        ),
-    ];
-    for (gap, is_accepted, hint) in gaps {
-        match gap {
-            Some(message) if is_accepted => output::warning(&message),
-            Some(message) => return Err(CliError::new(ExitStatus::NotAuthenticated, message).with_hint(hint)),
-            None => {}
-        }
+    if let Some(message) = not_witnessed(&report.verified, &trusted) {
+        let hint = "pass a newer witnessed checkpoint, or --allow-unwitnessed";
+        warn_or_fail(args.allow_unwitnessed, &message, hint)?;
     }
+    Ok(())
+}
+
+/// Reports entries that no trust anchor covers. This is an error unless the user has accepted it.
+fn warn_or_fail(is_accepted: bool, message: &str, hint: &str) -> Result<(), CliError> {
+    if !is_accepted {
+        return Err(CliError::new(ExitStatus::NotAuthenticated, message).with_hint(hint));
+    }
+    output::warning(message);
     Ok(())
 }
 
 impl TrustedInputs {
     fn read(args: &VerifyAudit) -> Result<Self, CliError> {
-        let hash = |text: &String, flag: &'static str| {
-            fixed(text, flag).map_err(|_| {
-                CliError::usage(format!(
-                    "invalid {flag}: expected 64 lowercase hexadecimal digits"
-                ))
-            })
+        let parse_hex = |text: &str, flag: &'static str| {
+            let message = format!("invalid {flag}: expected 64 lowercase hexadecimal digits");
+            unhex_array(text, flag).map_err(|_| CliError::usage(message))
         };
-        let mut keys = args
-            .key
-            .iter()
-            .map(|key| Ok((hash(key, "--key")?, None)))
-            .collect::<Result<Vec<_>, CliError>>()?;
-        if let Some(path) = &args.keys {
-            keys.extend(
-                trust_anchors::keys(path)?
-                    .iter()
-                    .map(|key| (key.public, key.retired_at)),
-            );
-        }
-        let checkpoint = args
-            .checkpoint
-            .as_deref()
-            .map(trust_anchors::checkpoint)
-            .transpose()?;
-        let witnesses = checkpoint
-            .as_ref()
-            .map(|checkpoint| trust_anchors::witnessed(checkpoint, &args.witness_key));
-        Ok(Self {
-            keys,
-            genesis: args
-                .genesis
-                .as_ref()
-                .map(|text| hash(text, "--genesis"))
-                .transpose()?,
+        let mut trusted = Self {
             chain: args.chain.clone(),
-            checkpoint,
-            witnesses: witnesses.transpose()?.unwrap_or_default(),
-            sources: [&args.keys, &args.checkpoint].map(|path| {
-                let named = path.as_ref().map(|path| path.display().to_string());
-                named.unwrap_or_else(|| "the command line".to_owned())
-            }),
-        })
+            keys_source: "the command line".to_owned(),
+            ..Self::default()
+        };
+        for key in &args.key {
+            trusted.keys.push((parse_hex(key, "--key")?, None));
+        }
+        if let Some(path) = &args.keys {
+            for key in trust_anchors::keys(path)?.iter() {
+                trusted.keys.push((key.public, key.retired_at));
+            }
+            trusted.keys_source = path.display().to_string();
+        }
+        if let Some(genesis) = &args.genesis {
+            trusted.genesis = Some(parse_hex(genesis, "--genesis")?);
+        }
+        if let Some(path) = &args.checkpoint {
+            let checkpoint = trust_anchors::checkpoint(path)?;
+            trusted.witnesses = trust_anchors::verify_cosignatures(&checkpoint, &args.witness_key)?;
+            trusted.checkpoint = Some(checkpoint);
+            trusted.checkpoint_source = path.display().to_string();
+        }
+        Ok(trusted)
     }
 
     /// Trusts only the given public keys.
@@ -177,38 +150,13 @@ impl TrustedInputs {
 
 /// Verifies an export file without replaying its verdicts.
 pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Result<Verified, CliError> {
-    Ok(verify_file(path, ExportChecker::new(trusted)?, unsealed)?.0)
+    Ok(verify_file(path, ExportChecker::new(trusted, false)?, unsealed)?.verified)
 }
 
-type Checked = Result<(Verified, SignedCommandVerifier, Option<Replayed>), CliError>;
-
-fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Checked {
+fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Result<Report, CliError> {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);
-    verify_lines(lines, checker, unsealed).map_err(|error| error.context(path.display()))
-}
-
-/// Verifies the lines of an export. An error identifies the line or entry that is invalid.
-fn verify_lines(mut lines: impl BufRead, mut checker: ExportChecker, unsealed: Unsealed) -> Checked {
-    let mut line = String::new();
-    loop {
-        line.clear();
-        let read = lines.by_ref().take(LINE_MAX).read_line(&mut line);
-        match read {
-            Ok(0) => {
-                let replayed = checker.replayer.take().map(Replayer::finish);
-                let commands = std::mem::replace(&mut checker.commands, Ok(SignedCommandVerifier::default()))
-                    .map_err(|(sequence, error)| CliError::failure(format!("entry {sequence}: {error}")));
-                let verified = checker.finish(unsealed)?;
-                return Ok((
-                    verified,
-                    commands?,
-                    replayed.transpose().map_err(CliError::failure)?,
-                ));
-            }
-            Ok(_) => checker.line(&line)?,
-            Err(error) => return Err(CliError::failure(error)),
-        }
-    }
+    let report = checker.read_all(lines, unsealed);
+    report.map_err(|error| error.context(path.display()))
 }
 
 /// The state of the verification after the lines that have been read so far.
@@ -218,22 +166,23 @@ struct ExportChecker {
     replayer: Option<Replayer>,
     /// The verifier of signed commands, or its first error. That error is reported last, because an
     /// altered entry also fails other checks.
-    commands: Result<SignedCommandVerifier, (u64, SignedCommandError)>,
+    commands: Result<SignedCommandVerifier, String>,
     /// The number of lines that have been read.
     line_number: u64,
     last_sequence: u64,
     /// The line number of a seal that does not immediately follow its last entry.
     misplaced_seal: Option<u64>,
-    /// Key lines say nothing that the chain does not say: they are for other tools. They stand together, at the end of the
-    /// file.
+    /// The key lines, which must all be at the end of the file. They repeat the keys that the log
+    /// registers, for the convenience of other tools.
     keys: Vec<KeyLine>,
 }
 
 impl ExportChecker {
-    fn new(trusted: &TrustedInputs) -> Result<Self, CliError> {
+    /// Creates a checker. If `replay` is set, it also recomputes each verdict.
+    fn new(trusted: &TrustedInputs, replay: bool) -> Result<Self, CliError> {
         Ok(Self {
             verifier: trusted.verifier()?,
-            replayer: None,
+            replayer: replay.then(Replayer::default),
             commands: Ok(SignedCommandVerifier::default()),
             line_number: 0,
             last_sequence: 0,
@@ -242,30 +191,36 @@ impl ExportChecker {
         })
     }
 
-    fn replaying(self, replay: bool) -> Self {
-        let replayer = replay.then(Replayer::default);
-        Self { replayer, ..self }
+    /// Verifies all lines of an export. An error identifies the line or entry that is invalid.
+    fn read_all(mut self, mut lines: impl BufRead, unsealed: Unsealed) -> Result<Report, CliError> {
+        loop {
+            let mut line = String::new();
+            let length = lines.by_ref().take(LINE_MAX).read_line(&mut line);
+            if length.map_err(CliError::failure)? == 0 {
+                return self.finish(unsealed);
+            }
+            self.check_line(&line)?;
+        }
     }
 
-    fn line(&mut self, line: &str) -> Result<(), CliError> {
+    fn check_line(&mut self, line: &str) -> Result<(), CliError> {
         self.line_number = self.line_number.saturating_add(1);
         let number = self.line_number;
-        let at = |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
-        let parsed: Line = serde_json::from_str(line).map_err(|error| at(&error))?;
+        let invalid = |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
+        let parsed: Line = serde_json::from_str(line).map_err(|error| invalid(&error))?;
         if !matches!(parsed, Line::Key(_)) && !self.keys.is_empty() {
-            return Err(at(&"unexpected line after the keys at the end of the file"));
+            return Err(invalid(&"unexpected line after the keys at the end of the file"));
         }
         match parsed {
             Line::Key(key) => self.keys.push(key),
             Line::Entry(entry) => {
                 self.last_sequence = entry.sequence;
                 let sequence = entry.sequence;
-                let entry: audit::Entry = (*entry)
-                    .try_into()
+                let entry = audit::Entry::try_from(*entry)
                     .map_err(|error| CliError::failure(format!("entry {sequence}: {error}")))?;
                 self.verifier.push_entry(&entry).map_err(CliError::failure)?;
                 if let Ok(Err(error)) = self.commands.as_mut().map(|commands| commands.push(&entry)) {
-                    self.commands = Err((sequence, error));
+                    self.commands = Err(format!("entry {sequence}: {error}"));
                 }
                 if let Some(replayer) = &mut self.replayer {
                     replayer.push(&entry).map_err(CliError::failure)?;
@@ -275,55 +230,56 @@ impl ExportChecker {
                 if seal.to != self.last_sequence {
                     self.misplaced_seal.get_or_insert(number);
                 }
-                let seal = seal.try_into().map_err(|error| at(&error))?;
+                let seal = seal.try_into().map_err(|error| invalid(&error))?;
                 self.verifier.push_seal(&seal).map_err(CliError::failure)?;
             }
         }
         Ok(())
     }
 
-    fn finish(self, unsealed: Unsealed) -> Result<Verified, CliError> {
+    fn finish(self, unsealed: Unsealed) -> Result<Report, CliError> {
         let verified = self.verifier.finish(unsealed).map_err(CliError::failure)?;
         if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
-            return Err(CliError::failure(format!(
-                "line {seal}: the seal does not directly follow the last entry that it covers"
-            )));
+            let message =
+                format!("line {seal}: the seal does not directly follow the last entry that it covers");
+            return Err(CliError::failure(message));
         }
-        let registered = verified.ring.iter().filter(|key| key.registered_at > 0);
-        let registered: Vec<KeyLine> = registered.map(KeyLine::from).collect();
-        if registered == self.keys {
-            return Ok(verified);
-        }
-        let missing = registered.iter().find(|key| !self.keys.contains(key));
-        let added = self.keys.iter().find(|key| !registered.contains(key));
-        Err(CliError::failure(match (missing, added) {
-            (Some(key), _) => format!(
-                "key {} is registered in the chain but has no matching key line",
-                key.key_id
-            ),
-            (None, Some(key)) => format!(
-                "key {} has a key line but is not registered in the chain",
-                key.key_id
-            ),
-            (None, None) => "the key lines are duplicated or out of order".to_owned(),
-        }))
+        check_key_lines(&verified.ring, &self.keys)?;
+        let replayed = self.replayer.map(Replayer::finish).transpose();
+        Ok(Report {
+            verified,
+            commands: self.commands.map_err(CliError::failure)?,
+            replayed: replayed.map_err(CliError::failure)?,
+        })
     }
+}
+
+/// Checks that the key lines list exactly the keys that the log registers, in the same order.
+fn check_key_lines(ring: &KeyRing, key_lines: &[KeyLine]) -> Result<(), CliError> {
+    let registered = ring.iter().filter(|key| key.registered_at > 0);
+    let registered: Vec<KeyLine> = registered.map(KeyLine::from).collect();
+    if registered == key_lines {
+        return Ok(());
+    }
+    let missing = registered.iter().find(|key| !key_lines.contains(key));
+    let added = key_lines.iter().find(|key| !registered.contains(key));
+    Err(CliError::failure(
+        match [missing, added].map(|key| Some(&key?.key_id)) {
+            [Some(id), _] => format!("key {id} is registered in the chain but has no matching key line"),
+            [None, Some(id)] => format!("key {id} has a key line but is not registered in the chain"),
+            [None, None] => "the key lines are duplicated or out of order".to_owned(),
+        },
+    ))
 }
 
 /// Describes the sealed entries that no trust anchor covers, if there are any.
 fn not_authenticated(verified: &Verified) -> Option<String> {
     let sealed = verified.last.saturating_sub(verified.unsealed);
-    match verified.anchored.to {
-        to if to >= sealed => None,
-        0 => Some(
-            "the export is not authenticated by a trusted key or checkpoint, so it could be forged"
-                .to_owned(),
-        ),
-        to => Some(format!(
-            "entries {} to {sealed} are not authenticated by a trusted key or checkpoint",
-            to.saturating_add(1)
-        )),
-    }
+    let first = verified.anchored.to.saturating_add(1);
+    (verified.anchored.to < sealed).then(|| match first {
+        1 => "the export is not authenticated by a trusted key or checkpoint, so it could be forged".into(),
+        _ => format!("entries {first} to {sealed} are not authenticated by a trusted key or checkpoint"),
+    })
 }
 
 /// Describes the entries after the witnessed checkpoint, if there are any. An attacker who has the
@@ -338,22 +294,19 @@ fn not_witnessed(verified: &Verified, trusted: &TrustedInputs) -> Option<String>
     })
 }
 
-fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
-    let [keys, checkpoint] = &trusted.sources;
-    let Verified {
-        entries,
-        last,
-        unsealed,
-        ..
-    } = verified;
+/// Returns the lines of the text report.
+fn describe(report: &Report, trusted: &TrustedInputs) -> Vec<String> {
+    let (keys, checkpoint) = (&trusted.keys_source, &trusted.checkpoint_source);
+    let verified = &report.verified;
+    let (last, unsealed) = (verified.last, verified.unsealed);
     let mut lines = vec![format!(
-        "integrity: verified the hashes, links and signatures of {entries} entries of chain {}",
-        verified.head.chain_id
+        "integrity: verified the hashes, links and signatures of {} entries of chain {}",
+        verified.entries, verified.head.chain_id
     )];
-    if *unsealed > 0 {
+    if unsealed > 0 {
         lines.push(format!("unsigned: the last {unsealed} entries"));
     }
-    for (anchor, to) in &verified.anchored.by {
+    for (anchor, to) in &verified.anchored.anchors {
         lines.push(match anchor {
             TrustAnchor::Checkpoint(size) => {
                 format!("authenticity: the checkpoint from {checkpoint} covers entries 1 to {size} of {last}")
@@ -365,8 +318,8 @@ fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
             TrustAnchor::Head => format!("authenticity: the export continues from trusted entry {to}"),
         });
     }
-    let by = &verified.anchored.by;
-    if by.values().max().is_some_and(|to| *to < verified.anchored.to) {
+    let directly_covered = verified.anchored.anchors.values().max();
+    if directly_covered.is_some_and(|to| *to < verified.anchored.to) {
         lines.push(format!(
             "authenticity: keys registered in those entries cover the entries up to {}",
             verified.anchored.to
@@ -377,28 +330,22 @@ fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
     if let Some(genesis) = &verified.genesis {
         lines.push(format!("genesis hash: {}", hex(genesis)));
     }
+    let SignedCommandVerifier { signed, unsigned, .. } = &report.commands;
+    lines.push(format!(
+        "admin commands (other than stops): {signed} signed by their issuer, {unsigned} authenticated only by a node"
+    ));
+    if let Some(Replayed { verdicts }) = report.replayed {
+        lines.push(format!(
+            "replay: recomputed {verdicts} verdicts from their facts, 0 differences"
+        ));
+    }
     lines
 }
 
-fn describe_commands(SignedCommandVerifier { signed, unsigned, .. }: &SignedCommandVerifier) -> String {
-    format!(
-        "admin commands (other than stops): {signed} signed by their issuer, {unsigned} authenticated only by a node"
-    )
-}
-
-fn describe_replay(Replayed { verdicts }: Replayed) -> String {
-    format!("replay: recomputed {verdicts} verdicts from their facts, 0 differences")
-}
-
-fn report_json(
-    verified: &Verified,
-    commands: &SignedCommandVerifier,
-    replayed: Option<Replayed>,
-    trusted: &TrustedInputs,
-    unauthenticated: Option<&str>,
-) -> Value {
-    let [keys, checkpoint] = &trusted.sources;
-    let by = verified.anchored.by.iter().map(|(anchor, to)| match anchor {
+fn report_json(report: &Report, trusted: &TrustedInputs) -> Value {
+    let (keys, checkpoint) = (&trusted.keys_source, &trusted.checkpoint_source);
+    let verified = &report.verified;
+    let anchors = verified.anchored.anchors.iter().map(|(anchor, to)| match anchor {
         TrustAnchor::Checkpoint(_) => json!({ "kind": "checkpoint", "source": checkpoint, "to": to }),
         TrustAnchor::Key(id) => json!({ "kind": "key", "key_id": id, "source": keys, "to": to }),
         TrustAnchor::Genesis => json!({ "kind": "genesis", "to": to }),
@@ -414,12 +361,12 @@ fn report_json(
         "genesis_hash": verified.genesis.map(|hash| hex(&hash)),
         "chain_id": verified.head.chain_id,
         "authenticated_to": verified.anchored.to,
-        "trust_anchors": by.collect::<Vec<_>>(),
-        "not_authenticated": unauthenticated,
+        "trust_anchors": anchors.collect::<Vec<_>>(),
+        "not_authenticated": not_authenticated(verified),
         "witnesses": trusted.witnesses,
         "not_witnessed": not_witnessed(verified, trusted),
-        "admin_commands": { "signed": commands.signed, "unsigned": commands.unsigned },
-        "replayed": replayed.map(|replayed| json!({ "verdicts": replayed.verdicts })),
+        "admin_commands": { "signed": report.commands.signed, "unsigned": report.commands.unsigned },
+        "replayed": report.replayed.map(|replayed| json!({ "verdicts": replayed.verdicts })),
     })
 }
 

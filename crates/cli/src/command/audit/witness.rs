@@ -23,48 +23,37 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
-use crate::args::{self, Output, ServeWitness};
+use crate::args::{self, LatestWitnessed, Output, ServeWitness};
 use crate::atomic_file::AtomicFile;
 use crate::error::{CliError, file_error};
-use crate::{output, trust_anchors};
+use crate::{input_file, output, trust_anchors};
 
 pub const ADD_CHECKPOINT_PATH: &str = "/add-checkpoint";
 
 pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError> {
     match command {
         args::Witness::Serve(args) => serve(args, output).await,
-        args::Witness::Latest {
-            url,
-            chain,
-            witness_key,
-        } => {
-            let (status, note) = send_request(&url, &latest_checkpoint_path(&chain), None).await?;
-            let parsed = Checkpoint::parse(&note)
-                .ok()
-                .filter(|checkpoint| checkpoint.chain_id == chain);
-            let checkpoint = parsed.ok_or_else(|| {
-                CliError::failure(format!(
-                    "{url} returned no checkpoint for chain {chain} (HTTP status {status})"
-                ))
-            })?;
-            let witnesses = trust_anchors::witnessed(&checkpoint, &[witness_key])?;
-            match output {
-                Output::Table => output::outln!("{}", note.trim_end()),
-                Output::Json => output::outln!(
-                    "{}",
-                    json!({ "size": checkpoint.size, "note": note, "witnesses": witnesses })
-                ),
-            }
-            Ok(())
-        }
+        args::Witness::Latest(args) => print_latest(args, output).await,
     }
 }
 
+async fn print_latest(args: LatestWitnessed, output: Output) -> Result<(), CliError> {
+    let (url, chain) = (args.url, args.chain);
+    let (status, note) = send_request(&url, &latest_checkpoint_path(&chain), None).await?;
+    let parsed = Checkpoint::parse(&note).ok();
+    let Some(checkpoint) = parsed.filter(|checkpoint| checkpoint.chain_id == chain) else {
+        let message = format!("{url} returned no checkpoint for chain {chain} (HTTP status {status})");
+        return Err(CliError::failure(message));
+    };
+    let witnesses = trust_anchors::verify_cosignatures(&checkpoint, &[args.witness_key])?;
+    let value = json!({ "size": checkpoint.size, "note": note, "witnesses": witnesses });
+    output.summary(value, note.trim_end());
+    Ok(())
+}
+
 fn latest_checkpoint_path(chain_id: &str) -> String {
-    format!(
-        "/{}/checkpoint",
-        Digest::sha256(Checkpoint::origin_for_chain(chain_id).as_bytes())
-    )
+    let origin = Checkpoint::origin_for_chain(chain_id);
+    format!("/{}/checkpoint", Digest::sha256(origin.as_bytes()))
 }
 
 /// Sends a request to a witness, and retries once if it fails. All requests are idempotent.
@@ -84,10 +73,8 @@ pub async fn send_request(
         response => response,
     };
     let response = response.map_err(|error| CliError::unavailable(error).context(url))?;
-    Ok((
-        response.status(),
-        String::from_utf8_lossy(response.body()).into_owned(),
-    ))
+    let text = String::from_utf8_lossy(response.body()).into_owned();
+    Ok((response.status(), text))
 }
 
 async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
@@ -96,32 +83,23 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
     let listener = TcpListener::bind(args.listen).await.map_err(listen_error)?;
     let url = format!("http://{}", listener.local_addr().map_err(listen_error)?);
     let key = server.witness.key.to_string();
-    output::summary(
-        output,
-        &json!({ "url": url, "witness_key": key }),
-        &format!("ready: --witness {url} {key}"),
-    );
+    let value = json!({ "url": url, "witness_key": key });
+    output.summary(value, format!("ready: --witness {url} {key}"));
+    let add =
+        async |State(server), body: String| one_at_a_time(server, move |server| server.add(&body)).await;
+    let show = async |State(server)| one_at_a_time(server, WitnessServer::show).await;
     let routes = Router::new()
-        .route(
-            ADD_CHECKPOINT_PATH,
-            post(async |State(server), body: String| {
-                serialized(server, move |server| server.add(&body)).await
-            }),
-        )
-        .route(
-            &latest_checkpoint_path(&args.chain),
-            get(async |State(server)| serialized(server, WitnessServer::show).await),
-        )
+        .route(ADD_CHECKPOINT_PATH, post(add))
+        .route(&latest_checkpoint_path(&args.chain), get(show))
         .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
         .with_state(Arc::new(Mutex::new(server)));
-    axum::serve(daemon::LimitedListener::new(listener), routes)
-        .await
-        .map_err(listen_error)
+    let listener = daemon::LimitedListener::new(listener);
+    axum::serve(listener, routes).await.map_err(listen_error)
 }
 
 /// Handles one request at a time, without cancellation. Otherwise two conflicting checkpoints that
 /// extend the same stored one could both be co-signed.
-async fn serialized(
+async fn one_at_a_time(
     server: Arc<Mutex<WitnessServer>>,
     work: impl FnOnce(&WitnessServer) -> Result<Response, CliError>,
 ) -> Response {
@@ -177,17 +155,14 @@ impl WitnessServer {
     }
 
     fn latest(&self) -> Result<Option<Checkpoint>, CliError> {
-        let note = fs::read_to_string(&self.latest).map_err(file_error(&self.latest))?;
+        let note = input_file::read_text(&self.latest)?;
         let Witness { key, chain_id, .. } = &self.witness;
+        let is_ours = |checkpoint: &Checkpoint| {
+            let cosignature = key.cosignature(&checkpoint.body(), &checkpoint.signatures);
+            checkpoint.chain_id == *chain_id && cosignature.is_ok()
+        };
         match Checkpoint::parse(&note) {
-            Ok(checkpoint)
-                if checkpoint.chain_id == *chain_id
-                    && key
-                        .cosignature(&checkpoint.body(), &checkpoint.signatures)
-                        .is_ok() =>
-            {
-                Ok(Some(checkpoint))
-            }
+            Ok(checkpoint) if is_ours(&checkpoint) => Ok(Some(checkpoint)),
             _ if note == NO_CHECKPOINT => Ok(None),
             _ => Err(CliError::usage(format!(
                 "{} is corrupt, or belongs to a different chain, witness name or key",
@@ -197,25 +172,21 @@ impl WitnessServer {
     }
 
     fn show(&self) -> Result<Response, CliError> {
-        Ok(self
-            .latest()?
-            .map(|checkpoint| checkpoint.to_note())
-            .ok_or(StatusCode::NOT_FOUND)
-            .into_response())
+        let note = self.latest()?.map(|checkpoint| checkpoint.to_note());
+        Ok(note.ok_or(StatusCode::NOT_FOUND).into_response())
     }
 
     fn add(&self, request: &str) -> Result<Response, CliError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let latest = self.latest()?;
-        let added = self
-            .witness
-            .add(&trust_anchors::keys(&self.keys)?, latest.as_ref(), request, now);
+        let keys = trust_anchors::keys(&self.keys)?;
+        let added = self.witness.add(&keys, latest.as_ref(), request, now);
         let cosigned = match (added, latest) {
             (Err(reason), _) => {
                 if reason == WitnessError::Inconsistent {
                     output::warning(&format!("{reason}: {:.4000}", output::one_line(request)));
                 }
-                return Ok(declined(reason));
+                return Ok(rejection_response(reason));
             }
             // Any client can resubmit the latest checkpoint, so that must not refresh its
             // timestamp.
@@ -232,16 +203,12 @@ impl WitnessServer {
                 new
             }
         };
-        Ok(cosigned
-            .signatures
-            .last()
-            .map(ToString::to_string)
-            .unwrap_or_default()
-            .into_response())
+        let cosignature = cosigned.signatures.last().map(ToString::to_string);
+        Ok(cosignature.unwrap_or_default().into_response())
     }
 }
 
-fn declined(reason: WitnessError) -> Response {
+fn rejection_response(reason: WitnessError) -> Response {
     let (status, content_type) = match reason {
         WitnessError::Malformed => (StatusCode::BAD_REQUEST, "text/plain"),
         WitnessError::Unsigned => (StatusCode::FORBIDDEN, "text/plain"),
@@ -249,10 +216,6 @@ fn declined(reason: WitnessError) -> Response {
         WitnessError::SizeMismatch(_) => (StatusCode::CONFLICT, "text/x.tlog.size"),
         WitnessError::Inconsistent => (StatusCode::UNPROCESSABLE_ENTITY, "text/plain"),
     };
-    (
-        status,
-        [(header::CONTENT_TYPE, content_type)],
-        format!("{reason}\n"),
-    )
-        .into_response()
+    let headers = [(header::CONTENT_TYPE, content_type)];
+    (status, headers, format!("{reason}\n")).into_response()
 }

@@ -3,47 +3,45 @@
 //! A backup is a directory with a snapshot of the state and, optionally, an export of the audit
 //! log.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use daemon::Config;
+use decision::hex;
 use serde_json::json;
 use store::Backup;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{self, Output};
+use crate::command::access::pki::create_private_dir;
 use crate::command::audit::{export, export_local};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::export::hex;
 use crate::output;
 
-/// The snapshot is renamed to this last, so a directory that contains it is a complete backup.
+/// The name of the snapshot file. The snapshot gets this name only at the end, so a directory that
+/// contains this file is a complete backup.
 const STATE_FILE: &str = "state";
 const AUDIT_FILE: &str = "audit.jsonl";
 
 pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> {
     if args.local && args.remote.endpoints.len() != 1 {
-        return Err(
-            CliError::usage("--local requires exactly one node").with_hint("select it with --endpoints")
-        );
+        let error = CliError::usage("--local requires exactly one node");
+        return Err(error.with_hint("select it with --endpoints"));
     }
-    let (dir, remote) = (&args.dir, Remote::open(&args.remote)?);
+    let (dir, remote) = (&args.dir, args.remote.connect()?);
     let (state, audit_log) = (dir.join(STATE_FILE), dir.join(AUDIT_FILE));
-    let part = state.with_extension("part");
+    let partial = state.with_extension("part");
     // The leftovers of a failed attempt may be overwritten.
-    if state.exists() || audit_log.exists() && !part.exists() {
-        return Err(
-            CliError::usage(format!("{} already contains a backup", dir.display()))
-                .with_hint("choose another directory"),
-        );
+    if state.exists() || audit_log.exists() && !partial.exists() {
+        let error = CliError::usage(format!("{} already contains a backup", dir.display()));
+        return Err(error.with_hint("choose another directory"));
     }
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    created.map_err(file_error(dir))?;
-    receive(&remote, args.local, &part).await?;
-    let backup = open(&part)?;
+    create_private_dir(dir)?;
+    download_snapshot(&remote, args.local, &partial).await?;
+    let backup = Backup::open(&partial).map_err(CliError::failure)?;
     // Export the audit log after the state, so that it includes the entry that a restore continues
     // from.
     let entries = match (args.state_only, args.local) {
@@ -56,30 +54,29 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
             format!("the exported audit log ends at entry {entries}, which is older than the state");
         return Err(CliError::failure(message).with_hint("run the backup again"));
     }
-    let renamed = fs::rename(&part, &state).and_then(|()| File::open(dir)?.sync_all());
+    let renamed = fs::rename(&partial, &state).and_then(|()| File::open(dir)?.sync_all());
     renamed.map_err(file_error(&state))?;
     report(output, &backup, None);
     Ok(())
 }
 
-async fn receive(remote: &Remote, local: bool, to: &Path) -> Result<(), CliError> {
-    let mut parts = remote.follow(admin::ClusterBackupRequest { local }).await?;
+async fn download_snapshot(remote: &Remote, local: bool, path: &Path) -> Result<(), CliError> {
+    let mut chunks = remote.subscribe(admin::ClusterBackupRequest { local }).await?;
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let mut out = options.open(to).map_err(file_error(to))?;
-    while let Some(part) = parts.message().await? {
-        out.write_all(&part.data).map_err(file_error(to))?;
+    let mut file = options.open(path).map_err(file_error(path))?;
+    while let Some(chunk) = chunks.message().await? {
+        file.write_all(&chunk.data).map_err(file_error(path))?;
     }
-    out.sync_all().map_err(file_error(to))
+    file.sync_all().map_err(file_error(path))
 }
 
 pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError> {
-    let backup = open(&args.dir.join(STATE_FILE))?;
+    let backup = Backup::open(&args.dir.join(STATE_FILE)).map_err(CliError::failure)?;
     let digest = backup.digest().to_string();
     if args.digest.is_some_and(|expected| expected != digest) {
-        return Err(CliError::failure(format!(
-            "the backup's digest is {digest}, which does not match --digest"
-        )));
+        let message = format!("the backup's digest is {digest}, which does not match --digest");
+        return Err(CliError::failure(message));
     }
     let (false, Some(config), Some(justification)) = (args.check, args.config, args.justification) else {
         report(output, &backup, None);
@@ -90,10 +87,6 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
     let cluster_id = restored.map_err(CliError::failure)?;
     report(output, &backup, Some(&cluster_id));
     Ok(())
-}
-
-fn open(state: &Path) -> Result<Backup, CliError> {
-    Backup::open(state).map_err(CliError::failure)
 }
 
 /// Describes a backup and, after a restore, the new cluster.
@@ -110,7 +103,7 @@ fn report(output: Output, backup: &Backup, restored_as: Option<&str>) {
         "chain_id": head.chain_id, "head_sequence": head.sequence, "head_hash": hex(&head.hash), "time": time,
         "version": backup.version, "digest": digest, "restored_as": restored_as,
     });
-    output::summary(output, &value, &message);
+    output.summary(value, message);
     if restored_as.is_some() {
         output::warning(
             "spending, halts, revocations and guard changes made after the backup are NOT restored",

@@ -39,16 +39,14 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
             ),
         )]
     });
-    if let Ok(remote) = Remote::open(&args.remote) {
+    if let Ok(remote) = args.remote.connect() {
         problems.extend(check_api_keys(&remote, args.api_key.as_deref()).await);
         problems.extend(check_guards(&remote).await);
     }
     let settings = settings_files(args.claude_settings);
     problems.extend(settings.iter().flat_map(|file| check_hooks(file)));
-    if settings
-        .iter()
-        .any(|file| !haltgate_hooks(file).unwrap_or_default().is_empty())
-    {
+    let uses_haltgate = |file: &PathBuf| haltgate_hooks(file).is_ok_and(|hooks| !hooks.is_empty());
+    if settings.iter().any(uses_haltgate) {
         problems.extend(check_double_guarding(Path::new(".")));
     }
     match output {
@@ -67,7 +65,7 @@ fn shell_quote(file: &Path) -> String {
     format!("'{}'", file.display().to_string().replace('\'', r"'\''"))
 }
 
-fn nanos(time: SystemTime) -> i64 {
+fn unix_nanos(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
@@ -78,57 +76,49 @@ async fn check_api_keys(remote: &Remote, configured_key: Option<&str>) -> Vec<Pr
         Ok(keys) => keys,
         Err(error) => return check_failed("API keys", &error),
     };
-    let soon = nanos(SystemTime::now() + KEY_EXPIRY_WARNING);
-    let expiring = keys.iter().filter(|key| key.expires_at_ns < soon).map(|key| {
-        let until = output::utc(key.expires_at_ns.into());
-        Problem::new(
-            format!("API key {} of {} expires at {until}", key.key_id, key.identity),
-            format!(
-                "issue a replacement with `haltgate api-key issue {}`",
-                key.identity
-            ),
-        )
-    });
+    let mut problems = Vec::new();
+    let warn_before = unix_nanos(SystemTime::now() + KEY_EXPIRY_WARNING);
+    for key in keys.iter().filter(|key| key.expires_at_ns < warn_before) {
+        let (id, identity, expires_at) = (&key.key_id, &key.identity, output::utc(key.expires_at_ns));
+        problems.push(Problem::new(
+            format!("API key {id} of {identity} expires at {expires_at}"),
+            format!("issue a replacement with `haltgate api-key issue {identity}`"),
+        ));
+    }
     // A key has the form `hg_<id>_<secret>`.
     let id = configured_key.and_then(|key| key.strip_prefix("hg_")?.split('_').next());
-    let invalid = id.filter(|id| !keys.iter().any(|key| key.key_id == *id));
-    let invalid = invalid.map(|id| {
-        Problem::new(
+    if let Some(id) = id.filter(|id| !keys.iter().any(|key| key.key_id == *id)) {
+        problems.push(Problem::new(
             format!("API key {id} in HALTGATE_API_KEY is revoked, has expired or belongs to another cluster"),
             "issue a new key with `haltgate api-key issue org/ORG/agent/AGENT`",
-        )
-    });
+        ));
+    }
     let idle = check_idle_agents(remote, &keys).await;
-    let idle = idle.unwrap_or_else(|error| check_failed("recent audit entries", &error));
-    expiring.chain(invalid).chain(idle).collect()
+    problems.extend(idle.unwrap_or_else(|error| check_failed("recent audit entries", &error)));
+    problems
 }
 
 /// Reports agents whose key is more than a day old and that have made no call in the last day.
 async fn check_idle_agents(remote: &Remote, keys: &[admin::Credential]) -> Result<Vec<Problem>, CliError> {
-    let since = nanos(SystemTime::now() - IDLE_THRESHOLD);
-    let old = keys
+    let since = unix_nanos(SystemTime::now() - IDLE_THRESHOLD);
+    let old_keys = keys
         .iter()
         .filter(|key| key.issued_at_ns < since && key.identity.split('/').nth(2) == Some("agent"));
-    let agents = old.clone().map(|key| key.identity.clone()).collect();
-    let idle = without_verdict(remote, agents, since).await?;
-    let found = old.filter(|key| idle.contains(&key.identity)).map(|key| {
+    let agents = old_keys.clone().map(|key| key.identity.clone()).collect();
+    let idle = agents_without_verdict(remote, agents, since).await?;
+    let problems = old_keys.filter(|key| idle.contains(&key.identity)).map(|key| {
+        let (id, agent) = (&key.key_id, &key.identity);
         Problem::new(
-            format!(
-                "{} has made no calls for a day, so it is either unused or bypassing Haltgate",
-                key.identity
-            ),
-            format!(
-                "if it is unused, run `haltgate api-key revoke {} --reason idle`",
-                key.key_id
-            ),
+            format!("{agent} has made no calls for a day, so it is either unused or bypassing Haltgate"),
+            format!("if it is unused, run `haltgate api-key revoke {id} --reason idle`"),
         )
     });
-    Ok(found.collect())
+    Ok(problems.collect())
 }
 
 /// Returns the agents that have no verdict after `since`. This searches the audit log backward,
 /// because closed sessions are deleted within an hour.
-async fn without_verdict(
+async fn agents_without_verdict(
     remote: &Remote,
     mut agents: BTreeSet<String>,
     since: i64,
@@ -136,19 +126,16 @@ async fn without_verdict(
     if agents.is_empty() {
         return Ok(agents);
     }
-    let head = remote
-        .call(AuditGetCheckpointRequest::default())
-        .await?
-        .checkpoint;
-    let mut to_sequence = head.unwrap_or_default().size;
+    let response = remote.call(AuditGetCheckpointRequest::default()).await?;
+    let mut to_sequence = response.checkpoint.unwrap_or_default().size;
     for _ in 0..AUDIT_PAGES_MAX {
-        let before = to_sequence.saturating_sub(AUDIT_PAGE_SIZE);
+        let previous_page_end = to_sequence.saturating_sub(AUDIT_PAGE_SIZE);
         let page = AuditStreamRequest {
-            from_sequence: before.saturating_add(1),
+            from_sequence: previous_page_end.saturating_add(1),
             follow: false,
             to_sequence,
         };
-        let (mut items, mut is_last_page) = (remote.follow(page).await?, before == 0);
+        let (mut items, mut is_last_page) = (remote.subscribe(page).await?, previous_page_end == 0);
         while let Some(message) = items.message().await? {
             match message.item {
                 Some(Item::Entry(entry)) if entry.timestamp_ns < since => is_last_page = true,
@@ -161,7 +148,7 @@ async fn without_verdict(
         if is_last_page || agents.is_empty() {
             return Ok(agents);
         }
-        to_sequence = before;
+        to_sequence = previous_page_end;
     }
     Ok(BTreeSet::new())
 }
@@ -229,35 +216,22 @@ fn text_field<'h>(hook: &'h Value, name: &str) -> &'h str {
 /// Reports hooks that fail open, which means that the tool runs if no node responds.
 fn check_hooks(file: &Path) -> Vec<Problem> {
     const JQ_FILTER: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hooks?[ /]claude-code"))).onFailure = "block""#;
+    let (name, quoted) = (file.display(), shell_quote(file));
     let hooks = match haltgate_hooks(file) {
         Ok(hooks) => hooks,
         Err(error) => {
-            let problem = format!(
-                "{}: cannot read the Claude Code settings: {error}",
-                file.display()
-            );
-            return vec![Problem::new(
-                problem,
-                format!("correct the file with `$EDITOR {}`", shell_quote(file)),
-            )];
+            let problem = format!("{name}: cannot read the Claude Code settings: {error}");
+            let fix = format!("correct the file with `$EDITOR {quoted}`");
+            return vec![Problem::new(problem, fix)];
         }
     };
-    let open = hooks
-        .iter()
-        .filter(|hook| text_field(hook, "onFailure") != "block");
-    open.map(|_| {
-        Problem::new(
-            format!(
-                "{}: the hook fails open, so the tool runs if no node responds",
-                file.display()
-            ),
-            format!(
-                "make it fail closed with `jq '{JQ_FILTER}' {0} > {0}.new && mv {0}.new {0}`",
-                shell_quote(file)
-            ),
-        )
-    })
-    .collect()
+    let problem = format!("{name}: the hook fails open, so the tool runs if no node responds");
+    let fix = format!(
+        "make it fail closed with `jq '{JQ_FILTER}' {quoted} > {quoted}.new && mv {quoted}.new {quoted}`"
+    );
+    let fails_open = |hook: &&Value| text_field(hook, "onFailure") != "block";
+    let open_hooks = hooks.iter().filter(fails_open);
+    open_hooks.map(|_| Problem::new(&problem, &fix)).collect()
 }
 
 /// Reports Python programs that use the Claude Agent SDK adapter and also load the hook. Each of
@@ -271,19 +245,16 @@ fn check_double_guarding(dir: &Path) -> Vec<Problem> {
         let text = std::fs::read_to_string(file).unwrap_or_default();
         text.contains("haltgate.claude_agent") && !text.contains("setting_sources=[]")
     };
-    let both = programs.filter(uses_adapter).map(|file| {
+    let problems = programs.filter(uses_adapter).map(|file| {
+        let (name, quoted) = (file.display(), shell_quote(&file));
         Problem::new(
+            format!("{name}: each call is checked twice, by the Python adapter and by the Claude Code hook"),
             format!(
-                "{}: each call is checked twice, by the Python adapter and by the Claude Code hook",
-                file.display()
-            ),
-            format!(
-                "remove the hook, or run `sed -i 's/ClaudeAgentOptions(/&setting_sources=[], /' {}`",
-                shell_quote(&file)
+                "remove the hook, or run `sed -i 's/ClaudeAgentOptions(/&setting_sources=[], /' {quoted}`"
             ),
         )
     });
-    both.collect()
+    problems.collect()
 }
 
 #[cfg(test)]

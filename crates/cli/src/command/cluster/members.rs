@@ -8,17 +8,17 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::{Join, MemberAction, Members, Output, RemoteArgs};
+use crate::args::{Join, MemberAction, Members, Output};
 use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus};
 use crate::output;
 
-const COLUMNS: &str = "node role reachable matched_index grpc peer http raft_id";
+pub const COLUMNS: &str = "node role reachable matched_index grpc peer http raft_id";
 /// How often `join` checks the new node's progress.
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
-    let remote = Remote::open(&args.remote)?;
+    let remote = args.remote.connect()?;
     let response = remote.call(admin::ClusterMembersRequest {}).await?;
     let selected = || match args.member {
         Some(id) => raft_id(&response.members, id),
@@ -26,33 +26,21 @@ pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
     };
     match args.action {
         MemberAction::List if response.members.is_empty() => {
-            Err(CliError::failure("the node is not a member of a cluster")
-                .with_hint("select other nodes with --endpoints"))
+            return Err(CliError::failure("the node is not a member of a cluster")
+                .with_hint("select other nodes with --endpoints"));
         }
-        MemberAction::List => {
-            output::list(output, &rows(&response.members, response.leader_id), COLUMNS);
-            Ok(())
-        }
+        MemberAction::List => output.list(&rows(&response.members, response.leader_id), COLUMNS),
         MemberAction::Promote => {
             let raft_id = selected()?;
-            let request = admin::ClusterPromoteRequest {
-                request_id: request_id(),
-                raft_id,
-            };
-            let log_index = remote.call(request).await?.log_index;
+            let log_index = promote(&remote, raft_id).await?;
             let message = format!("member with Raft ID {raft_id} promoted to voter (log index {log_index})");
             let value = json!({ "raft_id": raft_id, "voter": true, "log_index": log_index });
-            output::summary(output, &value, &message);
-            Ok(())
+            output.summary(value, message);
         }
         MemberAction::Remove => {
             let is_target = |member: &admin::Member| args.member.is_some_and(|id| has_id(member, id));
             if args.ignore_not_found && !response.members.iter().any(is_target) {
-                output::summary(
-                    output,
-                    &json!({ "removed": false }),
-                    "member not found; nothing to remove",
-                );
+                output.summary(json!({ "removed": false }), "member not found; nothing to remove");
                 return Ok(());
             }
             let raft_id = selected()?;
@@ -71,10 +59,10 @@ pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
                  data directory and run `haltgate join`"
             );
             let value = json!({ "raft_id": raft_id, "removed": true, "log_index": log_index });
-            output::summary(output, &value, &message);
-            Ok(())
+            output.summary(value, message);
         }
     }
+    Ok(())
 }
 
 fn has_id(member: &admin::Member, id: u64) -> bool {
@@ -84,11 +72,8 @@ fn has_id(member: &admin::Member, id: u64) -> bool {
 /// Resolves a node ID or a Raft ID to a Raft ID. A node that lost its data can be listed twice with
 /// the same node ID.
 fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, CliError> {
-    let matching: Vec<u64> = members
-        .iter()
-        .filter(|member| has_id(member, id))
-        .map(|member| member.raft_id)
-        .collect();
+    let matching = members.iter().filter(|member| has_id(member, id));
+    let matching: Vec<u64> = matching.map(|member| member.raft_id).collect();
     match matching.as_slice() {
         [one] => Ok(*one),
         [] => Err(CliError::failure(format!("member {id} not found"))
@@ -98,10 +83,6 @@ fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, CliError> {
                 .with_hint("pass the Raft ID instead of the node ID"),
         ),
     }
-}
-
-pub fn table(members: &[admin::Member], leader_id: u64) {
-    output::table(&rows(members, leader_id), COLUMNS);
 }
 
 pub fn rows(members: &[admin::Member], leader_id: u64) -> Vec<Value> {
@@ -119,7 +100,7 @@ fn row(member: &admin::Member, leader_id: u64) -> Value {
         "node": member.node_id, "raft_id": member.raft_id, "grpc": member.grpc_addr, "peer": member.peer_addr,
         "http": member.http_addr, "voter": member.voter, "leader": is_leader, "role": role,
         "reachable": member.reachable,
-        // Only the leader knows this.
+        // Only the leader knows how far a member has replicated the log.
         "matched_index": (member.matched_index > 0).then_some(member.matched_index),
     })
 }
@@ -127,13 +108,9 @@ fn row(member: &admin::Member, leader_id: u64) -> Value {
 /// Adds a running node with an empty data directory, and waits until it is a voter. The cluster
 /// continues the join even if this command is interrupted.
 pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
-    let config = Config::load(&args.config)?;
-    let new_node = Remote::open(&RemoteArgs {
-        endpoints: vec![config.member().client],
-        ..args.remote.clone()
-    })?;
-    let addresses = config.member();
-    let initial = new_node.call(admin::ClusterStatusRequest::default()).await?;
+    let addresses = Config::load(&args.config)?.member();
+    let new_node = args.remote.connect_to(&addresses.client)?;
+    let initial = new_node.status().await?;
     let member = admin::Member {
         node_id: initial.node_id,
         raft_id: initial.raft_id,
@@ -142,56 +119,50 @@ pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
         http_addr: addresses.http,
         ..admin::Member::default()
     };
-    let log_index = wait_until_voter(&Remote::open(&args.remote)?, &member, args.wait).await?;
+    let log_index = wait_until_voter(&args.remote.connect()?, &member, args.wait).await?;
     // The node is not ready if, for example, its data directory belongs to a removed member.
-    let status = new_node.call(admin::ClusterStatusRequest::default()).await;
-    if let Ok(status) = status
+    if let Ok(status) = new_node.status().await
         && !status.not_ready.is_empty()
     {
-        output::warning(&format!(
-            "node {} is not ready yet: {}",
-            member.node_id,
-            status.not_ready.join(", ")
-        ));
+        let reasons = status.not_ready.join(", ");
+        output::warning(&format!("node {} is not ready yet: {reasons}", member.node_id));
     }
     let message = format!("node {} joined the cluster as a voter", member.node_id);
     let value = json!({ "raft_id": member.raft_id, "voter": true, "log_index": log_index });
-    output::summary(output, &value, &message);
+    output.summary(value, message);
     Ok(())
 }
 
-/// Adds the node as a learner and then promotes it, printing progress. A step can outlast its
-/// request, so the member list determines which step is next.
+/// Adds the node as a learner and then promotes it, printing progress. Returns the log index at
+/// which it is a voter. A membership change can complete after its request has timed out, so each
+/// round reads the member list to decide what to do next.
 async fn wait_until_voter(
     remote: &Remote,
     joining: &admin::Member,
     timeout: Duration,
 ) -> Result<u64, CliError> {
-    let deadline = Instant::now() + timeout;
+    let (node, deadline) = (joining.node_id, Instant::now() + timeout);
     let mut last_progress = String::new();
     loop {
-        let listed = remote.call(admin::ClusterMembersRequest {}).await;
-        let progress = match listed {
-            Ok(listed) => {
-                let found = listed
-                    .members
-                    .iter()
-                    .find(|member| member.raft_id == joining.raft_id);
-                let step = match found {
-                    Some(member) if member.voter => return Ok(listed.log_index),
-                    Some(_) => promote(remote, joining).await,
-                    None => add(remote, joining).await,
-                };
-                let progress = match found {
-                    Some(_) => "catching up as a learner before promotion to voter",
-                    None => "adding it as a learner",
-                };
-                step.map(|()| progress.to_owned())
-            }
+        let step = match remote.call(admin::ClusterMembersRequest {}).await {
+            Ok(list) => match list
+                .members
+                .iter()
+                .find(|member| member.raft_id == joining.raft_id)
+            {
+                Some(member) if member.voter => return Ok(list.log_index),
+                Some(member) => {
+                    let promoted = promote(remote, member.raft_id).await;
+                    promoted.map(|_| "catching up as a learner before promotion to voter")
+                }
+                None => add_learner(remote, joining)
+                    .await
+                    .map(|()| "adding it as a learner"),
+            },
             Err(error) => Err(error),
         };
-        let progress = match progress {
-            Ok(progress) => progress,
+        let progress = match step {
+            Ok(progress) => progress.to_owned(),
             // A node is busy or unreachable, or another membership change is in progress.
             Err(error) if error.status() == ExitStatus::Unavailable => format!("waiting: {error}"),
             // The new node also requests to join by itself, which can make a step fail. Check its
@@ -200,14 +171,11 @@ async fn wait_until_voter(
             Err(error) => return Err(error),
         };
         if progress != last_progress {
-            output::note(&format!("node {}: {progress}", joining.node_id));
+            output::note(&format!("node {node}: {progress}"));
             last_progress = progress;
         }
         if Instant::now() >= deadline {
-            let message = format!(
-                "timed out before node {} became a voter ({last_progress})",
-                joining.node_id
-            );
+            let message = format!("timed out before node {node} became a voter ({last_progress})");
             return Err(CliError::unavailable(message)
                 .with_hint("the join continues in the background; check it with `haltgate members`"));
         }
@@ -215,7 +183,7 @@ async fn wait_until_voter(
     }
 }
 
-async fn add(remote: &Remote, joining: &admin::Member) -> Result<(), CliError> {
+async fn add_learner(remote: &Remote, joining: &admin::Member) -> Result<(), CliError> {
     let request = admin::ClusterAddLearnerRequest {
         request_id: request_id(),
         member: Some(joining.clone()),
@@ -223,12 +191,13 @@ async fn add(remote: &Remote, joining: &admin::Member) -> Result<(), CliError> {
     remote.call(request).await.map(drop)
 }
 
-async fn promote(remote: &Remote, joining: &admin::Member) -> Result<(), CliError> {
+/// Promotes a learner to a voter, and returns the log index of the change.
+async fn promote(remote: &Remote, raft_id: u64) -> Result<u64, CliError> {
     let request = admin::ClusterPromoteRequest {
         request_id: request_id(),
-        raft_id: joining.raft_id,
+        raft_id,
     };
-    remote.call(request).await.map(drop)
+    Ok(remote.call(request).await?.log_index)
 }
 
 #[cfg(test)]

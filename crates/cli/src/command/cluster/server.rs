@@ -60,11 +60,11 @@ pub async fn probe(args: Probe) -> Result<(), CliError> {
         http.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }
     let path = if args.live { "/livez" } else { "/readyz" };
-    let response = timeout(PROBE_TIMEOUT, http_get(http, path)).await;
-    let response =
-        response.map_err(|_elapsed| CliError::unavailable(format!("the request to {http} timed out")))?;
-    let response =
-        response.map_err(|error| CliError::unavailable(format!("cannot reach {http}: {error}")))?;
+    let response = match timeout(PROBE_TIMEOUT, http_get(http, path)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => return Err(CliError::unavailable(format!("cannot reach {http}: {error}"))),
+        Err(_elapsed) => return Err(CliError::unavailable(format!("the request to {http} timed out"))),
+    };
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let is_healthy = matches!(body.lines().next(), Some("ready" | "ok"));
     if !head.starts_with("HTTP/1.") || head.split(' ').nth(1) != Some("200") || !is_healthy {
@@ -80,9 +80,7 @@ async fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
     let mut node = TcpStream::connect(address).await?;
     let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
     node.write_all(request.as_bytes()).await?;
-    let mut response = String::new();
-    node.take(RESPONSE_BYTES_MAX)
-        .read_to_string(&mut response)
-        .await?;
+    let (mut limited, mut response) = (node.take(RESPONSE_BYTES_MAX), String::new());
+    limited.read_to_string(&mut response).await?;
     Ok(response)
 }

@@ -6,26 +6,26 @@
 
 use std::time::Duration;
 
-use client::Pool;
+use decision::hex;
+use futures::future::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
+use wire::admin::halt_text::mode_name;
 use wire::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 
 use crate::args::{Output, RemoteArgs, Status};
-use crate::command::agent::session;
 use crate::command::cluster::members;
-use crate::command::kill;
-use crate::connection::{Remote, credentials};
+use crate::command::session;
+use crate::connection::Remote;
 use crate::error::CliError;
-use crate::export::hex;
 use crate::output::{self, Style, outln};
 
 /// The timeout of the supplementary queries, so that a slow node does not delay the report.
 const SUPPLEMENTARY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of halts that are named. Any others are only counted.
 const HALTS_SHOWN_MAX: usize = 3;
-/// Log time may be this many seconds ahead without being reported, because clocks differ.
+/// Log time is the cluster's monotonic time, which is stored in the Raft log. It may be this many
+/// seconds ahead of the nodes' clocks before that is reported as a problem.
 const LOG_TIME_TOLERANCE_SECONDS: u64 = 5;
 /// A backlog of up to this many unsigned audit entries is normal. The leader signs all pending
 /// entries several times per second.
@@ -33,6 +33,8 @@ const UNSIGNED_ENTRIES_MAX: u64 = 5_000;
 
 const RESTART_FIX: &str = "on each unreachable node, run `systemctl restart haltgate`";
 const LOG_FIX: &str = "if this persists, check the node's log with `journalctl -u haltgate`";
+const UPGRADE_FIX: &str =
+    "finish the upgrade on each older node with `dpkg -i haltgate_*.deb && systemctl restart haltgate`";
 const DISK_FIX: &str = "enlarge the disk or free space outside the data directory, for example with \
                         `journalctl --vacuum-size=100M`";
 /// The fixes for the warnings that nodes report as text, selected by the first matching keyword.
@@ -74,10 +76,9 @@ impl Problem {
 
     /// Creates a problem from text that a node reported.
     fn from_node(text: String) -> Self {
-        let known = FIXES_BY_KEYWORD
-            .iter()
-            .find(|(keyword, _)| text.contains(keyword));
-        Self::new(text, known.map_or(LOG_FIX, |(_, fix)| *fix))
+        let mut fixes = FIXES_BY_KEYWORD.into_iter();
+        let matching = fixes.find(|(keyword, _)| text.contains(keyword));
+        Self::new(text, matching.map_or(LOG_FIX, |(_, fix)| fix))
     }
 
     pub fn print(&self) {
@@ -107,7 +108,10 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         outln!("{name:15}  {}", output::one_line(&value));
     }
     outln!("");
-    members::table(&status.members, status.leader_id);
+    output::table(
+        &members::rows(&status.members, status.leader_id),
+        members::COLUMNS,
+    );
     Ok(())
 }
 
@@ -123,7 +127,7 @@ async fn query_node(
     args: &RemoteArgs,
     with_state_hash: bool,
 ) -> Result<(ClusterStatusResponse, Vec<Problem>), CliError> {
-    let remote = Remote::open(args)?;
+    let remote = args.connect()?;
     let status = remote.call(ClusterStatusRequest { with_state_hash }).await?;
     let revoked = revoked_nodes(&with_short_timeout(remote), &status).await;
     let problems = node_problems(&status, &revoked);
@@ -132,15 +136,14 @@ async fn query_node(
 
 /// Returns the problems that the other nodes report, the active halts and the tripped breakers.
 async fn query_cluster(args: &RemoteArgs, status: &ClusterStatusResponse) -> Result<Vec<Problem>, CliError> {
-    let mut problems = Vec::new();
-    if status.ready {
-        problems.extend(peer_problems(args, status).await);
-    } else {
-        problems.extend(suggest_ready_nodes(args, status).await);
-    }
+    let mut problems = match status.ready {
+        true => peer_problems(args, status).await,
+        false => Vec::from_iter(suggest_ready_nodes(args, status).await),
+    };
     if status.leader_id != 0 {
-        let remote = with_short_timeout(Remote::open(args)?);
-        match tokio::join!(kill::active_halts(&remote), session::latched(&remote)) {
+        let remote = with_short_timeout(args.connect()?);
+        let halts = remote.list(admin::HaltsListRequest::default());
+        match tokio::join!(halts, session::latched(&remote)) {
             (Ok(halts), Ok(latched)) => {
                 problems.extend(halt_problem(&halts));
                 problems.extend(latch_problem(&latched));
@@ -157,28 +160,27 @@ async fn query_cluster(args: &RemoteArgs, status: &ClusterStatusResponse) -> Res
 /// Names the other endpoints that are ready. The queried node is not ready and may not even be a
 /// member, so its view of the cluster is unreliable.
 async fn suggest_ready_nodes(args: &RemoteArgs, status: &ClusterStatusResponse) -> Option<Problem> {
-    let (mut queries, own_id) = (JoinSet::new(), status.node_id);
-    for endpoint in args.endpoints.clone() {
-        let pool = Pool::open(std::slice::from_ref(&endpoint), &credentials(args)).ok()?;
-        queries.spawn(async move {
-            let peer = pool
-                .call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT)
-                .await;
-            peer.is_ok_and(|peer| peer.ready && peer.node_id != own_id)
-                .then_some(endpoint)
-        });
+    let responses = join_all(args.endpoints.iter().map(|endpoint| query_peer(args, endpoint))).await;
+    let mut ready = Vec::new();
+    for (endpoint, response) in args.endpoints.iter().zip(responses) {
+        if matches!(response, Some(Ok(peer)) if peer.ready && peer.node_id != status.node_id) {
+            ready.push(endpoint.as_str());
+        }
     }
-    let mut ready: Vec<String> = queries.join_all().await.into_iter().flatten().collect();
-    ready.sort();
-    (!ready.is_empty()).then(|| {
-        Problem::new(
-            "other nodes are ready, so this node's view of the cluster may be wrong",
-            format!(
-                "query them with `haltgate status --endpoints {}`",
-                ready.join(",")
-            ),
-        )
-    })
+    ready.sort_unstable();
+    let problem = "other nodes are ready, so this node's view of the cluster may be wrong";
+    let fix = format!(
+        "query them with `haltgate status --endpoints {}`",
+        ready.join(",")
+    );
+    (!ready.is_empty()).then(|| Problem::new(problem, fix))
+}
+
+/// Queries the status of one other node. Returns `None` if its address is invalid.
+async fn query_peer(args: &RemoteArgs, endpoint: &str) -> Option<tonic::Result<ClusterStatusResponse>> {
+    let pool = args.connect_to(endpoint).ok()?.pool;
+    let request = ClusterStatusRequest::default();
+    Some(pool.call(&request, SUPPLEMENTARY_TIMEOUT).await)
 }
 
 fn with_short_timeout(remote: Remote) -> Remote {
@@ -194,68 +196,48 @@ async fn revoked_nodes(remote: &Remote, status: &ClusterStatusResponse) -> Vec<u
     if status.leader_id == 0 || status.members.iter().all(|member| member.reachable) {
         return Vec::new();
     }
-    let revoked = remote
-        .list(admin::IdentitiesListRequest::default())
-        .await
-        .unwrap_or_default();
-    let nodes = revoked
-        .iter()
-        .filter_map(|revoked| revoked.identity.strip_prefix("node/"));
-    nodes.filter_map(|id| id.parse().ok()).collect()
+    let revoked = remote.list(admin::IdentitiesListRequest::default()).await;
+    let node_id = |revoked: &admin::RevokedIdentity| revoked.identity.strip_prefix("node/")?.parse().ok();
+    revoked.unwrap_or_default().iter().filter_map(node_id).collect()
 }
 
 /// Queries the other members for problems that only they know about, such as an emergency stop or
 /// clock skew.
 async fn peer_problems(args: &RemoteArgs, status: &ClusterStatusResponse) -> Vec<Problem> {
-    let mut queries = JoinSet::new();
-    let reachable = status.members.iter().filter(|member| member.reachable);
-    for member in reachable.filter(|member| member.raft_id != status.raft_id) {
-        let Ok(pool) = Pool::open(std::slice::from_ref(&member.grpc_addr), &credentials(args)) else {
-            continue;
-        };
-        let (node, own_version) = (member.node_id, describe_version(status));
-        queries.spawn(async move {
-            match pool
-                .call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT)
-                .await
-            {
-                Ok(peer) if peer.ready => {
-                    let version = describe_version(&peer);
-                    let mismatch = (version != own_version).then(|| {
-                        Problem::new(
-                            format!("node {node} runs {version}, but this node runs {own_version}"),
-                            "finish the upgrade on each older node with \
-                             `dpkg -i haltgate_*.deb && systemctl restart haltgate`",
-                        )
-                    });
-                    let warnings = peer
-                        .warnings
-                        .iter()
-                        .map(|warning| format!("node {node}: {warning}"));
-                    warnings.map(Problem::from_node).chain(mismatch).collect()
+    let is_peer = |member: &&admin::Member| member.reachable && member.raft_id != status.raft_id;
+    let peers = status.members.iter().filter(is_peer);
+    let responses = join_all(peers.clone().map(|peer| query_peer(args, &peer.grpc_addr))).await;
+    let mut problems = Vec::new();
+    for (node, response) in peers.map(|peer| peer.node_id).zip(responses) {
+        match response {
+            Some(Ok(peer)) if peer.ready => {
+                for warning in &peer.warnings {
+                    problems.push(Problem::from_node(format!("node {node}: {warning}")));
                 }
-                Ok(peer) => vec![not_ready(&peer)],
-                Err(error) => vec![Problem::new(
-                    format!(
-                        "node {node} is reachable by its peers but not by clients: {}",
-                        error.message()
-                    ),
-                    LOG_FIX,
-                )],
+                let (version, own_version) = (describe_version(&peer), describe_version(status));
+                if version != own_version {
+                    let problem = format!("node {node} runs {version}, but this node runs {own_version}");
+                    problems.push(Problem::new(problem, UPGRADE_FIX));
+                }
             }
-        });
+            Some(Ok(peer)) => problems.push(not_ready(&peer)),
+            Some(Err(error)) => {
+                let cause = error.message();
+                let problem = format!("node {node} is reachable by its peers but not by clients: {cause}");
+                problems.push(Problem::new(problem, LOG_FIX));
+            }
+            None => {}
+        }
     }
-    let mut problems: Vec<Problem> = queries.join_all().await.into_iter().flatten().collect();
     problems.sort();
     problems
 }
 
-/// Includes the state machine version, because two builds with one version number can differ in it.
+/// Describes the version that a node runs. This includes the state machine version, which can
+/// differ between two builds that have the same version number.
 fn describe_version(status: &ClusterStatusResponse) -> String {
-    format!(
-        "version {} (state machine version {})",
-        status.version, status.newest_version
-    )
+    let (binary, state_machine) = (&status.version, status.newest_version);
+    format!("version {binary} (state machine version {state_machine})")
 }
 
 fn not_ready(status: &ClusterStatusResponse) -> Problem {
@@ -265,29 +247,20 @@ fn not_ready(status: &ClusterStatusResponse) -> Problem {
 
 /// Reports active halts. They are intentional, but an operator may have forgotten to release one.
 fn halt_problem(halts: &[admin::Halt]) -> Option<Problem> {
-    (!halts.is_empty()).then(|| {
-        let shown: Vec<String> = halts
-            .iter()
-            .take(HALTS_SHOWN_MAX)
-            .map(kill::describe_halt)
-            .collect();
-        let more = and_more(halts.len().saturating_sub(HALTS_SHOWN_MAX));
-        Problem::new(
-            format!("the kill switch is engaged: {}{more}", shown.join(", ")),
-            "review the halts with `haltgate kill list`",
-        )
-    })
+    let describe = |halt: &admin::Halt| format!("{} ({})", halt.scope, mode_name(halt.mode()));
+    let shown = Vec::from_iter(halts.iter().take(HALTS_SHOWN_MAX).map(describe)).join(", ");
+    let more = and_more(halts.len().saturating_sub(HALTS_SHOWN_MAX));
+    let problem = format!("the kill switch is engaged: {shown}{more}");
+    (!halts.is_empty()).then(|| Problem::new(problem, "review the halts with `haltgate kill list`"))
 }
 
 /// Reports agents and guards whose circuit breaker is still open after the session that tripped it
 /// has ended.
 fn latch_problem(scopes: &[String]) -> Option<Problem> {
     let (first, others) = scopes.split_first()?;
+    let more = and_more(others.len());
     Some(Problem::new(
-        format!(
-            "a tripped circuit breaker still blocks {first}{}",
-            and_more(others.len())
-        ),
+        format!("a tripped circuit breaker still blocks {first}{more}"),
         "see how to reset it with `haltgate session list`",
     ))
 }
@@ -323,16 +296,13 @@ fn node_problems(status: &ClusterStatusResponse, revoked: &[u64]) -> Vec<Problem
         id => Problem::new(format!("node {id} is unreachable"), RESTART_FIX),
     }));
     problems.extend(quorum_problem(status, revoked));
-    let backfilling = status.members.iter().filter(|member| member.missing_entries > 0);
-    problems.extend(backfilling.map(|member| {
-        Problem::new(
-            format!(
-                "node {} is still fetching {} old audit entries",
-                member.node_id, member.missing_entries
-            ),
+    for member in status.members.iter().filter(|member| member.missing_entries > 0) {
+        let (node, missing) = (member.node_id, member.missing_entries);
+        problems.push(Problem::new(
+            format!("node {node} is still fetching {missing} old audit entries"),
             "do not remove or wipe another node while `haltgate status` shows this",
-        )
-    }));
+        ));
+    }
     let head = status.chain_head.as_ref().map_or(0, |head| head.sequence);
     let unsigned = head.saturating_sub(status.sealed_to);
     if unsigned > UNSIGNED_ENTRIES_MAX {
@@ -355,50 +325,50 @@ fn node_problems(status: &ClusterStatusResponse, revoked: &[u64]) -> Vec<Problem
 /// Reports that quorum is lost, or that one more failure would lose it.
 fn quorum_problem(status: &ClusterStatusResponse, revoked: &[u64]) -> Option<Problem> {
     let voters = || status.members.iter().filter(|member| member.voter);
-    let (all, up) = (
-        voters().count(),
-        voters().filter(|member| member.reachable).count(),
-    );
+    let all = voters().count();
+    let up = voters().filter(|member| member.reachable).count();
     let fix = match voters().any(|member| !member.reachable && !revoked.contains(&member.node_id)) {
         true => RESTART_FIX,
         false => "reinstate or replace the revoked nodes; see `haltgate identity list`",
     };
-    Some(if all > 0 && up <= all / 2 {
-        Problem::new(
-            format!("no quorum: {up} of {all} voters are up, so no calls are allowed"),
-            fix,
-        )
+    let (problem, fix) = if all > 0 && up <= all / 2 {
+        let problem = format!("no quorum: {up} of {all} voters are up, so no calls are allowed");
+        (problem, fix)
     } else if status.leader_id == 0 && all > 0 {
-        Problem::new("no leader is known, so no calls are allowed", LOG_FIX)
+        ("no leader is known, so no calls are allowed".to_owned(), LOG_FIX)
     } else if up < all && up.saturating_sub(1) <= all / 2 {
-        Problem::new(
-            format!("{up} of {all} voters are up, and one more failure will lose quorum"),
-            fix,
-        )
+        let problem = format!("{up} of {all} voters are up, and one more failure will lose quorum");
+        (problem, fix)
     } else if all == 2 {
-        Problem::new(
-            "the cluster has 2 voters, and a failure of either will lose quorum",
-            "add a third node with `haltgate join --config /etc/haltgate/node.toml`",
-        )
+        let problem = "the cluster has 2 voters, and a failure of either will lose quorum".to_owned();
+        let fix = "add a third node with `haltgate join --config /etc/haltgate/node.toml`";
+        (problem, fix)
     } else {
         return None;
-    })
+    };
+    Some(Problem::new(problem, fix))
 }
 
 /// Returns the labels and values of the text output, in display order.
 fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
     let head = status.chain_head.clone().unwrap_or_default();
-    let leader = status
+    let leader = match status
         .members
         .iter()
-        .find(|member| member.raft_id == status.leader_id);
-    let snapshot = match status.snapshot_index {
-        0 => "none".to_owned(),
-        index => format!(
-            "at index {index} (log purged up to index {})",
-            status.purged_index
-        ),
+        .find(|member| member.raft_id == status.leader_id)
+    {
+        Some(leader) => format!("node {}", leader.node_id),
+        None => "unknown".to_owned(),
     };
+    let snapshot = match (status.snapshot_index, status.purged_index) {
+        (0, _) => "none".to_owned(),
+        (index, purged) => format!("at index {index} (log purged up to index {purged})"),
+    };
+    let raft_log = format!(
+        "{} of {} entries applied",
+        status.applied_index, status.last_log_index
+    );
+    let audit_log = format!("{} entries, {} signed", head.sequence, status.sealed_to);
     let mut state_machine = format!("version {}", status.active_version);
     if status.newest_version > status.active_version {
         state_machine += &format!(
@@ -408,22 +378,10 @@ fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> 
     }
     let mut fields = vec![
         ("role", format!("{} (term {})", role_name(status), status.term)),
-        (
-            "leader",
-            leader.map_or("unknown".to_owned(), |leader| format!("node {}", leader.node_id)),
-        ),
-        (
-            "raft log",
-            format!(
-                "{} of {} entries applied",
-                status.applied_index, status.last_log_index
-            ),
-        ),
+        ("leader", leader),
+        ("raft log", raft_log),
         ("snapshot", snapshot),
-        (
-            "audit log",
-            format!("{} entries, {} signed", head.sequence, status.sealed_to),
-        ),
+        ("audit log", audit_log),
         ("audit head", hex(&head.hash)),
         ("halt epoch", status.halt_epoch.to_string()),
         ("state machine", state_machine),
@@ -431,21 +389,15 @@ fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> 
         ("cluster ID", status.cluster_id.clone()),
     ];
     if !status.state_hash.is_empty() {
-        let hash = hex(&status.state_hash);
-        fields.push((
-            "state hash",
-            format!("{hash} (at index {})", status.state_hash_index),
-        ));
+        let (hash, index) = (hex(&status.state_hash), status.state_hash_index);
+        fields.push(("state hash", format!("{hash} (at index {index})")));
     }
     fields
 }
 
 fn role_name(status: &ClusterStatusResponse) -> String {
-    status
-        .role()
-        .as_str_name()
-        .trim_start_matches("NODE_ROLE_")
-        .to_lowercase()
+    let name = status.role().as_str_name();
+    name.trim_start_matches("NODE_ROLE_").to_lowercase()
 }
 
 fn status_json(status: &ClusterStatusResponse, problems: &[Problem]) -> Value {

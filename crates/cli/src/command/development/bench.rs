@@ -1,5 +1,5 @@
-//! `haltgate bench`: runs the authorize-v1 workload on a temporary three-node cluster and checks
-//! every verdict.
+//! `haltgate bench`: runs the benchmark workload, which is called authorize-v1, on a temporary
+//! three-node cluster and checks every verdict.
 //!
 //! The load is a closed loop (one request at a time per connection), an open loop (a fixed rate) or
 //! pipelined over streams. docs/internals/benchmark-method.md describes the workload.
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use decision::Digest;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 use tonic_health::pb::HealthCheckRequest;
@@ -29,7 +29,6 @@ use crate::output;
 use resource_usage::ResourceUsage;
 use sessions::Sessions;
 
-const NODES: usize = 3;
 /// The maximum number of in-flight calls per connection in an open loop. Further calls are delayed,
 /// and the delay counts toward their latency.
 const IN_FLIGHT_MAX: usize = 256;
@@ -43,56 +42,46 @@ pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
             "--connections and --seconds must be greater than 0, and --repeat must be from 1 to 4",
         ));
     }
-    let mut cluster = ProcessCluster::prepare("bench", NODES, SETTINGS)?;
-    let measured = measure(&mut cluster, &args).await;
-    if measured.is_err() {
-        cluster.print_logs();
+    let mut cluster = ProcessCluster::prepare("bench", SETTINGS)?;
+    let result = measure(&mut cluster, &args).await;
+    let (measurements, mut report) = result.inspect_err(|_| cluster.print_logs())?;
+    let is_valid = measurements.is_valid();
+    let summary = measurements.summary(Duration::from_secs(args.seconds));
+    output::add_fields(&mut report, Value::from_iter(summary));
+    output.object(&report, "");
+    if !is_valid {
+        let message = "the run is invalid: it had unexpected verdicts, errors or no completed calls";
+        return Err(CliError::failure(message));
     }
-    report(&args, output, measured?)
+    Ok(())
 }
 
-/// The measurements of a run.
-struct RunResult {
-    measured: Measurements,
-    usage: ResourceUsage,
-    /// Registrations per second while the healthy sessions were opened.
-    registered_s: u128,
-}
-
-/// Sets up the cluster and the sessions, and then runs the timed workload.
-async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<RunResult, CliError> {
+/// Sets up the cluster and the sessions, and then runs the timed workload. Returns the measured
+/// calls, and a report of the run's settings and resource usage.
+async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurements, Value), CliError> {
     for index in cluster.indexes() {
         cluster.spawn(index)?;
     }
     cluster.bootstrap().await?;
     let sessions = sessions::open(cluster, args).await?;
     let shared = Arc::new(SharedCounters::default());
-    let connections = usize::try_from(args.connections).unwrap_or(usize::MAX);
+    let count = u64::from(args.connections);
     // This task also waits at the barrier, because it measures the resource usage.
-    let barrier = Arc::new(Barrier::new(connections.saturating_add(1)));
-    let (warmup, window) = (
-        Duration::from_secs(args.warmup_seconds),
-        Duration::from_secs(args.seconds),
-    );
+    let barrier = Arc::new(Barrier::new(usize::try_from(count + 1).unwrap_or(usize::MAX)));
+    let warmup = Duration::from_secs(args.warmup_seconds);
+    let window = Duration::from_secs(args.seconds);
     let endpoints = cluster.layout.endpoints();
     let mut connections = Vec::new();
-    for (number, endpoint) in (0..u64::from(args.connections)).zip(endpoints.iter().cycle()) {
-        let credentials = cluster.layout.credentials("sidecar")?;
-        let nodes = client::Pool::open(std::slice::from_ref(endpoint), &credentials)?;
-        let channel = nodes.channel();
+    let credentials = cluster.layout.credentials("sidecar")?;
+    for (number, endpoint) in (0..count).zip(endpoints.iter().cycle()) {
+        let channel = client::Pool::open(std::slice::from_ref(endpoint), &credentials)?.channel();
         let connection = Connection {
             node: Node {
                 echo: args.echo.then(|| HealthClient::new(channel.clone())),
                 client: ShackleDaemonClient::new(channel),
                 sessions: Arc::clone(&sessions),
             },
-            calls: Calls::new(
-                number,
-                u64::from(args.connections),
-                args.repeat,
-                args.hot,
-                Arc::clone(&shared),
-            ),
+            calls: Calls::new(number, count, args.repeat, args.hot, Arc::clone(&shared)),
         };
         let schedule = match (args.stream, args.rate) {
             (0, 0) => Schedule::ClosedLoop,
@@ -102,12 +91,8 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<RunResult
             },
             (in_flight, _) => Schedule::Stream(in_flight),
         };
-        connections.push(tokio::spawn(connection.run(
-            schedule,
-            barrier.clone(),
-            warmup,
-            window,
-        )));
+        let running = connection.run(schedule, barrier.clone(), warmup, window);
+        connections.push(tokio::spawn(running));
     }
     barrier.wait().await;
     tokio::time::sleep(warmup).await;
@@ -116,52 +101,30 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<RunResult
     let before = ResourceUsage::measure(cluster).await?;
     tokio::time::sleep(window).await;
     let usage = ResourceUsage::measure(cluster).await?.since(before);
-    let mut all = Measurements::default();
+    let mut measurements = Measurements::default();
     for connection in connections {
-        all.merge(connection.await.map_err(CliError::failure)?);
+        measurements.merge(connection.await.map_err(CliError::failure)?);
     }
-    Ok(RunResult {
-        measured: all,
-        usage,
-        registered_s: sessions.registered_s,
-    })
-}
-
-fn report(args: &Bench, output: Output, result: RunResult) -> Result<(), CliError> {
-    let RunResult {
-        measured,
-        usage,
-        registered_s,
-    } = result;
-    let is_valid = measured.is_valid();
-    let mut result = json!({
+    let report = json!({
         "workload": match (args.echo, args.hot) {
             (true, _) => "echo",
             (false, true) => "authorize-v1-hot",
             (false, false) => "authorize-v1-org",
         },
+        // D2 means that each verdict is synced to disk on a majority of nodes before it is
+        // returned.
         "durability": "D2",
         "connections": args.connections,
         "stream": args.stream,
         "rate": args.rate,
         "seconds": args.seconds,
-        "usage_per_verdict": usage.per_verdict(measured.count()),
+        "usage_per_verdict": usage.per_verdict(measurements.count()),
         "idle": args.idle,
-        "registered_s": registered_s,
+        "registered_s": sessions.registrations_per_second,
         "leader_resident_kib": usage.leader_resident_kib,
         "unsealed": usage.unsealed,
     });
-    if let Some(result) = result.as_object_mut() {
-        result.extend(measured.summary(Duration::from_secs(args.seconds)));
-    }
-    output::object(output, &result, "");
-    if is_valid {
-        Ok(())
-    } else {
-        Err(CliError::failure(
-            "the run is invalid: it had unexpected verdicts, errors or no completed calls",
-        ))
-    }
+    Ok((measurements, report))
 }
 
 struct Connection {
@@ -201,25 +164,32 @@ impl Connection {
             session_id: self.node.sessions.id(Pool::Healthy, 0),
             allow_stale: true,
         };
-        let opened = self.node.client.get_session_state(first).await;
+        let connected = self.node.client.get_session_state(first).await;
         barrier.wait().await;
         let start = Instant::now() + warmup;
         let end = start + window;
-        let mut measured = match schedule {
+        let mut measurements = match schedule {
             Schedule::ClosedLoop => run_closed_loop(&mut self.node, &mut self.calls, start, end).await,
             Schedule::OpenLoop { first, interval } => {
                 self.run_open_loop(Instant::now() + first, interval, start, end)
                     .await
             }
-            Schedule::Stream(in_flight) => self.run_stream(in_flight, start, end).await,
+            Schedule::Stream(in_flight) => {
+                let mut measurements = Measurements::default();
+                if let Err(status) = self.run_stream(&mut measurements, in_flight, start, end).await {
+                    measurements.record_error(describe(&status));
+                }
+                measurements
+            }
         };
-        if let Err(status) = opened {
-            measured.record_error(describe(&status));
+        if let Err(status) = connected {
+            measurements.record_error(describe(&status));
         }
-        measured
+        measurements
     }
 
-    /// Latency is measured from each call's scheduled time, which avoids coordinated omission.
+    /// Sends a call every `interval`, starting at `due`. Latency is measured from each call's
+    /// scheduled time, which avoids coordinated omission.
     async fn run_open_loop(
         &mut self,
         mut due: Instant,
@@ -227,38 +197,29 @@ impl Connection {
         start: Instant,
         end: Instant,
     ) -> Measurements {
-        let (mut measured, mut in_flight) = (Measurements::default(), JoinSet::new());
+        let (mut measurements, mut in_flight) = (Measurements::default(), JoinSet::new());
         loop {
             tokio::select! {
                 biased;
                 Some(done) = in_flight.join_next() => match done {
-                    Ok((pool, due, Ok(verdict))) => measured.record(pool, verdict, due, start),
-                    Ok((_, due, Err(status))) if is_overload(&status) => measured.record_rejection(due, start),
-                    Ok((.., Err(status))) => measured.record_error(describe(&status)),
-                    Err(error) => measured.record_error(error),
+                    Ok((pool, due, Ok(verdict))) => measurements.record(pool, verdict, due, start),
+                    Ok((_, due, Err(status))) if is_overload(&status) => measurements.record_rejection(due, start),
+                    Ok((.., Err(status))) => measurements.record_error(describe(&status)),
+                    Err(error) => measurements.record_error(error),
                 },
                 () = tokio::time::sleep_until(due.into()), if due < end && in_flight.len() < IN_FLIGHT_MAX => {
                     let (mut node, call) = (self.node.clone(), self.calls.next());
-                    in_flight.spawn(async move { (call.pool, due, node.send(&call).await) });
+                    in_flight.spawn(async move { (call.pool, due, node.decide(call).await) });
                     due += interval;
                 }
-                else => return measured,
+                else => return measurements,
             }
         }
     }
 
-    async fn run_stream(&mut self, max_in_flight: usize, start: Instant, end: Instant) -> Measurements {
-        let mut measured = Measurements::default();
-        let streaming = self.drive_stream(&mut measured, max_in_flight, start, end);
-        if let Err(status) = streaming.await {
-            measured.record_error(describe(&status));
-        }
-        measured
-    }
-
-    async fn drive_stream(
+    async fn run_stream(
         &mut self,
-        measured: &mut Measurements,
+        measurements: &mut Measurements,
         max_in_flight: usize,
         start: Instant,
         end: Instant,
@@ -277,7 +238,7 @@ impl Connection {
             }
             let response = responses.message().await?.ok_or_else(ended)?;
             let (pool, since) = in_flight.pop_front().ok_or_else(ended)?;
-            measured.record(pool, Some(verdict(response)), since, start);
+            measurements.record(pool, Some(verdict(response)), since, start);
         }
         Ok(())
     }
@@ -287,16 +248,10 @@ impl Decider for Node {
     type Error = tonic::Status;
 
     async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, tonic::Status> {
-        self.send(&call).await
-    }
-}
-
-impl Node {
-    async fn send(&mut self, call: &Call) -> Result<Option<Verdict>, tonic::Status> {
         match &mut self.echo {
             Some(echo) => echo.check(HealthCheckRequest::default()).await.map(|_| None),
             None => {
-                let response = self.client.pre_exec(build_request(&self.sessions, call)).await;
+                let response = self.client.pre_exec(build_request(&self.sessions, &call)).await;
                 response.map(|response| Some(verdict(response.into_inner())))
             }
         }

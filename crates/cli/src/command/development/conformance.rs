@@ -1,41 +1,21 @@
 //! `haltgate conformance run`: checks the decision logic against SP/1.0 test vectors.
 
-use std::io::Read as _;
 use std::path::Path;
 
-use flate2::read::GzDecoder;
-
 use crate::error::{CliError, file_error};
-
-/// The maximum number of bytes to decompress from a vector file.
-const FILE_BYTES_MAX: u64 = 1 << 30;
+use crate::input_file;
+use crate::output::outln;
 
 pub fn run(path: &Path) -> Result<(), CliError> {
-    let bytes = std::fs::read(path).map_err(file_error(path))?;
-    let bytes = if bytes.starts_with(&[0x1f, 0x8b]) {
-        let mut plain = Vec::new();
-        GzDecoder::new(&*bytes)
-            .take(FILE_BYTES_MAX)
-            .read_to_end(&mut plain)
-            .map_err(file_error(path))?;
-        plain
-    } else {
-        bytes
-    };
-    let outcomes = conformance::run_file(&bytes).map_err(file_error(path))?;
-    let passed = outcomes.iter().filter(|outcome| outcome.passed()).count();
+    let outcomes = conformance::run_file(&input_file::read_decompressed(path)?).map_err(file_error(path))?;
     for outcome in &outcomes {
-        crate::output::outln!("{outcome}");
+        outln!("{outcome}");
     }
-    let failed = outcomes.len().saturating_sub(passed);
-    crate::output::outln!("{passed} passed, {failed} failed");
-    if failed == 0 && passed > 0 {
-        Ok(())
-    } else {
-        Err(CliError::failure(format!(
-            "{}: {failed} of {} vectors failed",
-            path.display(),
-            outcomes.len()
-        )))
+    let total = outcomes.len();
+    let failed = outcomes.iter().filter(|outcome| !outcome.passed()).count();
+    outln!("{} passed, {failed} failed", total - failed);
+    if failed > 0 || total == 0 {
+        return Err(CliError::failure(format!("{failed} of {total} vectors failed")).context(path.display()));
     }
+    Ok(())
 }

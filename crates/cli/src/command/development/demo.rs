@@ -13,19 +13,17 @@ use crate::command::audit::export;
 use crate::command::audit::key::keys;
 use crate::command::audit::verify::{TrustedInputs, verify};
 use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
-use crate::connection::Remote;
+use crate::connection::{Remote, dollars_to_nanos};
 use crate::error::{CliError, file_error};
-
-const NODES: usize = 3;
+use crate::input_file;
 
 pub async fn run() -> Result<(), CliError> {
-    let mut demo = Demo::start()?;
-    let outcome = demo.run_all().await;
-    match &outcome {
-        Ok(()) => print_next_steps(),
-        Err(_) => demo.cluster.print_logs(),
-    }
-    outcome
+    let cluster = ProcessCluster::prepare("demo", "")?;
+    let operator = cluster.remote("admin")?;
+    let mut demo = Demo { cluster, operator };
+    demo.run_all().await.inspect_err(|_| demo.cluster.print_logs())?;
+    print_next_steps();
+    Ok(())
 }
 
 /// Prints the next command to try. It includes this binary's path, which may not be in `PATH`.
@@ -43,12 +41,6 @@ struct Demo {
 }
 
 impl Demo {
-    fn start() -> Result<Self, CliError> {
-        let cluster = ProcessCluster::prepare("demo", NODES, "")?;
-        let operator = cluster.remote("admin")?;
-        Ok(Self { cluster, operator })
-    }
-
     async fn run_all(&mut self) -> Result<(), CliError> {
         self.start_cluster().await?;
         self.stop_loop().await?;
@@ -62,45 +54,39 @@ impl Demo {
         section("Starting a three-node Raft cluster with mutual TLS");
         for index in self.cluster.indexes() {
             self.cluster.spawn(index)?;
-            step(&format!(
-                "node {} is listening on {}",
-                index + 1,
-                self.cluster.node(index)?.grpc
-            ));
+            let node = self.cluster.node(index)?;
+            step(&format!("node {} is listening on {}", node.id, node.grpc));
         }
         self.cluster.bootstrap().await?;
         step("cluster initialized; the organization acme gets a budget of $5.00");
-        self.set_budget("org/acme", "5.00").await
+        let budget = dollars_to_nanos("5.00")?;
+        self.operator.set_budget("org/acme", budget, "demo").await
     }
 
     async fn stop_loop(&self) -> Result<(), CliError> {
         section("Stopping an agent that repeats a failing call");
         let agent = self.agent("agent", "bot-1").await?;
+        let search = Call::new("web_search", json!({ "query": "why does this fail" }));
         for attempt in 1..=5_u32 {
-            let call =
-                Call::new("web_search", json!({ "query": "why does this fail" })).estimated(usd("0.01")?);
-            let result = agent
-                .run(call, |_params| async {
-                    Err::<ToolOutput<()>, _>(ToolFailed("401 unauthorized"))
-                })
-                .await;
-            match result {
+            let tool = async |_params| Err::<ToolOutput<()>, _>(ToolError("401 unauthorized"));
+            match agent.run(search.clone().estimated(usd("0.01")?), tool).await {
                 Err(RunError::Tool(error)) => {
                     step(&format!("call {attempt}: ALLOW, but the tool failed: {error}"))
                 }
                 Err(denial) => step(&format!("call {attempt}: {denial}")),
                 Ok(()) => return Err(CliError::failure("the failing tool unexpectedly succeeded")),
             }
-            if attempt == 5 && loop_continues(&agent).await {
-                return Err(CliError::failure("the looping agent was not stopped"));
-            }
         }
-        Ok(())
+        match run_tool(&agent, search, ToolOutput::new(())).await {
+            Err(RunError::Denied { .. }) => Ok(()),
+            _ => Err(CliError::failure("the looping agent was not stopped")),
+        }
     }
 
     async fn enforce_budget(&self) -> Result<(), CliError> {
         section("Enforcing a budget exactly");
-        self.set_budget("org/acme/agent/bot-2", "0.500000001").await?;
+        let (scope, budget) = ("org/acme/agent/bot-2", dollars_to_nanos("0.500000001")?);
+        self.operator.set_budget(scope, budget, "demo").await?;
         step("agent bot-2 gets a budget of $0.500000001");
         let agent = self.agent("agent2", "bot-2").await?;
         let calls = [
@@ -110,22 +96,17 @@ impl Demo {
             ("0.000000001", true),
             ("0.000000001", false),
         ];
-        for (number, (cost, expected)) in (1_u32..).zip(calls) {
+        for (number, (cost, should_be_allowed)) in (1_u32..).zip(calls) {
             let amount = usd(cost)?;
             let call = Call::new("buy", json!({ "item": number })).estimated(amount);
-            let result = agent
-                .run(call, |_| async move {
-                    Ok::<_, ToolFailed>(ToolOutput::new(()).cost(amount))
-                })
-                .await;
+            let result = run_tool(&agent, call, ToolOutput::new(()).cost(amount)).await;
             match &result {
                 Ok(()) => step(&format!("call costing ${cost:<11}  ALLOW")),
                 Err(denial) => step(&format!("call costing ${cost:<11}  {denial}")),
             }
-            if result.is_ok() != expected {
-                return Err(CliError::failure(format!(
-                    "the call costing ${cost} got an unexpected verdict"
-                )));
+            if result.is_ok() != should_be_allowed {
+                let message = format!("the call costing ${cost} got an unexpected verdict");
+                return Err(CliError::failure(message));
             }
         }
         Ok(())
@@ -141,12 +122,7 @@ impl Demo {
         let amount = usd("0.01")?;
         for number in 0..u32::MAX {
             let call = Call::new("read_file", json!({ "attempt": number })).estimated(amount);
-            match agent
-                .run(call, |_| async move {
-                    Ok::<_, ToolFailed>(ToolOutput::new(()).cost(amount))
-                })
-                .await
-            {
+            match run_tool(&agent, call, ToolOutput::new(()).cost(amount)).await {
                 Ok(()) => break,
                 Err(denial) if killed.elapsed() > CLUSTER_TIMEOUT => {
                     return Err(CliError::failure(format!("no new leader was elected: {denial}")));
@@ -176,8 +152,7 @@ impl Demo {
             mode: admin::HaltMode::Halt.into(),
             reason: "runaway spend".to_owned(),
             incident_id: "INC-7".to_owned(),
-            ttl_seconds: 0,
-            two_person: false,
+            ..Default::default()
         };
         let engaged = self.operator.call(request).await?;
         step(&format!(
@@ -186,17 +161,11 @@ impl Demo {
         ));
         for node in &engaged.nodes {
             let confirmed = node.reachable && node.applied_epoch >= engaged.halt_epoch;
-            step(&format!(
-                "node {}: {}",
-                node.node_id,
-                if confirmed { "confirmed" } else { "not confirmed" }
-            ));
+            let status = if confirmed { "confirmed" } else { "not confirmed" };
+            step(&format!("node {}: {status}", node.node_id));
         }
         let call = Call::new("web_search", json!({ "query": "still there?" })).estimated(usd("0.01")?);
-        match agent
-            .run(call, |_| async { Ok::<_, ToolFailed>(ToolOutput::new(())) })
-            .await
-        {
+        match run_tool(&agent, call, ToolOutput::new(())).await {
             Err(denial) => step(&format!("next call from bot-1: {denial}")),
             Ok(()) => return Err(CliError::failure("a call was allowed despite the halt")),
         }
@@ -217,21 +186,17 @@ impl Demo {
             verified.anchored.to
         ));
         let tampered = self.cluster.dir.path().join("tampered.jsonl");
-        let text = std::fs::read_to_string(&file).map_err(file_error(&file))?;
+        let text = input_file::read_text(&file)?;
         let changed = text.replacen("\"verdict\":\"DENY\"", "\"verdict\":\"ALLOW\"", 1);
         std::fs::write(&tampered, changed).map_err(file_error(&tampered))?;
-        match verify(&tampered, &trusted, Unsealed::Refuse) {
-            Err(error) => {
-                let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));
-                step("changed one DENY to ALLOW in a copy of the export");
-                step(&format!(
-                    "verification of the copy fails: {}",
-                    error.trim_start_matches(&prefix)
-                ));
-                Ok(())
-            }
-            Ok(_) => Err(CliError::failure("the tampered export passed verification")),
-        }
+        let Err(error) = verify(&tampered, &trusted, Unsealed::Refuse) else {
+            return Err(CliError::failure("the tampered export passed verification"));
+        };
+        let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));
+        let reason = error.trim_start_matches(&prefix);
+        step("changed one DENY to ALLOW in a copy of the export");
+        step(&format!("verification of the copy fails: {reason}"));
+        Ok(())
     }
 
     async fn agent(&self, credentials: &str, agent: &str) -> Result<GuardedSession, CliError> {
@@ -244,38 +209,23 @@ impl Demo {
         };
         Ok(client.guarded(&registration).await?)
     }
-
-    async fn set_budget(&self, scope: &str, amount: &str) -> Result<(), CliError> {
-        let limit = admin::budgets_set_request::Limit::AmountNanos(usd(amount)?.nanos());
-        let request = admin::BudgetsSetRequest {
-            request_id: request_id(),
-            scope: scope.to_owned(),
-            limit: Some(limit),
-            justification: "demo".to_owned(),
-        };
-        self.operator.call(request).await?;
-        Ok(())
-    }
 }
 
-/// Repeats the looping call once more, and returns whether it was not denied.
-async fn loop_continues(agent: &GuardedSession) -> bool {
-    let call = Call::new("web_search", json!({ "query": "why does this fail" }));
-    !matches!(
-        agent
-            .run(call, |_| async { Ok::<_, ToolFailed>(ToolOutput::new(())) })
-            .await,
-        Err(RunError::Denied { .. })
-    )
+/// Runs a tool that succeeds with `output`, if the call is allowed.
+async fn run_tool(
+    agent: &GuardedSession,
+    call: Call,
+    output: ToolOutput<()>,
+) -> Result<(), RunError<ToolError>> {
+    agent.run(call, |_params| async { Ok(output) }).await
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct ToolFailed(&'static str);
+struct ToolError(&'static str);
 
 fn usd(text: &str) -> Result<NanoUsd, CliError> {
-    text.parse()
-        .map_err(|error| CliError::failure(format!("{text}: {error}")))
+    dollars_to_nanos(text).map(NanoUsd::new)
 }
 
 fn section(title: &str) {

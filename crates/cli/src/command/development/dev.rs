@@ -2,11 +2,12 @@
 //! and an API key so that an agent can connect immediately.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use client::{Credentials, Pool, request_id};
-use daemon::Config;
+use client::{Credentials, request_id};
+use daemon::{Config, RunError};
 use serde_json::json;
 use tempfile::TempDir;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -14,7 +15,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{Dev, Output};
 use crate::command::access::pki;
 use crate::command::development::local_cluster::{self, Ports};
-use crate::connection::{Remote, parse_dollars};
+use crate::connection::{Remote, dollars_to_nanos};
 use crate::error::{CliError, file_error};
 use crate::output::{self, outln};
 
@@ -55,15 +56,9 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
         local_cluster::write(&args.dir, &ports, DEV_SETTINGS)?;
     }
     let mut config = Config::load(&file)?;
-    let configured_port = config.listen.grpc.port();
-    if args
-        .base_port
-        .is_some_and(|base| base != 0 && base != configured_port)
-    {
-        let message = format!(
-            "{} was created with --base-port {configured_port}",
-            args.dir.display()
-        );
+    let port = config.listen.grpc.port();
+    if args.base_port.is_some_and(|base| base != 0 && base != port) {
+        let message = format!("{} was created with --base-port {port}", args.dir.display());
         return Err(CliError::usage(message).with_hint("use that port or a different directory"));
     }
     let memory = args.memory.then(MemoryDir::new).transpose()?;
@@ -79,26 +74,32 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
         let socket = std::path::absolute(socket);
         config.listen.socket = Some(socket.map_err(|error| CliError::usage(format!("--socket: {error}")))?);
     }
-    let dir = args.dir.canonicalize().map_err(file_error(&args.dir))?;
+    let https = config.listen.https.map(|address| address.to_string());
     let dev_node = DevNode {
+        dir: args.dir.canonicalize().map_err(file_error(&args.dir))?,
         grpc: config.member().client,
-        https: config
-            .listen
-            .https
-            .map(|address| address.to_string())
-            .unwrap_or_default(),
+        https: https.unwrap_or_default(),
         http: config.member().http,
         socket: config.listen.socket.clone(),
         is_persistent: memory.is_none(),
-        dir,
     };
     let node = daemon::run(config, || {});
     tokio::pin!(node);
     tokio::select! {
-        result = &mut node => return result.map_err(CliError::failure),
+        result = &mut node => return result.map_err(node_error),
         result = dev_node.set_up(output) => result?,
     }
-    node.await.map_err(CliError::failure)
+    node.await.map_err(node_error)
+}
+
+/// Converts the node's error, and adds a hint if one of its ports is already in use.
+fn node_error(error: RunError) -> CliError {
+    match &error {
+        // An existing directory keeps its ports, so the hint must name a new one.
+        RunError::Bind { source, .. } if source.kind() == ErrorKind::AddrInUse => CliError::failure(error)
+            .with_hint("stop the other process, or use free ports with `haltgate dev NEW_DIR --base-port 0`"),
+        _ => CliError::failure(error),
+    }
 }
 
 const MEMORY_DIR_PREFIX: &str = "haltgate-dev-";
@@ -113,11 +114,9 @@ struct MemoryDir {
 
 impl MemoryDir {
     fn new() -> Result<Self, CliError> {
-        let shared = Path::new("/dev/shm");
-        let parent = if shared.is_dir() {
-            shared.to_owned()
-        } else {
-            std::env::temp_dir()
+        let parent = match Path::new("/dev/shm") {
+            shared_memory if shared_memory.is_dir() => shared_memory.to_owned(),
+            _ => std::env::temp_dir(),
         };
         // Remove the directories left behind by nodes that were killed.
         for entry in std::fs::read_dir(&parent).map_err(file_error(&parent))?.flatten() {
@@ -159,44 +158,36 @@ impl DevNode {
             cert: admin("crt"),
             key: admin("key"),
         };
-        let remote = Remote {
-            pool: Pool::open(std::slice::from_ref(&self.grpc), &credentials)?,
-            timeout: STARTUP_TIMEOUT,
-        };
-        let key = self.key(&remote).await?;
+        let remote = Remote::new(std::slice::from_ref(&self.grpc), &credentials, STARTUP_TIMEOUT)?;
+        let key = self.api_key(&remote).await?;
+        let value = json!({
+            "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
+            "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
+        });
         match output {
-            Output::Json => output::announce(
-                &json!({
-                    "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
-                    "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
-                })
-                .to_string(),
-            ),
+            Output::Json => output::announce(&value.to_string()),
             Output::Table => self.print(),
         }
         Ok(())
     }
 
     /// Returns the API key from an earlier start if it is still valid, and otherwise issues a new
-    /// one.
-    async fn key(&self, remote: &Remote) -> Result<String, CliError> {
+    /// one. On the first start, this also gives the organization its budget.
+    async fn api_key(&self, remote: &Remote) -> Result<String, CliError> {
         let path = self.dir.join(AGENT_ENV_FILE);
-        let before = std::fs::read_to_string(&path).ok().filter(|_| self.is_persistent);
-        if let Some(key) = before.as_deref().and_then(parse_api_key) {
+        let saved_env = std::fs::read_to_string(&path).ok().filter(|_| self.is_persistent);
+        if let Some(key) = saved_env.as_deref().and_then(parse_api_key) {
             let valid = remote.list(admin::CredentialsListRequest::default()).await?;
             if valid.iter().any(|credential| key.contains(&credential.key_id)) {
                 return Ok(key.to_owned());
             }
         }
-        if before.is_none() {
-            let amount = parse_dollars(INITIAL_BUDGET_USD)?.nanos();
-            let fund = admin::BudgetsSetRequest {
-                request_id: request_id(),
-                scope: format!("org/{ORGANIZATION}"),
-                limit: Some(admin::budgets_set_request::Limit::AmountNanos(amount)),
-                justification: "haltgate dev".to_owned(),
-            };
-            remote.call(fund).await?;
+        if saved_env.is_none() {
+            let (scope, budget) = (
+                format!("org/{ORGANIZATION}"),
+                dollars_to_nanos(INITIAL_BUDGET_USD)?,
+            );
+            remote.set_budget(&scope, budget, "haltgate dev").await?;
         }
         let issue = admin::CredentialsIssueRequest {
             request_id: request_id(),
@@ -217,17 +208,14 @@ impl DevNode {
     }
 
     fn print(&self) {
-        let dir = self.dir.display();
+        let (dir, https) = (self.dir.display(), &self.https);
         outln!("Haltgate is running as a single node in {dir}\n");
-        outln!("  HTTP API   https://{}", self.https);
+        outln!("  HTTP API   https://{https}");
         if let Some(socket) = &self.socket {
             outln!("  Socket     unix://{}", socket.display());
         }
         outln!("  gRPC       {}", self.grpc);
-        outln!(
-            "  Console    https://{}/console (sign in with `haltgate console`)",
-            self.https
-        );
+        outln!("  Console    https://{https}/console (sign in with `haltgate console`)");
         outln!("  Metrics    http://{}/metrics\n", self.http);
         outln!("To run `haltgate` commands as the cluster admin, load its credentials:\n");
         outln!("  . {dir}/env\n");

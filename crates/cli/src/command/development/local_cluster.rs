@@ -2,15 +2,18 @@
 //! machine, without starting it.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use time::Duration;
 
 use crate::args::{LocalCluster, Output};
-use crate::command::access::pki::{CertificateAuthority, CertificateSpec, Files, create_private_dir};
+use crate::command::access::pki::{
+    CertificateAuthority, CertificateFiles, CertificateSpec, create_private_dir,
+};
 use crate::error::{CliError, file_error};
+use crate::output::outln;
 
 /// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
@@ -18,14 +21,14 @@ const LOOPBACK: &str = "127.0.0.1";
 const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
 
 /// The files and addresses of a generated cluster.
-#[derive(Debug, Clone)]
+#[derive(Debug, Serialize)]
 pub struct Layout {
     pub nodes: Vec<Node>,
     pub ca: PathBuf,
     pub clients: BTreeMap<&'static str, Client>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Serialize)]
 pub struct Node {
     pub id: u16,
     pub config: PathBuf,
@@ -35,11 +38,15 @@ pub struct Node {
     pub https: String,
 }
 
-#[derive(Debug, Clone)]
+/// A client certificate, and the organization and agent that it identifies.
+#[derive(Debug, Serialize)]
 pub struct Client {
-    pub files: Files,
-    pub org: Option<&'static str>,
-    pub agent: Option<&'static str>,
+    #[serde(flatten)]
+    files: CertificateFiles,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    org: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    agent: Option<&'static str>,
 }
 
 /// One node's ports.
@@ -53,52 +60,33 @@ pub struct Ports {
 
 pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
     let layout = write(&args.dir, &ports(args.base_port, args.nodes)?, "")?;
-    match output {
-        Output::Json => crate::output::outln!("{}", layout.to_json()),
-        Output::Table => {
-            for node in &layout.nodes {
-                crate::output::outln!("haltgate server --config {} &", node.config.display());
-            }
-            if let Some(first) = layout.nodes.first() {
-                crate::output::outln!("haltgate init --config {}", first.config.display());
-            }
-            crate::output::outln!(
-                ". {}    # sets the connection variables for a cluster admin",
-                args.dir.join("env").display()
-            );
-        }
+    if output == Output::Json {
+        outln!("{}", json!(layout));
+        return Ok(());
     }
+    for node in &layout.nodes {
+        outln!("haltgate server --config {} &", node.config.display());
+    }
+    if let Some(first) = layout.nodes.first() {
+        outln!("haltgate init --config {}", first.config.display());
+    }
+    let env = args.dir.join("env");
+    outln!(
+        ". {}    # sets the connection variables for a cluster admin",
+        env.display()
+    );
     Ok(())
 }
 
 /// Returns the ports of each node, starting at `base`. If `base` is 0, free ports are selected.
 pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, CliError> {
-    match base {
-        0 => free_ports(usize::from(nodes)),
+    let numbers = match base {
+        0 => local::free_ports(usize::from(nodes) * 4)
+            .map_err(|error| CliError::failure(format!("cannot find free ports: {error}")))?,
         base => consecutive_ports(base, nodes)
-            .ok_or_else(|| CliError::usage(format!("--base-port {base} is too high for {nodes} nodes"))),
-    }
-}
-
-/// Returns `None` if a port would exceed 65535.
-fn consecutive_ports(base: u16, nodes: u16) -> Option<Vec<Ports>> {
-    let ports = (0..nodes).map(|node| {
-        let grpc = base.checked_add(node.checked_mul(PORT_STEP)?)?;
-        Some(Ports {
-            grpc,
-            peer: grpc.checked_add(1)?,
-            http: grpc.checked_add(2)?,
-            https: grpc.checked_add(3)?,
-        })
-    });
-    ports.collect()
-}
-
-/// Returns ports that are currently unused.
-pub fn free_ports(nodes: usize) -> Result<Vec<Ports>, CliError> {
-    let ports = local::free_ports(nodes.saturating_mul(4));
-    let ports = ports.map_err(|error| CliError::failure(format!("cannot find free ports: {error}")))?;
-    let (groups, _) = ports.as_chunks::<4>();
+            .ok_or_else(|| CliError::usage(format!("--base-port {base} is too high for {nodes} nodes")))?,
+    };
+    let (groups, _) = numbers.as_chunks::<4>();
     let to_ports = |&[grpc, peer, http, https]: &[u16; 4]| Ports {
         grpc,
         peer,
@@ -106,6 +94,12 @@ pub fn free_ports(nodes: usize) -> Result<Vec<Ports>, CliError> {
         https,
     };
     Ok(groups.iter().map(to_ports).collect())
+}
+
+/// Returns four consecutive ports for each node, or `None` if a port would exceed 65535.
+fn consecutive_ports(base: u16, nodes: u16) -> Option<Vec<u16>> {
+    let offsets = (0..nodes).flat_map(|node| (0..4).map(move |port| node * PORT_STEP + port));
+    offsets.map(|offset| base.checked_add(offset)).collect()
 }
 
 /// Writes the cluster's files to `dir`. `settings` is appended to each node's configuration.
@@ -117,17 +111,14 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
     let mut nodes = Vec::new();
     for (id, ports) in (1_u16..).zip(ports) {
         let name = format!("node-{id}");
-        let identity = format!("node/{id}");
-        authority.issue(
-            &CertificateSpec {
-                identity: &identity,
-                agents: &[],
-                hosts: &hosts,
-                lifetime: CERTIFICATE_LIFETIME,
-                replace: false,
-            },
-            &dir.join(&name),
-        )?;
+        let spec = CertificateSpec {
+            identity: &format!("node/{id}"),
+            agents: &[],
+            hosts: &hosts,
+            lifetime: CERTIFICATE_LIFETIME,
+            replace: false,
+        };
+        authority.issue(&spec, &dir.join(&name))?;
         nodes.push(Node {
             id,
             config: dir.join(format!("{name}.toml")),
@@ -141,44 +132,31 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
         std::fs::write(&node.config, configuration(node, &nodes, settings))
             .map_err(file_error(&node.config))?;
     }
-    let clients = clients(&authority, &dir.join("clients"))?;
     let layout = Layout {
         nodes,
         ca: authority.cert_path(),
-        clients,
+        clients: clients(&authority, &dir.join("clients"))?,
     };
     let environment = dir.join("env");
-    std::fs::write(&environment, layout.environment()).map_err(file_error(&environment))?;
+    std::fs::write(&environment, layout.environment()?).map_err(file_error(&environment))?;
     Ok(layout)
 }
 
 fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
-    let Node {
-        id,
-        grpc,
-        peer,
-        http,
-        https,
-        ..
-    } = node;
+    let (id, grpc, peer, http, https) = (node.id, &node.grpc, &node.peer, &node.http, &node.https);
     let mut text = format!(
         "# A node of a local cluster. docs/reference/configuration.md describes every setting.\n\n\
          [node]\nid = {id}\ndata_dir = \"data-{id}\"\n\n\
          [listen]\ngrpc = \"{grpc}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\nhttps = \"{https}\"\n\n\
          [tls]\nca = \"ca.crt\"\ncert = \"node-{id}.crt\"\nkey = \"node-{id}.key\"\n"
     );
-    for Node {
-        id, grpc, peer, http, ..
-    } in nodes
-    {
-        // Writing to a `String` cannot fail.
-        let _ = write!(
-            text,
-            "\n[[cluster.members]]\nid = {id}\ngrpc = \"{grpc}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"
+    for member in nodes {
+        text += &format!(
+            "\n[[cluster.members]]\nid = {}\ngrpc = \"{}\"\npeer = \"{}\"\nhttp = \"{}\"\n",
+            member.id, member.grpc, member.peer, member.http
         );
     }
-    text.push_str(settings);
-    text
+    text + settings
 }
 
 /// Issues a client certificate for each role.
@@ -212,35 +190,6 @@ fn clients(authority: &CertificateAuthority, dir: &Path) -> Result<BTreeMap<&'st
 }
 
 impl Layout {
-    fn to_json(&self) -> Value {
-        let nodes: Vec<Value> = self
-            .nodes
-            .iter()
-            .map(|node| {
-                json!({
-                    "id": node.id, "config": node.config, "grpc": node.grpc, "peer": node.peer, "http": node.http,
-                    "https": node.https,
-                })
-            })
-            .collect();
-        let clients: serde_json::Map<String, Value> = self
-            .clients
-            .iter()
-            .map(|(name, client)| {
-                let mut value = json!({ "cert": client.files.cert, "key": client.files.key });
-                if let Some(value) = value.as_object_mut() {
-                    for (key, text) in [("org", client.org), ("agent", client.agent)] {
-                        if let Some(text) = text {
-                            value.insert(key.to_owned(), json!(text));
-                        }
-                    }
-                }
-                ((*name).to_owned(), value)
-            })
-            .collect();
-        json!({ "nodes": nodes, "ca": self.ca, "clients": clients })
-    }
-
     /// Returns the gRPC addresses of the nodes.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.grpc.clone()).collect()
@@ -248,10 +197,8 @@ impl Layout {
 
     /// Returns the credentials of the client called `name`.
     pub fn credentials(&self, name: &str) -> Result<client::Credentials, CliError> {
-        let client = self
-            .clients
-            .get(name)
-            .ok_or_else(|| CliError::failure(format!("the local cluster has no client named {name}")))?;
+        let not_found = || CliError::failure(format!("the local cluster has no client named {name}"));
+        let client = self.clients.get(name).ok_or_else(not_found)?;
         Ok(client::Credentials {
             ca: self.ca.clone(),
             cert: client.files.cert.clone(),
@@ -259,20 +206,13 @@ impl Layout {
         })
     }
 
-    fn environment(&self) -> String {
-        let mut text = format!(
-            "export HALTGATE_ENDPOINTS='{}'\nexport HALTGATE_CA='{}'\n",
-            self.endpoints().join(","),
-            self.ca.display()
-        );
-        if let Some(admin) = self.clients.get("admin") {
-            let _ = write!(
-                text,
-                "export HALTGATE_CERT='{}'\nexport HALTGATE_KEY='{}'\n",
-                admin.files.cert.display(),
-                admin.files.key.display()
-            );
-        }
-        text
+    /// Returns a shell script that sets the connection variables for the cluster admin.
+    fn environment(&self) -> Result<String, CliError> {
+        let (endpoints, admin) = (self.endpoints().join(","), self.credentials("admin")?);
+        let (ca, cert, key) = (admin.ca.display(), admin.cert.display(), admin.key.display());
+        Ok(format!(
+            "export HALTGATE_ENDPOINTS='{endpoints}'\nexport HALTGATE_CA='{ca}'\n\
+             export HALTGATE_CERT='{cert}'\nexport HALTGATE_KEY='{key}'\n"
+        ))
     }
 }

@@ -2,18 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use client::Pool;
 use local::Nodes;
 use tempfile::TempDir;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::Init;
 use crate::command::access::pki::private_temp_dir;
 use crate::command::cluster::bootstrap;
 use crate::command::development::local_cluster::{self, Layout};
 use crate::connection::Remote;
 use crate::error::CliError;
 
+const NODES: u16 = 3;
 /// How long to wait for the nodes to start, elect a leader or catch up.
 pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -22,21 +21,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// directory. Methods identify a node by its index, which is its ID minus one.
 #[derive(Debug)]
 pub struct ProcessCluster {
+    /// This field is declared first, so that the processes are killed before `dir` is removed.
+    nodes: Nodes,
     pub dir: TempDir,
     pub layout: Layout,
-    nodes: Nodes,
 }
 
 impl ProcessCluster {
     /// Writes the cluster's files without starting any node. `settings` is appended to each node's
     /// configuration.
-    pub fn prepare(name: &str, nodes: usize, settings: &str) -> Result<Self, CliError> {
+    pub fn prepare(name: &str, settings: &str) -> Result<Self, CliError> {
         let dir = private_temp_dir(&std::env::temp_dir(), &format!("haltgate-{name}-"))?;
-        let layout = local_cluster::write(dir.path(), &local_cluster::free_ports(nodes)?, settings)?;
+        let layout = local_cluster::write(dir.path(), &local_cluster::ports(0, NODES)?, settings)?;
         let binary = std::env::current_exe().map_err(CliError::failure)?;
         let configs = layout.nodes.iter().map(|node| node.config.clone());
         let nodes = Nodes::new(dir.path(), &binary, configs);
-        Ok(Self { dir, layout, nodes })
+        Ok(Self { nodes, dir, layout })
     }
 
     pub fn indexes(&self) -> std::ops::Range<usize> {
@@ -50,13 +50,7 @@ impl ProcessCluster {
 
     /// Bootstraps the cluster. All nodes must be running.
     pub async fn bootstrap(&self) -> Result<(), CliError> {
-        let config = self.node(0)?.config.clone();
-        bootstrap(&Init {
-            config,
-            timeout: CLUSTER_TIMEOUT,
-        })
-        .await
-        .map(drop)
+        bootstrap(&self.node(0)?.config, CLUSTER_TIMEOUT).await.map(drop)
     }
 
     pub fn process_id(&self, index: usize) -> Option<u32> {
@@ -70,10 +64,8 @@ impl ProcessCluster {
 
     /// Connects to all nodes with the credentials of the named client in the layout.
     pub fn remote(&self, client: &str) -> Result<Remote, CliError> {
-        Ok(Remote {
-            pool: Pool::open(&self.layout.endpoints(), &self.layout.credentials(client)?)?,
-            timeout: CLUSTER_TIMEOUT,
-        })
+        let credentials = self.layout.credentials(client)?;
+        Remote::new(&self.layout.endpoints(), &credentials, CLUSTER_TIMEOUT)
     }
 
     pub fn node(&self, index: usize) -> Result<&local_cluster::Node, CliError> {
@@ -105,10 +97,8 @@ impl ProcessCluster {
         for index in self.indexes() {
             while self.status(index).await.map_or(0, |status| status.applied_index) < target {
                 if Instant::now() > deadline {
-                    return Err(CliError::failure(format!(
-                        "timed out waiting for node {} to catch up",
-                        index + 1
-                    )));
+                    let message = format!("timed out waiting for node {} to catch up", index + 1);
+                    return Err(CliError::failure(message));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -118,23 +108,15 @@ impl ProcessCluster {
 
     pub async fn status(&self, index: usize) -> Result<admin::ClusterStatusResponse, CliError> {
         let endpoint = self.node(index)?.grpc.clone();
-        let pool = Pool::open(&[endpoint], &self.layout.credentials("admin")?)?;
-        let request = admin::ClusterStatusRequest::default();
-        Ok(pool.call(&request, Duration::from_secs(2)).await?)
+        let credentials = self.layout.credentials("admin")?;
+        let remote = Remote::new(&[endpoint], &credentials, Duration::from_secs(2))?;
+        remote.status().await
     }
 
     /// Prints the last lines of each node's log.
     pub fn print_logs(&self) {
         for index in self.indexes() {
             crate::output::note(&self.nodes.log_tail(index));
-        }
-    }
-}
-
-impl Drop for ProcessCluster {
-    fn drop(&mut self) {
-        for index in self.indexes() {
-            let _ = self.nodes.kill(index);
         }
     }
 }

@@ -11,48 +11,41 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use super::files;
 use crate::args::{Bundle, Output};
-use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::output;
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
     match command {
-        Bundle::Put {
-            remote,
-            guards,
-            justification,
-            signature: signed,
-        } => {
+        Bundle::Put(args) => {
             let request = admin::GuardsPutBundleRequest {
                 request_id: request_id(),
-                guards: read(guards)?,
-                justification,
-                signature: signature(&signed)?,
+                guards: read(args.guards)?,
+                justification: args.justification,
+                signature: parse_signature(&args.signature)?,
             };
-            let response = Remote::open(&remote)?.call(request).await?;
+            let response = args.remote.connect()?.call(request).await?;
             print_lint_warnings(&response.lint_warnings);
-            let row = |guard: admin::Guard| json!({ "scope": guard.scope, "version": guard.config.map(|config| config.version) });
-            output::list(
-                output,
-                &Vec::from_iter(response.guards.into_iter().map(row)),
-                "scope version",
-            );
+            let rows = response.guards.into_iter().map(|guard| {
+                let version = guard.config.map(|config| config.version);
+                json!({ "scope": guard.scope, "version": version })
+            });
+            output.list(&Vec::from_iter(rows), "scope version");
         }
-        Bundle::Sign { with, guards } => {
-            // `signer` would generate a new key if the path were misspelled.
-            std::fs::metadata(&with).map_err(file_error(&with))?;
+        Bundle::Sign {
+            with: key_file,
+            guards,
+        } => {
+            // Check that the file exists, because `signer` would otherwise generate a new key.
+            std::fs::metadata(&key_file).map_err(file_error(&key_file))?;
             let guards = wire::admin::bundle::guards(&read(guards)?).map_err(CliError::usage)?;
             let bundle = PutBundle::signed_data(&guards);
-            let signature = hex(&bundle.sign(&signer(&with)?));
-            output::summary(
-                output,
-                &json!({ "signature": signature, "signed_text": bundle.text() }),
-                &signature,
-            );
+            let signature = hex(&bundle.sign(&signer(&key_file)?));
+            let value = json!({ "signature": signature, "signed_text": bundle.text() });
+            output.summary(value, &signature);
         }
         Bundle::Key { file } => {
             let public = hex(&signer(&file)?.public());
-            output::summary(output, &json!({ "public_key": public }), &public);
+            output.summary(json!({ "public_key": public }), &public);
         }
     }
     Ok(())
@@ -74,12 +67,12 @@ fn signer(path: &Path) -> Result<Signer, CliError> {
     Ok(Signer::from_seed(&seed))
 }
 
-pub fn signature(digits: &str) -> Result<Vec<u8>, CliError> {
+pub fn parse_signature(digits: &str) -> Result<Vec<u8>, CliError> {
     unhex(digits).ok_or_else(|| CliError::usage("invalid --signature: expected 128 hexadecimal digits"))
 }
 
 pub fn print_lint_warnings(warnings: &[String]) {
-    warnings
-        .iter()
-        .for_each(|warning| output::warning(&format!("ineffective setting: {warning}")));
+    for warning in warnings {
+        output::warning(&format!("ineffective setting: {warning}"));
+    }
 }

@@ -7,6 +7,7 @@ use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
 use crate::error::{CliError, file_error};
+use crate::input_file;
 
 /// The reason that the text of a guard file is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -21,7 +22,7 @@ pub enum GuardFileError {
 
 /// Reads a guard file and validates it as a node would, so that an error can name the file.
 pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
-    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
+    let text = input_file::read_text(path)?;
     parse(&text).map_err(|error| {
         file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format")
     })
@@ -45,12 +46,8 @@ pub fn presets(selected: &[Preset]) -> String {
             Preset::Prod => &[Preset::Content, Preset::Flow, Preset::Team],
         }
     };
-    let all: BTreeSet<_> = selected
-        .iter()
-        .flat_map(includes)
-        .copied()
-        .chain(selected.iter().copied())
-        .collect();
+    let mut all = BTreeSet::from_iter(selected.iter().copied());
+    all.extend(selected.iter().flat_map(includes));
     let text = |preset: &Preset| match preset {
         Preset::Content => include_str!("../../../presets/content.toml"),
         Preset::Flow => include_str!("../../../presets/flow.toml"),

@@ -9,7 +9,7 @@ use wire::proto::shackle::v1::{Inspect, ToolFact};
 
 use super::files;
 use crate::error::{CliError, file_error};
-use crate::output;
+use crate::{input_file, output};
 
 const DRAFT_HEADER: &str = "\
 # Review this draft before use. It trusts the server's own annotations and guesses inspectors from
@@ -33,7 +33,7 @@ enum ImportError {
 }
 
 pub fn run(path: &Path, prefix: &str) -> Result<(), CliError> {
-    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
+    let text = input_file::read_text(path)?;
     let draft = draft(&text, prefix).map_err(file_error(path))?;
     output::outln!("{DRAFT_HEADER}\n{}", draft.trim_end());
     Ok(())
@@ -43,61 +43,50 @@ pub fn run(path: &Path, prefix: &str) -> Result<(), CliError> {
 fn draft(json: &str, prefix: &str) -> Result<String, ImportError> {
     let response: Value = serde_json::from_str(json)?;
     let result = response.get("result").unwrap_or(&response);
-    let tools = result
-        .get("tools")
-        .and_then(Value::as_array)
-        .ok_or(ImportError::MissingTools)?;
-    let rows: Vec<_> = tools
-        .iter()
-        .map(|tool| row(tool, prefix))
-        .collect::<Result<_, _>>()?;
-    let draft = toml::to_string(&BTreeMap::from([("tools", rows)]))?;
+    let tools = result.get("tools").and_then(Value::as_array);
+    let mut entries = Vec::new();
+    for tool in tools.ok_or(ImportError::MissingTools)? {
+        entries.push(catalog_entry(tool, prefix)?);
+    }
+    let draft = toml::to_string(&BTreeMap::from([("tools", entries)]))?;
     files::parse(&draft)?;
     Ok(draft)
 }
 
 /// Converts one tool. A missing annotation gets its most dangerous value, as MCP specifies.
-fn row(tool: &Value, prefix: &str) -> Result<ToolFact, ImportError> {
+fn catalog_entry(tool: &Value, prefix: &str) -> Result<ToolFact, ImportError> {
     // A `*` is a wildcard in the catalog, so the entry would also match other servers' tools.
-    let name = tool
-        .get("name")
-        .and_then(Value::as_str)
-        .filter(|name| !name.contains('*'));
+    let name = tool.get("name").and_then(Value::as_str);
+    let name = name.filter(|name| !name.contains('*'));
     let hint = |name: &str| tool.get("annotations")?.get(name)?.as_bool();
     let read_only = hint("readOnlyHint") == Some(true);
     let destroys = !read_only && hint("destructiveHint") != Some(false);
-    let is_open = hint("openWorldHint") != Some(false);
+    let is_open_world = hint("openWorldHint") != Some(false);
     let selected = |candidates: &[(&str, bool)]| {
         let applicable = candidates.iter().filter(|(_, applies)| *applies);
         applicable.map(|(name, _)| (*name).to_owned()).collect()
     };
     let arguments = tool.pointer("/inputSchema/properties").and_then(Value::as_object);
     let required = tool.pointer("/inputSchema/required").and_then(Value::as_array);
+    let is_required = |key: &str| required.is_some_and(|keys| keys.iter().any(|name| name == key));
+    let keys = arguments.into_iter().flat_map(|arguments| arguments.keys());
     Ok(ToolFact {
         tool: format!("{prefix}{}", name.ok_or(ImportError::InvalidName)?),
-        adds_labels: selected(&[("untrusted", is_open)]),
+        adds_labels: selected(&[("untrusted", is_open_world)]),
         sinks: selected(&[
-            ("egress", is_open && !read_only),
+            ("egress", is_open_world && !read_only),
             ("write", !read_only),
             ("destroy", destroys),
         ]),
         irreversible: destroys,
         read_only,
-        inspect: arguments
-            .into_iter()
-            .flatten()
-            .filter_map(|(key, _)| {
-                inspect(
-                    key,
-                    required.is_some_and(|keys| keys.iter().any(|name| name == key)),
-                )
-            })
-            .collect(),
+        inspect: Vec::from_iter(keys.filter_map(|key| guess_inspector(key, is_required(key)))),
         ..ToolFact::default()
     })
 }
 
-fn inspect(key: &str, is_required: bool) -> Option<Inspect> {
+/// Selects an inspector for a parameter based on its name.
+fn guess_inspector(key: &str, is_required: bool) -> Option<Inspect> {
     let kind = match key {
         "command" | "cmd" => "shell",
         "sql" => "sql",

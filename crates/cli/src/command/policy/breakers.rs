@@ -6,23 +6,21 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::io::Read as _;
 use std::path::Path;
 
 use decision::breaker::patterns::{CYCLE_MAX, Cycle, Storm};
 use decision::{Digest, Loops, ToolName};
-use flate2::read::GzDecoder;
 use machine::{BreakerSimulator, Guard};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::args::{Breakers, Output};
+use crate::args::{Output, SimulateBreakers};
 use crate::error::{CliError, file_error};
+use crate::input_file;
 use crate::output::{self, outln};
 
-/// The maximum number of bytes to read from the sessions file, after decompression.
-const FILE_BYTES_MAX: u64 = 1 << 30;
-/// A real loop is this many consecutive calls with at most [`LOOP_DISTINCT_MAX`] distinct ones.
+/// A session contains a real loop if this many consecutive calls include at most
+/// [`LOOP_DISTINCT_MAX`] distinct calls.
 const LOOP_CALLS: usize = 8;
 /// Calls are distinct if their tool, arguments or result differ.
 const LOOP_DISTINCT_MAX: usize = 3;
@@ -53,65 +51,55 @@ struct Call {
     arguments: Digest,
     /// `None` if no outcome was reported.
     failed: Option<bool>,
-    signal: bool,
+    result_has_error: bool,
     result: Option<Digest>,
 }
 
 /// How completely and accurately the simulated agents report their outcomes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reported {
+enum Reporting {
     AsRecorded,
     TenthFlipped,
     SuccessOnly,
     Nothing,
 }
 
-const REPORTING_MODES: [(Reported, &str); 4] = [
-    (Reported::AsRecorded, "as recorded"),
-    (Reported::TenthFlipped, "10% of outcomes inverted"),
-    (Reported::SuccessOnly, "success flag only"),
-    (Reported::Nothing, "no outcomes"),
+const REPORTING_MODES: [(Reporting, &str); 4] = [
+    (Reporting::AsRecorded, "as recorded"),
+    (Reporting::TenthFlipped, "10% of outcomes inverted"),
+    (Reporting::SuccessOnly, "success flag only"),
+    (Reporting::Nothing, "no outcomes"),
 ];
 
-/// A label for a way of naming tools, and the sessions with their tools named that way.
-type Naming = (&'static str, Vec<Session>);
+/// The recorded sessions with one way of naming their tools, and a label for that naming.
+type Corpus = (&'static str, Vec<Session>);
 
-pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
-    let Breakers::Simulate {
-        file: path,
-        guard,
-        each_setting,
-        sessions: each_session,
-    } = command;
-    let guard = match guard {
+pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError> {
+    let guard = match &args.guard {
         Some(path) => read_guard(path)?,
         None => Guard::default(),
     };
-    let namings = read(path)?;
+    let corpora = read(&args.file)?;
     let mut stopped = Vec::new();
-    if *each_session {
-        let [(_, sessions), _] = &namings;
+    if args.sessions {
+        let [(_, sessions), _] = &corpora;
         for session in sessions {
             stopped.extend(first_stop(session, &guard)?);
         }
     }
     if output == Output::Json {
-        let settings = if *each_setting {
-            variations(&guard)
-        } else {
-            Vec::new()
-        };
-        let rates = REPORTING_MODES
-            .map(|(reported, label)| rates_json(&namings, &guard, reported, "reported", label));
-        let settings = settings
-            .iter()
-            .map(|(name, varied)| rates_json(&namings, varied, Reported::AsRecorded, "setting", name));
-        let all = json!({
-            "rates": rates.into_iter().collect::<Result<Vec<_>, _>>()?.concat(),
-            "settings": settings.collect::<Result<Vec<_>, _>>()?.concat(),
-            "sessions": stopped,
-        });
-        outln!("{all}");
+        let (mut rates, mut settings) = (Vec::new(), Vec::new());
+        for (reporting, label) in REPORTING_MODES {
+            rates.extend(rates_json(&corpora, &guard, reporting, "reported", label)?);
+        }
+        if args.each_setting {
+            for (name, varied) in variations(&guard) {
+                let rows = rates_json(&corpora, &varied, Reporting::AsRecorded, "setting", &name)?;
+                settings.extend(rows);
+            }
+        }
+        let report = json!({ "rates": rates, "settings": settings, "sessions": stopped });
+        outln!("{report}");
         return Ok(());
     }
     outln!(
@@ -119,25 +107,23 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
          All sessions stopped (tripped) | Real loops caught |"
     );
     outln!("|---|---|---|---|---|---|");
-    for (naming, sessions) in &namings {
-        for (reported, label) in REPORTING_MODES {
-            let rates = Rates::measure(sessions, &guard, reported)?;
+    for (naming, sessions) in &corpora {
+        for (reporting, label) in REPORTING_MODES {
+            let rates = Rates::measure(sessions, &guard, reporting)?;
             outln!("| {naming} | {label} | {} |", rates.cells());
         }
     }
-    if *each_setting {
+    if args.each_setting {
         outln!(
             "\n| Setting | Tools | Solved sessions stopped (tripped) | Never-repeating sessions stopped (tripped) | \
              All sessions stopped (tripped) | Real loops caught | Never-repeating sessions stopped without reports |"
         );
         outln!("|---|---|---|---|---|---|---|");
         for (name, varied) in variations(&guard) {
-            setting_rows(&namings, &name, &varied)?
-                .iter()
-                .for_each(|row| outln!("{row}"));
+            outln!("{}", setting_rows(&corpora, &name, &varied)?.join("\n"));
         }
     }
-    if *each_session {
+    if args.sessions {
         outln!("");
         output::table(&stopped, "session solved stopped_at tool tripped by");
     }
@@ -145,123 +131,98 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
 }
 
 /// Returns the table rows for one setting. The two tool namings share a row if their results agree.
-fn setting_rows(namings: &[Naming], name: &str, varied: &Guard) -> Result<Vec<String>, CliError> {
-    let rows = namings.iter().map(|(naming, sessions)| {
-        let unreported = Rates::measure(sessions, varied, Reported::Nothing)?;
-        let reported = Rates::measure(sessions, varied, Reported::AsRecorded)?;
-        Ok((*naming, reported.cells(), unreported.non_repeating.to_string()))
+fn setting_rows(corpora: &[Corpus; 2], name: &str, varied: &Guard) -> Result<Vec<String>, CliError> {
+    let [(first_naming, _), (second_naming, _)] = corpora;
+    let [first, second] = corpora.each_ref().map(|(_, sessions)| {
+        let unreported = Rates::measure(sessions, varied, Reporting::Nothing)?;
+        let reported = Rates::measure(sessions, varied, Reporting::AsRecorded)?;
+        Ok::<_, CliError>((reported.cells(), unreported.non_repeating.to_string()))
     });
-    Ok(match rows.collect::<Result<Vec<_>, CliError>>()?.as_slice() {
-        [(_, one, unreported), (_, other, renamed)] if one == other && unreported == renamed => {
-            vec![format!("| {name} | both | {one} | {unreported} |")]
-        }
-        [(_, one, unreported), (_, other, renamed)] if one == other => {
-            vec![format!("| {name} | both | {one} | {unreported} · {renamed} |")]
-        }
-        rows => rows
-            .iter()
-            .map(|(naming, cells, unreported)| format!("| {name} | {naming} | {cells} | {unreported} |"))
-            .collect(),
+    let ((first, first_unreported), (second, second_unreported)) = (first?, second?);
+    Ok(match (first == second, first_unreported == second_unreported) {
+        (true, true) => vec![format!("| {name} | both | {first} | {first_unreported} |")],
+        (true, false) => vec![format!(
+            "| {name} | both | {first} | {first_unreported} · {second_unreported} |"
+        )],
+        (false, _) => vec![
+            format!("| {name} | {first_naming} | {first} | {first_unreported} |"),
+            format!("| {name} | {second_naming} | {second} | {second_unreported} |"),
+        ],
     })
 }
 
 /// Returns one JSON row per tool naming. `label` is stored under the key `label_key`.
 fn rates_json(
-    namings: &[Naming],
+    corpora: &[Corpus],
     guard: &Guard,
-    reported: Reported,
+    reporting: Reporting,
     label_key: &str,
     label: &str,
 ) -> Result<Vec<Value>, CliError> {
-    let count =
-        |count: Count| json!({ "stopped": count.stopped, "tripped": count.tripped, "all": count.all });
-    let row = |(naming, sessions): &Naming| {
-        let rates = Rates::measure(sessions, guard, reported)?;
+    let row = |(naming, sessions): &Corpus| {
+        let rates = Rates::measure(sessions, guard, reporting)?;
         Ok(json!({
             // Remove the Markdown formatting.
             label_key: label.replace(['*', '`'], ""), "tools": naming,
-            "solved": count(rates.solved), "never_repeating": count(rates.non_repeating), "all": count(rates.all),
+            "solved": rates.solved, "never_repeating": rates.non_repeating, "all": rates.all,
             "loops": rates.loops, "loops_caught": rates.caught,
         }))
     };
-    namings.iter().map(row).collect()
+    corpora.iter().map(row).collect()
 }
 
 fn read_guard(path: &Path) -> Result<Guard, CliError> {
-    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
+    let text = input_file::read_text(path)?;
     let config = toml::from_str(&text).map_err(file_error(path))?;
     wire::guard_config::guard(&config).map_err(file_error(path))
 }
 
 /// Reads the sessions twice: with their original tool names, and as if a single shell tool made
 /// every call. Breakers that only count tool names perform badly in the second case.
-fn read(path: &Path) -> Result<[Naming; 2], CliError> {
-    let bytes = std::fs::read(path).map_err(file_error(path))?;
-    let mut text = String::new();
-    let read = if bytes.starts_with(&[0x1f, 0x8b]) {
-        GzDecoder::new(&*bytes)
-            .take(FILE_BYTES_MAX)
-            .read_to_string(&mut text)
-    } else {
-        (&*bytes).take(FILE_BYTES_MAX).read_to_string(&mut text)
-    };
-    read.map_err(file_error(path))?;
+fn read(path: &Path) -> Result<[Corpus; 2], CliError> {
+    let bytes = input_file::read_decompressed(path)?;
+    let text = std::io::read_to_string(bytes.as_slice()).map_err(file_error(path))?;
+    let shell = ToolName::parse("bash").map_err(CliError::failure)?;
     let (mut named, mut renamed) = (Vec::new(), Vec::new());
-    for (number, line) in text
-        .lines()
-        .enumerate()
-        .filter(|(_, line)| !line.trim().is_empty())
-    {
-        let at = |error: &dyn std::fmt::Display| {
-            CliError::usage(format!(
-                "{}, line {}: {error}",
-                path.display(),
-                number.saturating_add(1)
-            ))
-        };
-        let line: Line = serde_json::from_str(line).map_err(|error| at(&error))?;
-        named.push(session(&line, None).map_err(|error| at(&error))?);
-        let one_tool = ToolName::parse("bash").map_err(|error| at(&error))?;
-        renamed.push(session(&line, Some(&one_tool)).map_err(|error| at(&error))?);
+    for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
+        let location = format!("{}, line {number}", path.display());
+        let invalid = |error: &dyn fmt::Display| CliError::usage(error).context(&location);
+        let line: Line = serde_json::from_str(line).map_err(|error| invalid(&error))?;
+        named.push(session(&line, None).map_err(|error| invalid(&error))?);
+        renamed.push(session(&line, Some(&shell)).map_err(|error| invalid(&error))?);
     }
     Ok([("original", named), ("single tool", renamed)])
 }
 
-fn session(line: &Line, tool: Option<&ToolName>) -> Result<Session, decision::IdError> {
-    let calls = line
-        .calls
-        .iter()
-        .map(|(name, arguments, success, result, _, signal)| {
-            Ok(Call {
-                tool: match tool {
-                    Some(tool) => tool.clone(),
-                    None => ToolName::parse(name)?,
-                },
-                arguments: match tool {
-                    Some(_) => Digest::sha256(format!("{name} {arguments}").as_bytes()),
-                    None => Digest::sha256(arguments.to_string().as_bytes()),
-                },
-                failed: success.map(|success| !success),
-                signal: *signal != 0,
-                result: (!result.is_null()).then(|| Digest::sha256(result.to_string().as_bytes())),
-            })
+/// Converts a line of the file. If `single_tool` is set, every call uses that tool, and the
+/// original
+/// tool name becomes part of the arguments.
+fn session(line: &Line, single_tool: Option<&ToolName>) -> Result<Session, decision::IdError> {
+    let mut calls = Vec::new();
+    for (name, arguments, success, result, _, error_flag) in &line.calls {
+        let (tool, arguments) = match single_tool {
+            Some(tool) => (tool.clone(), format!("{name} {arguments}")),
+            None => (ToolName::parse(name)?, arguments.to_string()),
+        };
+        calls.push(Call {
+            tool,
+            arguments: Digest::sha256(arguments.as_bytes()),
+            failed: success.map(|success| !success),
+            result_has_error: *error_flag != 0,
+            result: (!result.is_null()).then(|| Digest::sha256(result.to_string().as_bytes())),
         });
-    Ok(Session {
-        name: format!(
-            "{}/{}",
-            line.src,
-            line.id
-                .as_str()
-                .map_or_else(|| line.id.to_string(), str::to_owned)
-        ),
-        solved: line.solved == Some(true),
-        calls: calls.collect::<Result<_, _>>()?,
-    })
+    }
+    let name = match &line.id {
+        Value::String(id) => format!("{}/{id}", line.src),
+        id => format!("{}/{id}", line.src),
+    };
+    let solved = line.solved == Some(true);
+    Ok(Session { name, solved, calls })
 }
 
 /// The number of sessions in a group that were stopped, that tripped their breaker, and in total.
-#[derive(Default, Clone, Copy)]
-struct Count {
+#[derive(Default, Clone, Copy, Serialize)]
+struct StopCount {
     stopped: usize,
     tripped: usize,
     all: usize,
@@ -269,59 +230,51 @@ struct Count {
 
 #[derive(Default)]
 struct Rates {
-    solved: Count,
+    solved: StopCount,
     /// The sessions that never repeated a call.
-    non_repeating: Count,
-    all: Count,
+    non_repeating: StopCount,
+    all: StopCount,
     caught: usize,
     loops: usize,
 }
 
 impl Rates {
-    fn measure(sessions: &[Session], guard: &Guard, reported: Reported) -> Result<Self, CliError> {
+    fn measure(sessions: &[Session], guard: &Guard, reporting: Reporting) -> Result<Self, CliError> {
         let mut rates = Self::default();
         for session in sessions {
-            let (stopped, tripped) = replay(session, guard, reported).map_err(CliError::failure)?;
+            let (stopped, tripped) = replay(session, guard, reporting).map_err(CliError::failure)?;
             let groups = [
                 (session.solved, &mut rates.solved),
                 (!session.repeats(), &mut rates.non_repeating),
                 (true, &mut rates.all),
             ];
             for (_, count) in groups.into_iter().filter(|(belongs, _)| *belongs) {
-                count.all = count.all.saturating_add(1);
-                count.stopped = count.stopped.saturating_add(usize::from(stopped.is_some()));
-                count.tripped = count.tripped.saturating_add(usize::from(tripped));
+                count.all += 1;
+                count.stopped += usize::from(stopped.is_some());
+                count.tripped += usize::from(tripped);
             }
-            if let Some(seen) = session.real_loop() {
-                rates.loops = rates.loops.saturating_add(1);
-                let caught =
-                    stopped.is_some_and(|stopped| stopped <= seen.saturating_add(CAUGHT_WITHIN_CALLS));
-                rates.caught = rates.caught.saturating_add(usize::from(caught));
+            if let Some(loop_end) = session.real_loop() {
+                let caught = stopped.is_some_and(|stopped| stopped <= loop_end + CAUGHT_WITHIN_CALLS);
+                rates.loops += 1;
+                rates.caught += usize::from(caught);
             }
         }
         Ok(rates)
     }
 
     fn cells(&self) -> String {
-        let Self {
-            solved,
-            non_repeating,
-            all,
-            caught,
-            loops,
-        } = self;
-        format!("{solved} | {non_repeating} | {all} | {caught} of {loops}")
+        let loops = format!("{} of {}", self.caught, self.loops);
+        format!(
+            "{} | {} | {} | {loops}",
+            self.solved, self.non_repeating, self.all
+        )
     }
 }
 
-impl fmt::Display for Count {
+impl fmt::Display for StopCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            stopped,
-            tripped,
-            all,
-        } = self;
-        let permille = stopped.saturating_mul(1_000).checked_div(*all).unwrap_or(0);
+        let (stopped, tripped, all) = (self.stopped, self.tripped, self.all);
+        let permille = (stopped * 1_000).checked_div(all).unwrap_or(0);
         let (whole, tenths) = (permille / 10, permille % 10);
         write!(f, "{stopped} of {all}, {whole}.{tenths} % ({tripped})")
     }
@@ -332,31 +285,32 @@ impl fmt::Display for Count {
 fn replay(
     session: &Session,
     guard: &Guard,
-    reported: Reported,
+    reporting: Reporting,
 ) -> Result<(Option<usize>, bool), decision::IdError> {
-    let mut replay = BreakerSimulator::new(guard)?;
+    let mut simulator = BreakerSimulator::new(guard)?;
     let mut stopped = None;
-    for (index, call) in session.calls.iter().enumerate() {
-        let number = u64::try_from(index).unwrap_or(u64::MAX).saturating_add(1);
-        if !replay
-            .evaluate(number, call.tool.clone(), call.arguments)
-            .is_empty()
-        {
-            stopped.get_or_insert(index.saturating_add(1));
-            if replay.tripped {
+    for ((index, call), number) in session.calls.iter().enumerate().zip(1..) {
+        let denials = simulator.evaluate(number, call.tool.clone(), call.arguments);
+        if !denials.is_empty() {
+            stopped.get_or_insert(index + 1);
+            if simulator.tripped {
                 break;
             }
             continue;
         }
-        let Some(failed) = call.failed.filter(|_| reported != Reported::Nothing) else {
+        let Some(failed) = call.failed.filter(|_| reporting != Reporting::Nothing) else {
             continue;
         };
-        let flipped = reported == Reported::TenthFlipped && is_sampled(&session.name, number);
-        let failed = if flipped { !failed } else { failed || call.signal };
-        let result = call.result.filter(|_| reported != Reported::SuccessOnly);
-        replay.report(number, failed, result);
+        let flipped = reporting == Reporting::TenthFlipped && is_sampled(&session.name, number);
+        let failed = if flipped {
+            !failed
+        } else {
+            failed || call.result_has_error
+        };
+        let result = call.result.filter(|_| reporting != Reporting::SuccessOnly);
+        simulator.report(number, failed, result);
     }
-    Ok((stopped, replay.tripped))
+    Ok((stopped, simulator.tripped))
 }
 
 /// Changes one setting of a guard. Zero disables it.
@@ -416,25 +370,23 @@ const TRIED_VALUES: [(&str, &[u32]); 9] = [
 /// Returns the call at which a session is first stopped, and the settings that would each stop it
 /// there on their own.
 fn first_stop(session: &Session, guard: &Guard) -> Result<Option<Value>, CliError> {
-    let simulate = |guard: &Guard| replay(session, guard, Reported::AsRecorded).map_err(CliError::failure);
-    let (Some(at), tripped) = simulate(guard)? else {
+    let simulate = |guard: &Guard| replay(session, guard, Reporting::AsRecorded).map_err(CliError::failure);
+    let (Some(stopped_at), tripped) = simulate(guard)? else {
         return Ok(None);
     };
-    let mut by = Vec::new();
+    let mut settings = Vec::new();
     for (name, _) in SETTINGS {
         let mut isolated = guard.clone();
         let others = SETTINGS.iter().filter(|(other, _)| *other != name);
         others.for_each(|(_, set)| set(&mut isolated, 0));
-        if simulate(&isolated)?.0 == Some(at) {
-            by.push(name);
+        if simulate(&isolated)?.0 == Some(stopped_at) {
+            settings.push(name);
         }
     }
-    let tool = session
-        .calls
-        .get(at.saturating_sub(1))
-        .map(|call| call.tool.as_str());
+    let tool = session.calls.get(stopped_at - 1).map(|call| call.tool.as_str());
     Ok(Some(json!({
-        "session": session.name, "solved": session.solved, "stopped_at": at, "tool": tool, "tripped": tripped, "by": by,
+        "session": session.name, "solved": session.solved, "stopped_at": stopped_at, "tool": tool,
+        "tripped": tripped, "by": settings,
     })))
 }
 
@@ -445,23 +397,17 @@ fn is_sampled(session: &str, number: u64) -> bool {
 }
 
 impl Session {
+    /// Returns whether any call occurs twice with the same tool and arguments.
     fn repeats(&self) -> bool {
-        let made: BTreeSet<_> = self
-            .calls
-            .iter()
-            .map(|call| (&call.tool, call.arguments))
-            .collect();
-        made.len() < self.calls.len()
+        let calls = self.calls.iter().map(|call| (&call.tool, call.arguments));
+        BTreeSet::from_iter(calls).len() < self.calls.len()
     }
 
     /// Returns the number of the call that completes the session's first real loop.
     fn real_loop(&self) -> Option<usize> {
         let is_loop = |calls: &[Call]| {
-            let kinds: BTreeSet<_> = calls
-                .iter()
-                .map(|call| (&call.tool, call.arguments, call.result))
-                .collect();
-            kinds.len() <= LOOP_DISTINCT_MAX
+            let calls = calls.iter().map(|call| (&call.tool, call.arguments, call.result));
+            BTreeSet::from_iter(calls).len() <= LOOP_DISTINCT_MAX
         };
         let first = self.calls.windows(LOOP_CALLS).position(is_loop)?;
         Some(first.saturating_add(LOOP_CALLS))
@@ -474,8 +420,8 @@ fn variations(guard: &Guard) -> Vec<(String, Guard)> {
     let mut varied = Vec::new();
     for (name, values) in TRIED_VALUES {
         // `warnings_before_trip` is not in `SETTINGS`, because it only delays a trip.
-        let known = SETTINGS.iter().find(|(known, _)| *known == name);
-        let set: Setter = match known {
+        let setting = SETTINGS.iter().find(|(setting, _)| *setting == name);
+        let set: Setter = match setting {
             Some((_, set)) => *set,
             None => |guard, value| loops(guard).warnings_before_trip = value,
         };
@@ -504,7 +450,7 @@ mod tests {
 
     use machine::Guard;
 
-    use super::{REPORTING_MODES, Rates, Reported, first_stop, read, replay, setting_rows, variations};
+    use super::{REPORTING_MODES, Rates, Reporting, first_stop, read, replay, setting_rows, variations};
 
     /// Synthetic sessions: three productive ones, and one for each kind of loop.
     const SESSIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sessions.jsonl");
@@ -514,7 +460,7 @@ mod tests {
         let guard = Guard::default();
         for (naming, sessions) in read(Path::new(SESSIONS)).unwrap() {
             let first = sessions.iter().map(|session| {
-                let (stopped, _) = replay(session, &guard, Reported::AsRecorded).unwrap();
+                let (stopped, _) = replay(session, &guard, Reporting::AsRecorded).unwrap();
                 (session.name.rsplit('/').next().unwrap(), stopped)
             });
             let expected = [
@@ -529,7 +475,7 @@ mod tests {
                 ("a file, paged, wrapped and paged again", Some(28)),
             ];
             assert_eq!(first.collect::<Vec<_>>(), expected, "{naming}");
-            let rates = Rates::measure(&sessions, &guard, Reported::AsRecorded).unwrap();
+            let rates = Rates::measure(&sessions, &guard, Reporting::AsRecorded).unwrap();
             assert_eq!((rates.solved.stopped, rates.solved.all), (0, 3), "{naming}");
             assert_eq!((rates.caught, rates.loops), (2, 2), "{naming}");
         }
@@ -546,18 +492,18 @@ mod tests {
             "/../../docs/internals/loop-detection.md"
         );
         let page = std::fs::read_to_string(page).unwrap();
-        let namings = read(&Path::new(&dir).join("sessions_dev.jsonl.gz")).unwrap();
+        let corpora = read(&Path::new(&dir).join("sessions_dev.jsonl.gz")).unwrap();
         for (name, varied) in variations(&Guard::default()) {
-            for row in setting_rows(&namings, &name, &varied).unwrap() {
+            for row in setting_rows(&corpora, &name, &varied).unwrap() {
                 assert!(
                     page.contains(&row),
                     "docs/internals/loop-detection.md has no row\n{row}"
                 );
             }
         }
-        for (naming, sessions) in namings {
-            for (reported, label) in REPORTING_MODES {
-                let rates = Rates::measure(&sessions, &Guard::default(), reported).unwrap();
+        for (naming, sessions) in corpora {
+            for (reporting, label) in REPORTING_MODES {
+                let rates = Rates::measure(&sessions, &Guard::default(), reporting).unwrap();
                 for (group, count) in [("solved", rates.solved), ("never repeating", rates.non_repeating)] {
                     assert!(
                         count.stopped * 20 <= count.all,
@@ -580,9 +526,9 @@ mod tests {
         let stops = sessions
             .iter()
             .flat_map(|session| first_stop(session, &Guard::default()).unwrap());
-        let by: Vec<_> = stops.map(|stop| stop["by"].to_string()).collect();
+        let settings: Vec<_> = stops.map(|stop| stop["by"].to_string()).collect();
         assert_eq!(
-            by,
+            settings,
             [
                 r#"["max_repeat_calls"]"#,
                 r#"["loop_repeats"]"#,

@@ -1,5 +1,5 @@
-//! Tests invariant I16: every verdict can be recomputed from an export. Replay must also detect
-//! entries that an attacker with the signing key has modified and signed again.
+//! Tests that every verdict can be recomputed from an export (invariant I16). Replay must also
+//! detect entries that an attacker with the signing key has modified and signed again.
 
 #[path = "../../../../../machine/tests/properties/generator.rs"]
 mod generator;
@@ -7,8 +7,8 @@ mod generator;
 mod log;
 #[path = "../../../../../machine/tests/properties/lookup.rs"]
 mod lookup;
-#[path = "../../../../../machine/tests/properties/names.rs"]
-mod names;
+#[path = "../../../../../machine/tests/properties/sample_values.rs"]
+mod sample_values;
 #[path = "../../../../../machine/tests/properties/step.rs"]
 mod step;
 
@@ -21,7 +21,7 @@ use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 
-use super::{ExportChecker, TrustedInputs, verify_lines};
+use super::{ExportChecker, TrustedInputs};
 use crate::error::CliError;
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
@@ -41,8 +41,8 @@ fn chain(count: usize) -> Vec<Entry> {
         let applied = log::run(&mut rows, &chain, generated, &batch);
         generated += batch.commands.len();
         chain.extend(applied.entries);
-        let answered = batch.commands.iter().zip(&applied.replies);
-        answered.for_each(|(command, reply)| generator.learn(&rows, command, reply));
+        let replies = batch.commands.iter().zip(&applied.replies);
+        replies.for_each(|(command, reply)| generator.learn(&rows, command, reply));
         commands = generator.commands(
             &rows,
             &chain,
@@ -54,7 +54,7 @@ fn chain(count: usize) -> Vec<Entry> {
 }
 
 /// Links and seals the entries without validating them, and verifies the resulting export.
-fn verified(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, CliError> {
+fn verify_export(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, CliError> {
     let (mut head, mut ring, mut file) = (ChainHead::empty("chain"), KeyRing::default(), String::new());
     let mut write = |line| file += &(serde_json::to_string::<Line>(&line).unwrap() + "\n");
     for range in entries.chunks(1_000) {
@@ -68,11 +68,9 @@ fn verified(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, CliErro
         write(Line::Seal(SealLine::from(&seal(&signer(), &range).unwrap())));
     }
     ring.iter().for_each(|key| write(Line::Key(KeyLine::from(key))));
-    let checker = ExportChecker::new(&TrustedInputs::default())
-        .unwrap()
-        .replaying(replay);
-    let checked = verify_lines(file.as_bytes(), checker, Unsealed::Refuse);
-    checked.map(|(_, _, replayed)| replayed)
+    let checker = ExportChecker::new(&TrustedInputs::default(), replay).unwrap();
+    let report = checker.read_all(file.as_bytes(), Unsealed::Refuse);
+    report.map(|report| report.replayed)
 }
 
 #[test]
@@ -82,7 +80,7 @@ fn verdicts_of_random_commands_replay_from_the_export() {
     let all = Replayed {
         verdicts: verdicts.len().try_into().unwrap(),
     };
-    assert_eq!(verified(&chain, true).unwrap(), Some(all));
+    assert_eq!(verify_export(&chain, true).unwrap(), Some(all));
     assert!(verdicts.iter().any(|entry| entry.reason.starts_with("observe:")));
     for entry in &chain {
         assert!(audit::facts::lines(entry).is_some(), "{entry:?}");
@@ -110,45 +108,45 @@ fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
 fn replay_identifies_forged_and_re_signed_entries() {
     let chain = chain(300);
     let has_guards = |entry: &Entry| {
-        DecisionInputs::from_entry(entry).is_some_and(|value| !value.metadata.guards.is_empty())
+        DecisionInputs::from_entry(entry).is_some_and(|inputs| !inputs.metadata.guards.is_empty())
     };
     let verdict = chain.iter().position(has_guards).unwrap();
     let guard = chain
         .iter()
         .position(|entry| entry.kind == Kind::GuardPut)
         .unwrap();
-    let assert_detected = |index: usize, blamed: usize, forge: fn(&mut Entry)| {
+    let assert_detected = |index: usize, reported_index: usize, forge: fn(&mut Entry)| {
         let mut forged = chain.clone();
         forge(&mut forged[index]);
-        assert_eq!(verified(&forged, false).unwrap(), None);
-        let message = verified(&forged, true).unwrap_err().to_string();
+        assert_eq!(verify_export(&forged, false).unwrap(), None);
+        let message = verify_export(&forged, true).unwrap_err().to_string();
         assert!(
-            message.starts_with(&format!("entry {}: ", blamed + 1)),
+            message.starts_with(&format!("entry {}: ", reported_index + 1)),
             "{message}"
         );
     };
-    assert_detected(verdict, verdict, |value| {
-        with_facts(value, |value| value.enforced.circuit_tripped ^= true)
+    assert_detected(verdict, verdict, |entry| {
+        with_facts(entry, |inputs| inputs.enforced.circuit_tripped ^= true)
     });
-    assert_detected(verdict, verdict, |value| {
-        with_facts(value, |value| value.metadata.guards.truncate(1))
+    assert_detected(verdict, verdict, |entry| {
+        with_facts(entry, |inputs| inputs.metadata.guards.truncate(1))
     });
-    assert_detected(verdict, verdict, |value| value.facts = None);
-    assert_detected(verdict, verdict, |value| value.reason = "timeout".to_owned());
-    assert_detected(verdict, verdict, |value| {
-        value.all_reasons.push("timeout".to_owned())
+    assert_detected(verdict, verdict, |entry| entry.facts = None);
+    assert_detected(verdict, verdict, |entry| entry.reason = "timeout".to_owned());
+    assert_detected(verdict, verdict, |entry| {
+        entry.all_reasons.push("timeout".to_owned())
     });
-    assert_detected(verdict, verdict, |value| value.verdict = None);
-    assert_detected(guard, guard, |value| value.facts.as_mut().unwrap()[30] ^= 1);
-    assert_detected(guard, guard, |value| value.facts = None);
-    assert_detected(guard, verdict, |value| value.kind = Kind::AccessDenied);
-    assert_detected(0, 0, |value| value.facts = None);
-    let bare = Vec::from_iter(chain.iter().map(|value| Entry {
+    assert_detected(verdict, verdict, |entry| entry.verdict = None);
+    assert_detected(guard, guard, |entry| entry.facts.as_mut().unwrap()[30] ^= 1);
+    assert_detected(guard, guard, |entry| entry.facts = None);
+    assert_detected(guard, verdict, |entry| entry.kind = Kind::AccessDenied);
+    assert_detected(0, 0, |entry| entry.facts = None);
+    let without_facts = Vec::from_iter(chain.iter().map(|entry| Entry {
         facts: None,
-        ..value.clone()
+        ..entry.clone()
     }));
     assert!(
-        verified(&bare, true)
+        verify_export(&without_facts, true)
             .unwrap_err()
             .to_string()
             .starts_with("entry 1: ")

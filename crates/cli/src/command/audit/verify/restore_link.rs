@@ -9,19 +9,23 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 
 use audit::{ChainHead, Detail, Entry};
+use decision::hex;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::LINE_MAX;
 use crate::error::{CliError, file_error};
-use crate::export::{Line, hex};
+use crate::export::Line;
 
 /// The log that an export was restored from, and the log that was restored from it, if any.
 pub struct Restores {
     from: Option<ChainHead>,
-    into: Option<Successor>,
+    into: Option<RestoredLog>,
 }
 
-struct Successor {
+/// The audit log of a cluster that was restored from the verified log.
+#[derive(Serialize)]
+struct RestoredLog {
     chain_id: String,
     /// The last entry of the old log that the restore included.
     sequence: u64,
@@ -35,62 +39,46 @@ impl Restores {
         // A pipe cannot be read a second time.
         let first = export.is_file().then(|| entries(export)).transpose()?;
         let first = first.and_then(|mut entries| entries.next()).transpose()?;
+        let into = restored_as.map(|newer| RestoredLog::load(export, newer));
         Ok(Self {
-            from: first.as_ref().and_then(origin),
-            into: restored_as
-                .map(|newer| Successor::load(export, newer))
-                .transpose()?,
+            from: first.as_ref().and_then(restored_from),
+            into: into.transpose()?,
         })
     }
 
-    pub fn describe(&self) -> impl Iterator<Item = String> {
+    /// Returns the lines to add to the text report.
+    pub fn describe(&self) -> Vec<String> {
         let from = self.from.as_ref().map(|head| {
             let (chain, sequence) = (&head.chain_id, head.sequence);
             format!("restored from chain {chain} at entry {sequence}; verify that chain with --restored-as to check the link")
         });
-        let into = self.into.as_ref().map(|successor| {
-            let counts = successor
-                .lost
-                .iter()
-                .map(|(kind, count)| format!("{count} {kind}"));
+        let into = self.into.as_ref().map(|log| {
+            let counts = log.lost.iter().map(|(kind, count)| format!("{count} {kind}"));
             let lost = match counts.collect::<Vec<_>>().join(", ") {
                 counts if counts.is_empty() => "no entries were lost".to_owned(),
                 counts => format!("later entries were LOST: {counts}"),
             };
-            format!(
-                "restored as chain {} at entry {}; {lost}",
-                successor.chain_id, successor.sequence
-            )
+            let (chain, sequence) = (&log.chain_id, log.sequence);
+            format!("restored as chain {chain} at entry {sequence}; {lost}")
         });
-        from.into_iter().chain(into)
+        from.into_iter().chain(into).collect()
     }
 
-    pub fn add_to_json(&self, mut report: Value) -> Value {
+    /// Returns the fields to add to the JSON report.
+    pub fn to_json(&self) -> Value {
         let from = self.from.as_ref().map(
             |head| json!({ "chain_id": head.chain_id, "sequence": head.sequence, "hash": hex(&head.hash) }),
         );
-        let into = self.into.as_ref();
-        let into = into.map(|successor| {
-            json!({
-                "chain_id": successor.chain_id, "sequence": successor.sequence, "lost": successor.lost,
-            })
-        });
-        if let Some(fields) = report.as_object_mut() {
-            fields.insert("restored_from".to_owned(), from.into());
-            fields.insert("restored_as".to_owned(), into.into());
-        }
-        report
+        json!({ "restored_from": from, "restored_as": self.into })
     }
 }
 
-impl Successor {
+impl RestoredLog {
     fn load(export: &Path, newer: &Path) -> Result<Self, CliError> {
         let first = entries(newer)?.next().transpose()?;
-        let (Some(head), Some(first)) = (first.as_ref().and_then(origin), first) else {
-            return Err(CliError::failure(format!(
-                "{} is not the audit log of a restored cluster",
-                newer.display()
-            )));
+        let (Some(head), Some(first)) = (first.as_ref().and_then(restored_from), first) else {
+            let message = format!("{} is not the audit log of a restored cluster", newer.display());
+            return Err(CliError::failure(message));
         };
         let (mut is_linked, mut lost) = (false, BTreeMap::new());
         for entry in entries(export)? {
@@ -116,7 +104,8 @@ impl Successor {
     }
 }
 
-fn origin(first: &Entry) -> Option<ChainHead> {
+/// Returns the head of the old log, if this is the first entry of a restored log.
+fn restored_from(first: &Entry) -> Option<ChainHead> {
     match Detail::from_entry(first) {
         Ok(Detail::Restored { head, .. }) => Some(head),
         _ => None,
@@ -127,13 +116,8 @@ fn entries(export: &Path) -> Result<impl Iterator<Item = Result<Entry, CliError>
     let mut lines = BufReader::new(File::open(export).map_err(file_error(export))?);
     let mut next = move || loop {
         let mut line = String::new();
-        if lines
-            .by_ref()
-            .take(LINE_MAX)
-            .read_line(&mut line)
-            .map_err(file_error(export))?
-            == 0
-        {
+        let length = lines.by_ref().take(LINE_MAX).read_line(&mut line);
+        if length.map_err(file_error(export))? == 0 {
             return Ok(None);
         }
         if let Line::Entry(entry) = serde_json::from_str(&line).map_err(CliError::failure)? {

@@ -4,7 +4,7 @@ use audit::{ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Si
 use decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
 
-use super::{ExportChecker, TrustedInputs, not_authenticated, verify_lines};
+use super::{ExportChecker, TrustedInputs, not_authenticated};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
 const ENTRIES: u64 = 300;
@@ -145,47 +145,51 @@ fn every_tampered_field_line_and_key_is_detected() {
     let keys = [signer(1), signer(2), signer(3)];
     let (values, checkpoint) = export(&keys);
     let lines = text(&values);
-    let covering = || TrustedInputs {
+    let with_checkpoint = || TrustedInputs {
         checkpoint: Some(checkpoint.clone()),
         ..TrustedInputs::default()
     };
-    for (trusted, authenticated) in [(TrustedInputs::default(), 0), (covering(), ENTRIES)] {
+    for (trusted, authenticated) in [(TrustedInputs::default(), 0), (with_checkpoint(), ENTRIES)] {
         // Save the checker's state before each line, so that each case rereads only the rest.
-        let mut before = vec![ExportChecker::new(&trusted).unwrap()];
+        let mut states = vec![ExportChecker::new(&trusted, false).unwrap()];
         for line in &lines {
-            let mut checker = before.last().unwrap().clone();
-            checker.line(line).unwrap();
-            before.push(checker);
+            let mut checker = states.last().unwrap().clone();
+            checker.check_line(line).unwrap();
+            states.push(checker);
         }
-        let verified = before.last().unwrap().clone().finish(Unsealed::Refuse).unwrap();
+        let report = states.last().unwrap().clone().finish(Unsealed::Refuse).unwrap();
+        let verified = report.verified;
         assert_eq!((verified.entries, verified.anchored.to), (ENTRIES, authenticated));
 
         let mut count = 0;
         let mut assert_detected = |index: usize, description: &str, rest: Vec<&str>| {
-            let mut checker = before[index].clone();
-            let read = rest.into_iter().try_for_each(|line| checker.line(line));
+            let mut checker = states[index].clone();
+            let read = rest.into_iter().try_for_each(|line| checker.check_line(line));
             let outcome = read.and_then(|()| checker.finish(Unsealed::Refuse));
             assert!(outcome.is_err(), "line {}: {description}", index + 1);
             count += 1;
         };
-        let from = |index: usize| lines[index.min(lines.len())..].iter().map(String::as_str);
+        let lines_from = |index: usize| lines[index.min(lines.len())..].iter().map(String::as_str);
         for (index, line) in values.iter().enumerate() {
             let current = lines[index].as_str();
-            assert_detected(index, "removed", from(index + 1).collect());
+            assert_detected(index, "removed", lines_from(index + 1).collect());
             assert_detected(
                 index,
                 "doubled",
-                [current, current].into_iter().chain(from(index + 1)).collect(),
+                [current, current]
+                    .into_iter()
+                    .chain(lines_from(index + 1))
+                    .collect(),
             );
             if let Some(next) = lines.get(index + 1) {
                 assert_detected(
                     index,
                     "swapped",
-                    [next, current].into_iter().chain(from(index + 2)).collect(),
+                    [next, current].into_iter().chain(lines_from(index + 2)).collect(),
                 );
             }
             for (description, tampered) in tampered_fields(line) {
-                let rest = std::iter::once(tampered.as_str()).chain(from(index + 1));
+                let rest = std::iter::once(tampered.as_str()).chain(lines_from(index + 1));
                 assert_detected(index, &description, rest.collect());
             }
         }
@@ -200,8 +204,8 @@ fn forged_export_is_rejected_or_not_authenticated() {
     let (_, checkpoint) = export(&keys);
     let forged = text(&export(&[signer(4), signer(5), signer(6)]).0).join("\n");
     let read = |trusted: &TrustedInputs| {
-        verify_lines(forged.as_bytes(), ExportChecker::new(trusted)?, Unsealed::Refuse)
-            .map(|(verified, ..)| verified)
+        let report = ExportChecker::new(trusted, false)?.read_all(forged.as_bytes(), Unsealed::Refuse);
+        report.map(|report| report.verified)
     };
     let message = not_authenticated(&read(&TrustedInputs::default()).unwrap()).unwrap();
     assert!(

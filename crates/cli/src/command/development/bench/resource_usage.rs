@@ -41,17 +41,17 @@ impl ResourceUsage {
             ..Self::default()
         };
         for index in cluster.indexes() {
-            let id = cluster.process_id(index);
-            let cpu_time = id.map_or(0, cpu_time_us);
-            usage.switches = usage.switches.saturating_add(id.map_or(0, context_switches));
-            let part = if index == leader_index {
-                usage.leader_bytes = id.map_or(0, |id| proc_field(id, "io", "write_bytes:"));
-                usage.leader_resident_kib = id.map_or(0, |id| proc_field(id, "status", "VmRSS:"));
-                &mut usage.leader
-            } else {
-                &mut usage.followers
+            let Some(pid) = cluster.process_id(index) else {
+                continue;
             };
-            *part = part.saturating_add(cpu_time);
+            usage.switches += context_switches(pid);
+            if index == leader_index {
+                usage.leader = cpu_time_us(pid);
+                usage.leader_bytes = proc_field(pid, "io", "write_bytes:");
+                usage.leader_resident_kib = proc_field(pid, "status", "VmRSS:");
+            } else {
+                usage.followers += cpu_time_us(pid);
+            }
         }
         Ok(usage)
     }
@@ -84,39 +84,29 @@ impl ResourceUsage {
     }
 }
 
-fn cpu_time_us(id: u32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+fn cpu_time_us(pid: u32) -> u64 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The process name can contain spaces and parentheses. `utime` and `stime` are the 12th and
     // 13th fields after it.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let ticks = fields
-        .skip(11)
-        .take(2)
-        .filter_map(|field| field.parse::<u64>().ok());
-    ticks.sum::<u64>().saturating_mul(TICK_US)
+    let times = fields.skip(11).take(2);
+    times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * TICK_US
 }
 
 /// Returns the number that follows `name` in `/proc/ID/FILE`.
-fn proc_field(id: u32, file: &str, name: &str) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{id}/{file}")).unwrap_or_default();
+fn proc_field(pid: u32, file: &str, name: &str) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     let read = |line: &str| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok();
     text.lines().find_map(read).unwrap_or_default()
 }
 
 /// Returns the voluntary and involuntary context switches of a process's live threads.
-fn context_switches(id: u32) -> u64 {
-    let tasks = std::fs::read_dir(format!("/proc/{id}/task"))
-        .into_iter()
-        .flatten();
-    let statuses = tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("status")).ok());
-    statuses.map(|status| parse_context_switches(&status)).sum()
-}
-
-fn parse_context_switches(status: &str) -> u64 {
-    let lines = status
-        .lines()
-        .filter_map(|line| line.split_once("ctxt_switches:"));
-    lines
-        .filter_map(|(_, count)| count.trim().parse::<u64>().ok())
-        .sum()
+fn context_switches(pid: u32) -> u64 {
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task"));
+    let switches = tasks.into_iter().flatten().flatten().map(|task| {
+        let file = format!("task/{}/status", task.file_name().display());
+        proc_field(pid, &file, "voluntary_ctxt_switches:")
+            + proc_field(pid, &file, "nonvoluntary_ctxt_switches:")
+    });
+    switches.sum()
 }

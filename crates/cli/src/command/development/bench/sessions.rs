@@ -1,4 +1,7 @@
-//! Opens the sessions of the authorize-v1 workload through the public API.
+//! Opens the sessions of the benchmark workload through the public API.
+//!
+//! The sessions form pools. The sessions in one pool are prepared so that all of their calls get
+//! the same verdict, for example by exhausting their budget or tripping their circuit breaker.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,8 +21,8 @@ use crate::error::CliError;
 
 const ORGANIZATION: &str = "org-0001";
 const NANOS_PER_USD: i64 = 1_000_000_000;
-/// The organization's budget.
-const ORGANIZATION_BUDGET_USD: i64 = 1_000_000_000;
+/// The organization's budget in nano-USD.
+const ORGANIZATION_BUDGET: i64 = 1_000_000_000 * NANOS_PER_USD;
 /// Each session's budget.
 const SESSION_BUDGET_USD: f64 = 1_000_000.0;
 /// The number of sessions that are set up concurrently.
@@ -31,7 +34,7 @@ pub struct Sessions {
     /// The session IDs of each [`Pool`], indexed by session number.
     ids: [Vec<String>; 4],
     /// Registrations per second while the healthy sessions were opened.
-    pub registered_s: u128,
+    pub registrations_per_second: u128,
     pub send_params: bool,
 }
 
@@ -52,26 +55,22 @@ impl Sessions {
 /// Opens the idle sessions, and then the sessions of every pool.
 pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions>, CliError> {
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
-    let guard = match args.presets {
-        true => files::parse(&format!(
-            "{TOOLS}\n{}",
-            files::presets(&[Preset::Content, Preset::Flow])
-        ))
-        .map_err(CliError::usage)?,
-        false => default_config(),
-    };
-    let admin = cluster.remote("admin")?;
-    limit(&admin, &format!("org/{ORGANIZATION}"), ORGANIZATION_BUDGET_USD).await?;
+    let mut guard = default_config();
+    if args.presets {
+        let rules = files::presets(&[Preset::Content, Preset::Flow]);
+        guard = files::parse(&format!("{TOOLS}\n{rules}")).map_err(CliError::usage)?;
+    }
+    let (admin, scope) = (cluster.remote("admin")?, format!("org/{ORGANIZATION}"));
+    admin.set_budget(&scope, ORGANIZATION_BUDGET, "").await?;
     let put = admin::GuardsPutRequest {
         request_id: request_id(),
-        scope: format!("org/{ORGANIZATION}"),
+        scope,
         config: Some(sp::GuardConfig {
             budget_usd: SESSION_BUDGET_USD,
             max_sessions_per_organization: u32::MAX,
             ..guard
         }),
-        justification: String::new(),
-        signature: Vec::new(),
+        ..Default::default()
     };
     admin.call(put).await?;
     open_pool(cluster, Pool::Healthy, args.idle).await?;
@@ -80,10 +79,11 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
         ..Sessions::default()
     };
     for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
-        let began = Instant::now();
+        let started = Instant::now();
         *ids = open_pool(cluster, pool, pool.sessions()).await?;
         if pool == Pool::Healthy {
-            sessions.registered_s = u128::from(pool.sessions()) * 1_000 / began.elapsed().as_millis().max(1);
+            sessions.registrations_per_second =
+                u128::from(pool.sessions()) * 1_000 / started.elapsed().as_millis().max(1);
         }
     }
     cluster.wait_for_catch_up().await?;
@@ -134,7 +134,8 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
     match pool {
         Pool::Healthy => {}
         Pool::Exhausted => {
-            limit(admin, &format!("session/{session}"), 1).await?;
+            let scope = format!("session/{session}");
+            admin.set_budget(&scope, NANOS_PER_USD, "").await?;
             client.pre_exec(call(1, 1.0, nonce())).await?;
             let report = sp::PostExecNotification {
                 session_id: session.clone(),
@@ -157,15 +158,4 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
         }
     }
     Ok(session)
-}
-
-async fn limit(admin: &Remote, scope: &str, usd_amount: i64) -> Result<(), CliError> {
-    let nanos = usd_amount.saturating_mul(NANOS_PER_USD);
-    let set = admin::BudgetsSetRequest {
-        request_id: request_id(),
-        scope: scope.to_owned(),
-        limit: Some(admin::budgets_set_request::Limit::AmountNanos(nanos)),
-        justification: String::new(),
-    };
-    admin.call(set).await.map(drop)
 }

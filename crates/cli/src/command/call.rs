@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use client::{Client, request_id};
-use decision::{Digest, NanoUsd};
+use decision::{Digest, NanoUsd, hex};
 use serde_json::json;
 use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Call, Output};
-use crate::connection::{Remote, credentials, parse_dollars};
+use crate::connection::dollars_to_nanos;
 use crate::error::{CliError, ExitStatus};
-use crate::export::hex;
 use crate::output::{self, Style};
 
 /// The delay before a call is resubmitted after waiting for an approval.
@@ -22,29 +21,22 @@ const FIELDS: &str = "session call_number request_id nonce approval_id blocked_b
      replayed audit_sequence log_index halt_epoch";
 
 pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
-    let client =
-        Client::open(&call.remote.endpoints, &credentials(&call.remote))?.timeout(call.remote.timeout);
+    let client = call.remote.agent_client()?;
     let request = build_request(&call).await?;
-    let (request, response) = submit(&client, request, call.wait).await?;
+    let (request, response) = submit(&client, request, call.wait.unwrap_or_default()).await?;
     show(output, &request, &response);
-    match response.verdict() {
+    let (verdict, reason) = (response.verdict(), response.human_readable_reason);
+    let hint = resubmit_hint(&request);
+    match verdict {
         sp::Verdict::Allow => Ok(()),
-        sp::Verdict::Hitl => Err(
-            CliError::new(ExitStatus::NeedsApproval, response.human_readable_reason)
-                .with_hint(resubmit_hint(&request)),
-        ),
-        sp::Verdict::Deny | sp::Verdict::Unspecified => {
-            Err(CliError::failure(response.human_readable_reason))
-        }
+        sp::Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsApproval, reason).with_hint(hint)),
+        sp::Verdict::Deny | sp::Verdict::Unspecified => Err(CliError::failure(reason)),
     }
 }
 
 /// Builds the request. The same arguments and request ID always produce the same request.
 async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
-    let estimated_cost_nanos = match &call.cost {
-        Some(cost) => Some(parse_dollars(cost)?.nanos()),
-        None => None,
-    };
+    let estimated_cost_nanos = call.cost.as_deref().map(dollars_to_nanos).transpose()?;
     let request_id = call.request_id.clone().unwrap_or_else(request_id);
     Ok(sp::PreExecRequest {
         session_id: session(call, &request_id).await?,
@@ -81,7 +73,7 @@ async fn session(call: &Call, request_id: &str) -> Result<String, CliError> {
         request_id: registration_request_id(request_id),
         ..sp::RegisterRequest::default()
     };
-    let response = Remote::open(&call.remote)?.call(request).await?;
+    let response = call.remote.connect()?.call(request).await?;
     Ok(response.session_id)
 }
 
@@ -103,15 +95,13 @@ fn derive_nonce(request_id: &str) -> u64 {
 async fn submit(
     client: &Client,
     mut request: sp::PreExecRequest,
-    wait: Option<Duration>,
+    wait: Duration,
 ) -> Result<(sp::PreExecRequest, sp::PreExecResponse), CliError> {
-    let deadline = wait.map(|wait| Instant::now() + wait);
+    let deadline = Instant::now() + wait;
     let mut announced_id = String::new();
     loop {
         let response = client.pre_exec(request.clone()).await?;
-        let remaining = deadline.map_or(Duration::ZERO, |deadline| {
-            deadline.saturating_duration_since(Instant::now())
-        });
+        let remaining = deadline.saturating_duration_since(Instant::now());
         if response.verdict() != sp::Verdict::Hitl || remaining.is_zero() {
             return Ok((request, response));
         }
@@ -122,42 +112,31 @@ async fn submit(
             ));
         }
         let waiting = client.wait_approval(&response.session_id, &response.approval_id, remaining);
-        let Ok(decided) = waiting.await else {
+        let Ok(decision) = waiting.await else {
             return Ok((request, response));
         };
-        request = follow_up(request, response.approval_id, decided);
+        request.approval_id = response.approval_id;
+        if decision.status() == sp::ApprovalStatus::Modified
+            && let Some(successor) = decision.successor
+        {
+            apply_successor(&mut request, successor);
+        }
         tokio::time::sleep(RESUBMIT_DELAY.min(remaining)).await;
     }
 }
 
-/// Returns the request to send after a decision: the same call, or its successor if the approver
-/// modified it.
-fn follow_up(
-    request: sp::PreExecRequest,
-    approval_id: String,
-    decided: sp::WaitApprovalResponse,
-) -> sp::PreExecRequest {
-    let modified = decided.status() == sp::ApprovalStatus::Modified;
-    match decided.successor.filter(|_| modified) {
-        Some(successor) => sp::PreExecRequest {
-            call_number: match successor.call_number {
-                0 => request.call_number.saturating_add(1),
-                number => number,
-            },
-            params_json: successor.params_json,
-            nonce: successor.nonce,
-            request_id: if successor.request_id.is_empty() {
-                request_id()
-            } else {
-                successor.request_id
-            },
-            approval_id,
-            ..request
-        },
-        None => sp::PreExecRequest {
-            approval_id,
-            ..request
-        },
+/// Turns the request into its successor, the replacement call that an approver creates by editing
+/// the parameters.
+fn apply_successor(request: &mut sp::PreExecRequest, successor: sp::Successor) {
+    request.call_number = match successor.call_number {
+        0 => request.call_number.saturating_add(1),
+        number => number,
+    };
+    request.params_json = successor.params_json;
+    request.nonce = successor.nonce;
+    request.request_id = successor.request_id;
+    if request.request_id.is_empty() {
+        request.request_id = request_id();
     }
 }
 
@@ -179,28 +158,21 @@ fn show(output: Output, request: &sp::PreExecRequest, response: &sp::PreExecResp
         "audit_sequence": response.audit_sequence,
         "halt_epoch": response.halt_epoch,
     });
-    if let (Output::Json, Some(fields)) = (output, value.as_object_mut()) {
-        fields.insert("warnings".to_owned(), json!(response.warnings));
-        fields.insert("retry_after_ms".to_owned(), json!(response.retry_after_ms));
-        fields.insert("authorization".to_owned(), json!(hex(&response.authorization)));
-    }
-    if output == Output::Table {
-        let style = if response.verdict() == sp::Verdict::Allow {
-            Style::Good
-        } else {
-            Style::Bad
+    if output == Output::Json {
+        let details = json!({
+            "warnings": response.warnings, "retry_after_ms": response.retry_after_ms,
+            "authorization": hex(&response.authorization),
+        });
+        output::add_fields(&mut value, details);
+    } else {
+        let style = match response.verdict() {
+            sp::Verdict::Allow => Style::Good,
+            _ => Style::Bad,
         };
-        output::headline(
-            style,
-            output::one_line(&format!(
-                "{} {}",
-                response.verdict().as_str_name(),
-                response.reason
-            ))
-            .trim(),
-        );
+        let line = format!("{} {}", response.verdict().as_str_name(), response.reason);
+        output::headline(style, output::one_line(&line).trim());
     }
-    output::object(output, &value, FIELDS);
+    output.object(&value, FIELDS);
 }
 
 /// Explains how to resubmit a call after it has been approved.

@@ -1,6 +1,6 @@
 //! `haltgate session`: lists, inspects and controls agent sessions.
 
-use client::{Client, Registration, request_id};
+use client::{Registration, request_id};
 use decision::NanoUsd;
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
@@ -9,7 +9,7 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Output, ResetCircuit, Session, SessionLabels};
 use crate::command::budget;
-use crate::connection::{Paginated as _, Remote, credentials};
+use crate::connection::Remote;
 use crate::error::CliError;
 use crate::output;
 
@@ -23,57 +23,53 @@ const COLUMNS: &str = "session organization agent status last_activity halted_by
 
 pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
     /// Sends a pause, resume or terminate request. The three message types have the same fields.
-    macro_rules! act {
-        ($request:ident, $act:ident) => {{
+    macro_rules! change_status {
+        ($request:ident, $args:ident) => {{
             let request = admin::$request {
                 request_id: request_id(),
-                session_id: $act.session.clone(),
-                justification: $act.justification.clone(),
+                session_id: $args.session.clone(),
+                justification: $args.justification,
             };
-            let response = Remote::open(&$act.remote)?.call(request).await?;
-            report_status(output, &$act.session, response.status, response.log_index);
+            let response = $args.remote.connect()?.call(request).await?;
+            report_status(output, &$args.session, response.status, response.log_index);
         }};
     }
     match command {
-        Session::Register {
-            remote,
-            org,
-            agent,
-            guard,
-        } => {
-            let client = Client::open(&remote.endpoints, &credentials(&remote))?.timeout(remote.timeout);
+        Session::Register(args) => {
             let registration = Registration {
-                organization: org,
-                agent,
-                guard,
+                organization: args.org,
+                agent: args.agent,
+                guard: args.guard,
                 ..Registration::default()
             };
-            let session = client.register(&registration).await?.session_id;
-            output::summary(output, &json!({ "session": session }), &session);
+            let response = args.remote.agent_client()?.register(&registration).await?;
+            output.summary(json!({ "session": response.session_id }), &response.session_id);
         }
-        Session::List { remote, scope } => list(&Remote::open(&remote)?, &scope, output).await?,
+        Session::List { remote, scope } => list(&remote.connect()?, &scope, output).await?,
         Session::Show(args) => {
-            let request = admin::SessionsGetRequest {
-                session_id: args.session,
-            };
-            let remote = Remote::open(&args.remote)?;
-            let response = remote.call(request).await?;
-            let mut value = response.session.as_ref().map_or(Value::Null, session);
+            let remote = args.remote.connect()?;
+            let state = fetch(&remote, args.session).await?;
+            let mut value = state.as_ref().map_or(Value::Null, session_json);
             if output == Output::Table {
                 adapt_for_table(&mut value);
             }
-            output::object(output, &value, FIELDS);
-            if let (Output::Table, Some(session)) = (output, &response.session) {
+            output.object(&value, FIELDS);
+            if let (Output::Table, Some(session)) = (output, &state) {
                 budget::print_meters(output, &budget::meters(&accounts(&remote, session).await?));
             }
         }
         Session::Labels(args) => labels(args, output).await?,
         Session::Reset(reset) => reset_circuit(reset, output).await?,
-        Session::Pause(act) => act!(SessionsPauseRequest, act),
-        Session::Resume(act) => act!(SessionsResumeRequest, act),
-        Session::Terminate(act) => act!(SessionsTerminateRequest, act),
+        Session::Pause(args) => change_status!(SessionsPauseRequest, args),
+        Session::Resume(args) => change_status!(SessionsResumeRequest, args),
+        Session::Terminate(args) => change_status!(SessionsTerminateRequest, args),
     }
     Ok(())
+}
+
+async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::SessionState>, CliError> {
+    let response = remote.call(admin::SessionsGetRequest { session_id }).await?;
+    Ok(response.session)
 }
 
 /// Returns the accounts that a session charges. Their meters can block it even if its own budget is
@@ -81,22 +77,13 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
 async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, CliError> {
     let organization = format!("org/{}", session.organization_id);
     let mut scopes = vec![format!("session/{}", session.session_id)];
-    scopes.extend(
-        session
-            .guard_path
-            .iter()
-            .rev()
-            .filter(|scope| scope.contains("/guard/"))
-            .cloned(),
-    );
+    let guards = session.guard_path.iter().rev();
+    scopes.extend(guards.filter(|scope| scope.contains("/guard/")).cloned());
     scopes.extend([format!("{organization}/agent/{}", session.agent_id), organization]);
     let mut accounts = Vec::new();
     for scope in scopes {
-        match remote
-            .pool
-            .call(&admin::BudgetsGetRequest { scope }, remote.timeout)
-            .await
-        {
+        let request = admin::BudgetsGetRequest { scope };
+        match remote.pool.call(&request, remote.timeout).await {
             Err(status) if status.code() == tonic::Code::NotFound => {}
             response => accounts.extend(response?.account),
         }
@@ -109,25 +96,24 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliErr
         scope: scope.to_owned(),
         ..Default::default()
     };
-    let mut latched = Vec::new();
-    let items = |mut response: admin::SessionsListResponse| {
-        latched.append(&mut response.latched);
-        admin::SessionsListRequest::items(response)
-    };
-    let mut sessions = remote.pages(|token| request.clone().page(token), items).await?;
+    let (mut sessions, mut latched) = (Vec::new(), Vec::new());
+    for page in remote.pages(request).await? {
+        sessions.extend(page.sessions);
+        latched.extend(page.latched);
+    }
     // List the most recently active sessions first, so that a runaway agent is easy to find.
     sessions.sort_by_key(|session| std::cmp::Reverse(session.last_activity_ns));
-    let mut rows: Vec<Value> = sessions.iter().map(session).collect();
+    let mut rows: Vec<Value> = sessions.iter().map(session_json).collect();
     if output == Output::Table {
         rows.iter_mut().for_each(adapt_for_table);
     }
-    output::list(output, &rows, COLUMNS);
+    output.list(&rows, COLUMNS);
     latched.iter().for_each(|scope| warn_latched(scope));
     Ok(())
 }
 
 async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
-    let (remote, session_id) = (Remote::open(&args.target.remote)?, args.target.session);
+    let (remote, session_id) = (args.target.remote.connect()?, args.target.session);
     if let Some((labels, justification)) = args.clear.zip(args.justification) {
         let clear = admin::SessionsClearLabelsRequest {
             request_id: request_id(),
@@ -137,23 +123,18 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
         };
         remote.call(clear).await?;
     }
-    let state = remote
-        .call(admin::SessionsGetRequest { session_id })
-        .await?
-        .session
-        .unwrap_or_default();
+    let state = fetch(&remote, session_id).await?.unwrap_or_default();
     let message = match state.labels.is_empty() {
         true => "The session has no labels.".to_owned(),
         false => wire::agent::labels::describe_findings(&[], &state.labels),
     };
-    output::summary(
-        output,
-        &json!({ "session": state.session_id, "labels": state.labels }),
-        &message,
-    );
+    let value = json!({ "session": state.session_id, "labels": state.labels });
+    output.summary(value, message);
     Ok(())
 }
 
+/// Warns that an agent or a guard is latched, which means that its circuit breaker stays open until
+/// an operator resets it.
 fn warn_latched(scope: &str) {
     output::warning(&format!(
         "{scope} is still blocked by a circuit breaker that another session tripped"
@@ -163,7 +144,8 @@ fn warn_latched(scope: &str) {
     ));
 }
 
-/// Returns the agents and guards that are still blocked by a trip in a session that has ended.
+/// Returns the agents and guards that are still blocked by a circuit breaker that an earlier
+/// session tripped.
 pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
     let request = admin::SessionsListRequest {
         page_size: 1,
@@ -172,7 +154,7 @@ pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
     Ok(remote.call(request).await?.latched)
 }
 
-/// Resets the circuit breaker of a session, or the latch of an agent or a guard.
+/// Resets the circuit breaker of a session, an agent or a guard.
 async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
     let (session_id, scope) = (reset.session.unwrap_or_default(), reset.scope.unwrap_or_default());
     let request = admin::SessionsResetCircuitRequest {
@@ -181,34 +163,28 @@ async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliErr
         justification: reset.justification,
         scope: scope.clone(),
     };
-    let remote = Remote::open(&reset.remote)?;
+    let remote = reset.remote.connect()?;
     let response = remote.call(request).await?;
     if scope.is_empty() {
         report_status(output, &session_id, response.status, response.log_index);
-        for scope in latched_above(&remote, &session_id).await.unwrap_or_default() {
+        for scope in latched_scopes_of_session(&remote, &session_id)
+            .await
+            .unwrap_or_default()
+        {
             warn_latched(&scope);
         }
         return Ok(());
     }
-    let message = format!(
-        "circuit breaker of {scope} reset (log index {})",
-        response.log_index
-    );
-    output::summary(
-        output,
-        &json!({ "scope": scope, "log_index": response.log_index }),
-        &message,
-    );
+    let log_index = response.log_index;
+    let message = format!("circuit breaker of {scope} reset (log index {log_index})");
+    output.summary(json!({ "scope": scope, "log_index": log_index }), message);
     Ok(())
 }
 
 /// Returns the session's agent and guards that are still latched, as determined by dry-run calls.
 /// Returns `None` if the queries fail.
-async fn latched_above(remote: &Remote, session_id: &str) -> Option<Vec<String>> {
-    let request = admin::SessionsGetRequest {
-        session_id: session_id.to_owned(),
-    };
-    let state = remote.call(request).await.ok()?.session?;
+async fn latched_scopes_of_session(remote: &Remote, session_id: &str) -> Option<Vec<String>> {
+    let state = fetch(remote, session_id.to_owned()).await.ok()??;
     let organization = format!("org/{}", state.organization_id);
     let agent = format!("{organization}/agent/{}", state.agent_id);
     let check = |subject| admin::GuardsCheckRequest {
@@ -223,12 +199,9 @@ async fn latched_above(remote: &Remote, session_id: &str) -> Option<Vec<String>>
     {
         scopes.push(agent);
     }
-    let dry_run = remote
-        .call(check(Subject::SessionId(state.session_id)))
-        .await
-        .ok()?;
-    let guards = dry_run
-        .all_reasons
+    let dry_run = remote.call(check(Subject::SessionId(state.session_id))).await;
+    let reasons = dry_run.ok()?.all_reasons;
+    let guards = reasons
         .iter()
         .filter_map(|reason| reason.strip_prefix("parent_guard_denied:"))
         .filter(|guard| !guard.contains('/'));
@@ -240,7 +213,7 @@ fn report_status(output: Output, session: &str, status: i32, log_index: u64) {
     let status = status_name(status);
     let message = format!("session {session} is {status} (log index {log_index})");
     let value = json!({ "session": session, "status": status, "log_index": log_index });
-    output::summary(output, &value, &message);
+    output.summary(value, message);
 }
 
 fn status_name(status: i32) -> String {
@@ -255,7 +228,7 @@ fn has_account(state: &sp::SessionState) -> bool {
     amounts.iter().any(|amount| *amount != 0.0) || state.budget_held_nanos != 0
 }
 
-fn session(state: &sp::SessionState) -> Value {
+fn session_json(state: &sp::SessionState) -> Value {
     let budget = |usd: f64| has_account(state).then_some(usd);
     let held = wire::money::to_dollars(NanoUsd::new(state.budget_held_nanos));
     json!({
@@ -292,6 +265,6 @@ fn adapt_for_table(row: &mut Value) {
     }
     let since = fields.remove("circuit_tripped_at_ns").and_then(|at| at.as_i64());
     if let (Some(since), Some(Value::String(circuit))) = (since, fields.get_mut("circuit")) {
-        circuit.push_str(&format!(" (since {})", output::utc(i128::from(since))));
+        circuit.push_str(&format!(" (since {})", output::utc(since)));
     }
 }

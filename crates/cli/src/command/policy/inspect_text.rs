@@ -10,7 +10,6 @@ use crate::args::{Check, Output, Preset};
 use crate::command::guard::files;
 use crate::command::policy::verdict_result;
 use crate::error::{CliError, ExitStatus};
-use crate::output;
 
 pub fn run(check: Check, output: Output) -> Result<(), CliError> {
     let mut guard = match &check.guard {
@@ -18,11 +17,11 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         None => files::parse(&files::presets(&[Preset::Team])).map_err(CliError::usage)?,
     };
     let has_kind = |inspect: &&Inspect| inspect.r#as == check.kind;
-    let cataloged = guard.tools.iter().find_map(|row| {
-        Some((
-            row.tool.replace('*', "x"),
-            row.inspect.iter().find(has_kind)?.path.clone(),
-        ))
+    // Use the guard's first tool that has this inspector, or else add such a tool to the guard.
+    let cataloged = guard.tools.iter().find_map(|entry| {
+        let inspect = entry.inspect.iter().find(has_kind)?;
+        // The entry's name may be a pattern, so replace its wildcards to get a matching name.
+        Some((entry.tool.replace('*', "x"), inspect.path.clone()))
     });
     let (tool_name, keys) = cataloged.unwrap_or_else(|| {
         let keys = vec!["text".to_owned()];
@@ -60,16 +59,14 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         "signals": signals.names(),
         "findings": findings.to_string(),
     });
-    output::object(output, &value, "verdict reason signals findings");
+    output.object(&value, "verdict reason signals findings");
     verdict_result(response.verdict())?;
-    match signals
+    if signals
         .iter()
         .any(|signal| signal.as_str().ends_with(".unresolved"))
     {
-        true => Err(CliError::new(
-            ExitStatus::NeedsApproval,
-            "the guard allows the call, but the inspector cannot determine what it does",
-        )),
-        false => Ok(()),
+        let message = "the guard allows the call, but the inspector cannot determine what it does";
+        return Err(CliError::new(ExitStatus::NeedsApproval, message));
     }
+    Ok(())
 }

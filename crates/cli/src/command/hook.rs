@@ -57,24 +57,20 @@ pub async fn claude_code(args: ClaudeCode) -> Result<(), CliError> {
     std::panic::set_hook(Box::new(|panic| {
         block(&format!("the Haltgate hook failed: {panic}"))
     }));
-    let denial = match timeout(args.deadline, check_event(&args)).await {
-        Ok(Ok(denial)) => denial,
-        Ok(Err(reason)) => Some(format!(
-            "the call is blocked because Haltgate could not check it: {reason}"
-        )),
-        Err(_elapsed) => Some("the call is blocked because Haltgate did not respond in time".to_owned()),
+    let reason = match timeout(args.deadline, check_event(&args)).await {
+        Ok(Ok(None)) => return Ok(()),
+        Ok(Ok(Some(denial))) => denial,
+        Ok(Err(error)) => format!("the call is blocked because Haltgate could not check it: {error}"),
+        Err(_elapsed) => "the call is blocked because Haltgate did not respond in time".to_owned(),
     };
-    if let Some(reason) = denial {
-        block(&reason);
-    }
-    Ok(())
+    block(&reason)
 }
 
 #[expect(
     clippy::exit,
     reason = "only this exit status blocks the tool, and the panic hook must use it too"
 )]
-fn block(reason: &str) {
+fn block(reason: &str) -> ! {
     crate::output::error(&CliError::usage(reason));
     std::process::exit(BLOCK_EXIT_STATUS);
 }
@@ -130,10 +126,8 @@ async fn post_event(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value,
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
     let tcp = TcpStream::connect(address).await?;
     let ca = args.ca.as_deref().ok_or(HookError::MissingCa)?;
-    let tls = TlsConnector::from(Arc::new(tls_config(ca)?))
-        .connect(name, tcp)
-        .await?;
-    exchange(args, address, tls, event).await
+    let connector = TlsConnector::from(Arc::new(tls_config(ca)?));
+    exchange(args, address, connector.connect(name, tcp).await?, event).await
 }
 
 async fn exchange(
@@ -150,10 +144,8 @@ async fn exchange(
         .body(Full::new(event))?;
     let response = node.send_request(request).await?;
     let status = response.status();
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
-        .collect()
-        .await?
-        .to_bytes();
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+    let body = body.collect().await?.to_bytes();
     connection_task.abort();
     match status {
         StatusCode::OK => Ok(serde_json::from_slice(&body)?),

@@ -11,9 +11,9 @@ use wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 
 use crate::args::Output;
 use crate::command::guard::files;
-use crate::connection::parse_dollars;
+use crate::connection::dollars_to_nanos;
 use crate::error::{CliError, file_error};
-use crate::output;
+use crate::{input_file, output};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -44,44 +44,35 @@ struct Case {
 }
 
 pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), CliError> {
-    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
+    let text = input_file::read_text(path)?;
     let cases: Cases = toml::from_str(&text).map_err(file_error(path))?;
     let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
-    let guard = files::read(&guard.ok_or_else(|| {
-        CliError::usage("no guard file was specified")
-            .with_hint("pass --guard, or set `guard` in the test file")
-    })?)?;
-    let (count, failed) = (cases.calls.len(), failures(cases, &guard)?);
-    failed
-        .iter()
-        .for_each(|failure| output::error(&CliError::failure(failure)));
-    let message = format!(
-        "{} of {count} calls got the expected verdict",
-        count - failed.len()
-    );
-    output::summary(output, &json!({ "calls": count, "failed": failed }), &message);
-    match failed.is_empty() && count > 0 {
-        true => Ok(()),
-        false => Err(CliError::failure(format!(
-            "{}: the policy test failed",
-            path.display()
-        ))),
+    let Some(guard) = guard else {
+        let error = CliError::usage("no guard file was specified");
+        return Err(error.with_hint("pass --guard, or set `guard` in the test file"));
+    };
+    let (count, failed) = (cases.calls.len(), failures(cases, &files::read(&guard)?)?);
+    for failure in &failed {
+        output::error(&CliError::failure(failure));
     }
+    let passed = count - failed.len();
+    let message = format!("{passed} of {count} calls got the expected verdict");
+    output.summary(json!({ "calls": count, "failed": failed }), message);
+    if !failed.is_empty() || count == 0 {
+        return Err(CliError::failure("the policy test failed").context(path.display()));
+    }
+    Ok(())
 }
 
 /// Runs the calls and returns a description of each one whose verdict or reason is unexpected.
 fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> {
     let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
-    let open = || {
-        OfflineSession::new(
-            guard,
-            cases.org.as_deref().unwrap_or("local"),
-            cases.agent.as_deref().unwrap_or("agent"),
-        )
-    };
+    let organization = cases.org.as_deref().unwrap_or("local");
+    let agent = cases.agent.as_deref().unwrap_or("agent");
+    let open = || OfflineSession::new(guard, organization, agent);
     for (number, case) in (1..).zip(cases.calls) {
-        let row = format!("call {number} ({})", case.tool);
-        let invalid = |failure: wire::RpcError| CliError::usage(format!("{row}: {failure}"));
+        let label = format!("call {number} ({})", case.tool);
+        let invalid = |failure: wire::RpcError| CliError::usage(format!("{label}: {failure}"));
         let existing = case.session.as_ref().and_then(|name| sessions.remove(name));
         let mut session = existing.map_or_else(open, Ok).map_err(invalid)?;
         let call = PreExecRequest {
@@ -89,12 +80,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
             params_json: Value::Object(case.params).to_string().into_bytes(),
             tags: case.tags,
             model: case.model,
-            estimated_cost_nanos: case
-                .cost
-                .as_deref()
-                .map(parse_dollars)
-                .transpose()?
-                .map(|cost| cost.nanos()),
+            estimated_cost_nanos: case.cost.as_deref().map(dollars_to_nanos).transpose()?,
             ..PreExecRequest::default()
         };
         let (response, signals) = session.decide(call).map_err(invalid)?;
@@ -104,7 +90,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
         {
             let expected = format!("{} {}", case.verdict, case.reason.unwrap_or_default());
             failed.push(format!(
-                "{row}: expected {}, got {verdict} {reason} (signals: [{signals}])",
+                "{label}: expected {}, got {verdict} {reason} (signals: [{signals}])",
                 expected.trim_end()
             ));
         }

@@ -1,14 +1,15 @@
 //! `haltgate approvals`: lists, shows and decides approval requests.
 
 use client::request_id;
+use decision::{hex, unhex};
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::{ApprovalStatus, Successor};
 
 use crate::args::{Approvals, DecideApproval, Output};
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::export::{hex, unhex};
 use crate::output;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
@@ -17,26 +18,21 @@ const FIELDS: &str = "approval status reason exceeded_meter findings signals lab
      decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
-    use admin::ApprovalDecision;
     match command {
-        Approvals::List { remote, all } => list(&Remote::open(&remote)?, all, output).await,
+        Approvals::List { remote, all } => list(&remote.connect()?, all, output).await,
         Approvals::Show { remote, approval } => {
-            let fetched = fetch(&Remote::open(&remote)?, approval).await?;
+            let fetched = fetch(&remote.connect()?, approval).await?;
             let mut row = approval_json(&fetched);
             if output == Output::Table {
                 adapt_for_table(&mut row);
             }
-            output::object(output, &row, FIELDS);
+            output.object(&row, FIELDS);
             Ok(())
         }
-        Approvals::Approve { decide } => {
-            submit_decision(decide, ApprovalDecision::Approve, None, output).await
-        }
-        Approvals::Reject { decide } => submit_decision(decide, ApprovalDecision::Reject, None, output).await,
-        Approvals::Defer { decide } => submit_decision(decide, ApprovalDecision::Defer, None, output).await,
-        Approvals::Escalate { decide } => {
-            submit_decision(decide, ApprovalDecision::Escalate, None, output).await
-        }
+        Approvals::Approve(args) => submit_decision(args, ApprovalDecision::Approve, None, output).await,
+        Approvals::Reject(args) => submit_decision(args, ApprovalDecision::Reject, None, output).await,
+        Approvals::Defer(args) => submit_decision(args, ApprovalDecision::Defer, None, output).await,
+        Approvals::Escalate(args) => submit_decision(args, ApprovalDecision::Escalate, None, output).await,
         Approvals::Modify { decide, params } => {
             let successor = Successor {
                 params_json: params.into_bytes(),
@@ -44,7 +40,7 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             };
             submit_decision(decide, ApprovalDecision::Modify, Some(successor), output).await
         }
-        Approvals::Watch { remote } => watch(&Remote::open(&remote)?, output).await,
+        Approvals::Watch(remote) => watch(&remote.connect()?, output).await,
     }
 }
 
@@ -58,110 +54,91 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError
     if output == Output::Table {
         rows.iter_mut().for_each(adapt_for_table);
     }
-    output::list(output, &rows, columns);
+    output.list(&rows, columns);
     Ok(())
 }
 
 async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, CliError> {
-    let request = admin::ApprovalsGetRequest { approval_id };
-    let response = remote.call(request).await?;
-    let fetched = response
-        .approval
-        .ok_or_else(|| CliError::failure("the node's response contains no approval request"))?;
-    // A decision repeats this digest. Recompute it, so that a compromised node cannot display one
-    // call and obtain approval for another.
-    let is_open = matches!(
-        fetched.status(),
-        ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated
-    );
-    if is_open {
-        let digest = wire::admin::approval::info_digest(&fetched).map_err(CliError::failure)?;
-        if digest.as_bytes() != fetched.info_digest.as_slice() {
-            return Err(
-                CliError::failure("info_digest does not match the request that the node returned")
-                    .with_hint("do not approve this request, because the node may be faulty or compromised"),
-            );
+    let response = remote.call(admin::ApprovalsGetRequest { approval_id }).await?;
+    let Some(approval) = response.approval else {
+        return Err(CliError::failure(
+            "the node's response contains no approval request",
+        ));
+    };
+    // A decision includes `info_digest`, the hash of the call that the approver reviewed. Recompute
+    // it, so that a compromised node cannot display one call and obtain approval for another.
+    if let ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated = approval.status()
+    {
+        let digest = wire::admin::approval::info_digest(&approval).map_err(CliError::failure)?;
+        if digest.as_bytes() != approval.info_digest.as_slice() {
+            let error = CliError::failure("info_digest does not match the request that the node returned");
+            let hint = "do not approve this request, because the node may be faulty or compromised";
+            return Err(error.with_hint(hint));
         }
     }
-    Ok(fetched)
+    Ok(approval)
 }
 
 async fn submit_decision(
-    decide: DecideApproval,
-    decision: admin::ApprovalDecision,
+    args: DecideApproval,
+    decision: ApprovalDecision,
     successor: Option<Successor>,
     output: Output,
 ) -> Result<(), CliError> {
-    let remote = Remote::open(&decide.remote)?;
-    let info_digest = match decide.info_digest {
-        Some(hex) => unhex(&hex, "info_digest").map_err(|_| {
-            CliError::usage(format!(
-                "invalid --info-digest {hex:?}: expected lowercase hexadecimal"
-            ))
+    let remote = args.remote.connect()?;
+    let info_digest = match args.info_digest {
+        Some(hex) => unhex(&hex).ok_or_else(|| {
+            let message = format!("invalid --info-digest {hex:?}: expected lowercase hexadecimal");
+            CliError::usage(message)
         })?,
         // Without a digest, show the user which call the decision applies to.
         None => {
-            let fetched = fetch(&remote, decide.approval.clone()).await?;
+            let fetched = fetch(&remote, args.approval.clone()).await?;
             let params = String::from_utf8_lossy(&fetched.params_json);
-            output::note(&output::one_line(&format!(
-                "deciding on {} {params}",
-                summary_line(&fetched)
-            )));
+            let call = format!("{} {params}", summary_line(&fetched));
+            output::note(&format!("deciding on {}", output::one_line(&call)));
             fetched.info_digest
         }
     };
-    let without_params = decide.without_params;
     let request = admin::ApprovalsDecideRequest {
         request_id: request_id(),
-        approval_id: decide.approval,
+        approval_id: args.approval,
         decision: decision.into(),
         info_digest,
-        note: decide.note,
+        note: args.note,
         successor,
-        without_params,
+        without_params: args.without_params,
     };
     let response = remote.call(request).await?;
+    let (id, log_index) = (&response.approval_id, response.log_index);
+    let status = status_name(response.status());
     let successor = response.successor.as_ref();
-    let status = status_name(response.status().as_str_name());
     let value = json!({
-        "approval": response.approval_id,
-        "status": status,
-        "log_index": response.log_index,
-        "successor": successor.map(|successor| json!({
-            "call_number": successor.call_number, "nonce": successor.nonce,
-        })),
+        "approval": id, "status": status, "log_index": log_index,
+        "successor": successor.map(|call| json!({ "call_number": call.call_number, "nonce": call.nonce })),
     });
-    let message = format!(
-        "approval request {} is {status} (log index {})",
-        response.approval_id, response.log_index
-    );
-    output::summary(output, &value, &message);
+    let message = format!("approval request {id} is {status} (log index {log_index})");
+    output.summary(value, message);
     Ok(())
 }
 
 async fn watch(remote: &Remote, output: Output) -> Result<(), CliError> {
-    let mut stream = remote.follow(admin::ApprovalsWatchRequest {}).await?;
-    loop {
-        let next = stream.message().await.map_err(CliError::from)?;
-        let Some(next) = next else { return Ok(()) };
-        let Some(approval) = next.approval else {
-            let value = json!({ "initial_list_complete": true, "log_index": next.log_index });
-            output::summary(output, &value, "-- end of open requests; waiting for changes --");
-            continue;
-        };
-        let row = approval_json(&approval);
-        match output {
-            Output::Json => output::outln!("{row}"),
-            Output::Table => output::outln!("{}", summary_line(&approval)),
+    let mut stream = remote.subscribe(admin::ApprovalsWatchRequest {}).await?;
+    while let Some(event) = stream.message().await? {
+        if let Some(approval) = event.approval {
+            output.summary(approval_json(&approval), summary_line(&approval));
+        } else {
+            let value = json!({ "initial_list_complete": true, "log_index": event.log_index });
+            output.summary(value, "-- end of open requests; waiting for changes --");
         }
     }
+    Ok(())
 }
 
 fn summary_line(approval: &admin::Approval) -> String {
-    let status = status_name(approval.status().as_str_name());
     let parts = [
         &approval.approval_id,
-        &status,
+        &status_name(approval.status()),
         &approval.organization_id,
         &approval.agent_id,
         &approval.tool_name,
@@ -171,22 +148,20 @@ fn summary_line(approval: &admin::Approval) -> String {
 }
 
 fn approval_json(approval: &admin::Approval) -> Value {
-    let params = String::from_utf8_lossy(&approval.params_json).into_owned();
-    let usd = decision::NanoUsd::new(approval.estimate_nanos).to_string();
     json!({
         "approval": approval.approval_id,
-        "status": status_name(approval.status().as_str_name()),
+        "status": status_name(approval.status()),
         "organization": approval.organization_id,
         "agent": approval.agent_id,
         "session": approval.session_id,
         "requested_by": approval.requested_by,
         "call_number": approval.call_number,
         "tool": approval.tool_name,
-        "params": params,
+        "params": String::from_utf8_lossy(&approval.params_json),
         "params_hash": hex(&approval.params_hash),
         "nonce": approval.nonce,
         "nonce_text": approval.nonce.to_string(),
-        "estimate_usd": usd,
+        "estimate_usd": decision::NanoUsd::new(approval.estimate_nanos).to_string(),
         "reason": approval.reason,
         "exceeded_meter": approval.exceeded_meter,
         "model": approval.model,
@@ -219,9 +194,12 @@ fn adapt_for_table(row: &mut Value) {
     }
 }
 
-/// Converts a protobuf name such as `APPROVAL_STATUS_PENDING` to `pending`.
-fn status_name(name: &str) -> String {
-    name.trim_start_matches("APPROVAL_STATUS_").to_lowercase()
+/// Returns the short name of a status, such as `pending` for `APPROVAL_STATUS_PENDING`.
+fn status_name(status: ApprovalStatus) -> String {
+    status
+        .as_str_name()
+        .trim_start_matches("APPROVAL_STATUS_")
+        .to_lowercase()
 }
 
 #[cfg(test)]

@@ -1,0 +1,69 @@
+//! Arguments of `approvals`.
+
+use clap::{Args, Subcommand};
+
+use super::RemoteArgs;
+
+#[derive(Debug, Subcommand)]
+pub enum Approvals {
+    /// List open approval requests.
+    #[command(after_help = examples!["haltgate approvals list"])]
+    List {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Include requests that were closed in the last hour.
+        #[arg(long)]
+        all: bool,
+    },
+    /// Show an approval request and the parameters of its call.
+    #[command(after_help = examples!["haltgate approvals show APPROVAL"])]
+    Show {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Approval ID, as shown by `haltgate approvals list`.
+        approval: String,
+    },
+    /// Allow the call to run once.
+    #[command(after_help = examples!["haltgate approvals approve APPROVAL --note 'checked the invoice'"])]
+    Approve(DecideApproval),
+    /// Deny the call.
+    #[command(after_help = examples!["haltgate approvals reject APPROVAL --note 'wrong recipient'"])]
+    Reject(DecideApproval),
+    /// Allow the call to run once with different parameters.
+    #[command(after_help = examples![r#"haltgate approvals modify APPROVAL --params '{"amount": 50}'"#])]
+    Modify {
+        #[command(flatten)]
+        decide: DecideApproval,
+        /// Replacement parameters, as a JSON object.
+        #[arg(long, value_name = "JSON")]
+        params: String,
+    },
+    /// Postpone the decision and leave the request open.
+    #[command(after_help = examples!["haltgate approvals defer APPROVAL --note 'waiting for finance'"])]
+    Defer(DecideApproval),
+    /// Mark the request as escalated and leave it open.
+    #[command(after_help = examples!["haltgate approvals escalate APPROVAL --note 'above my limit'"])]
+    Escalate(DecideApproval),
+    /// Print the open requests, and then each change as it happens.
+    #[command(after_help = examples!["haltgate approvals watch"])]
+    Watch(RemoteArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct DecideApproval {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Approval ID, as shown by `haltgate approvals list`.
+    pub approval: String,
+    /// Comment to record with the decision and send to the agent.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    #[arg(aliases = ["reason", "justification"])]
+    pub note: String,
+    /// Digest printed by `haltgate approvals show`, which binds the decision to the request that
+    /// you reviewed. Without it, the decision applies to the request as it is now.
+    #[arg(long, value_name = "HEX")]
+    pub info_digest: Option<String>,
+    /// Approve the call even though no node has its parameters, only their digest.
+    #[arg(long)]
+    pub without_params: bool,
+}

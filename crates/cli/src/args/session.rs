@@ -1,0 +1,116 @@
+//! Arguments of `session`.
+
+use clap::{Args, Subcommand};
+
+use super::RemoteArgs;
+
+#[derive(Debug, Subcommand)]
+pub enum Session {
+    /// Open a session and print its ID.
+    ///
+    /// This needs the agent's certificate.
+    #[command(after_help = examples!["haltgate session register --org acme --agent bot-1"])]
+    Register(RegisterSession),
+    /// List sessions, most recently active first.
+    #[command(after_help = examples!["haltgate session list", "haltgate session list org/acme/agent/bot-1"])]
+    List {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// `org/ORG` or `org/ORG/agent/AGENT`. By default, all sessions that you may access are listed.
+        #[arg(default_value = "", hide_default_value = true)]
+        scope: String,
+    },
+    /// Show a session's status, circuit breaker, budget, guards and counters.
+    #[command(after_help = examples!["haltgate session show SESSION"])]
+    Show(SessionArgs),
+    /// Show or clear a session's labels.
+    ///
+    /// A label records that the session has read a kind of data, such as `untrusted` or `private`.
+    /// Clearing a label removes it from both the session and its agent.
+    #[command(after_help = examples![
+        "haltgate session labels SESSION",
+        "haltgate session labels SESSION --clear untrusted --justification 'input reviewed'",
+    ])]
+    Labels(SessionLabels),
+    /// Reset the tripped circuit breaker of a session, agent or guard.
+    #[command(after_help = examples![
+        "haltgate session reset SESSION --justification 'loop fixed'",
+        "haltgate session reset --scope org/acme/agent/bot-1 --justification 'loop fixed'",
+    ])]
+    Reset(ResetCircuit),
+    /// Pause a session, so that none of its calls run until it is resumed.
+    #[command(after_help = examples!["haltgate session pause SESSION --justification 'under review'"])]
+    Pause(SessionAction),
+    /// Resume a paused session.
+    ///
+    /// A call that was waiting for approval is canceled.
+    #[command(after_help = examples!["haltgate session resume SESSION --justification 'review finished'"])]
+    Resume(SessionAction),
+    /// End a session permanently.
+    ///
+    /// Its outstanding budget holds are settled as its guard specifies.
+    #[command(after_help = examples!["haltgate session terminate SESSION --justification 'runaway agent'"])]
+    Terminate(SessionAction),
+}
+
+#[derive(Debug, Args)]
+pub struct RegisterSession {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Organization in the agent's certificate.
+    #[arg(long)]
+    pub org: String,
+    /// Agent name in the agent's certificate.
+    #[arg(long)]
+    pub agent: String,
+    /// Named guard to apply to the session.
+    #[arg(long)]
+    pub guard: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct SessionArgs {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Session ID, as shown by `haltgate session list`.
+    pub session: String,
+}
+
+#[derive(Debug, Args)]
+pub struct SessionLabels {
+    #[command(flatten)]
+    pub target: SessionArgs,
+    /// Clear these comma-separated labels, or all labels if none are given.
+    #[arg(long, value_name = "LABELS", num_args = 0..=1, value_delimiter = ',', requires = "justification")]
+    pub clear: Option<Vec<String>>,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason", requires = "clear")]
+    pub justification: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct SessionAction {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Session ID, as shown by `haltgate session list`.
+    pub session: String,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
+}
+
+#[derive(Debug, Args)]
+pub struct ResetCircuit {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Session ID, as shown by `haltgate session list`.
+    #[arg(required_unless_present = "scope", conflicts_with = "scope")]
+    pub session: Option<String>,
+    /// Reset `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` instead. These stay tripped after the
+    /// session that tripped them has ended.
+    #[arg(long)]
+    pub scope: Option<String>,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
+}
