@@ -37,7 +37,7 @@ release: setup-compiler ## Build fully optimized binaries, with RocksDB compiled
 
 .PHONY: dist
 dist: setup-test release ## Build the archive, .deb, wheels, chart and image in dist/.
-	@scripts/dist
+	@scripts/build-packages
 
 .PHONY: docs
 docs: setup-docs ## Build the documentation site in target/book.
@@ -52,18 +52,18 @@ lint: setup-build setup-test ## Check formatting, lints, doc comments, licenses,
 	@$(STEP) shellcheck shellcheck --external-sources $$(git grep -lE '^(#!.*sh$$|# shellcheck shell)')
 	@$(STEP) ruff       ruff check --quiet . $$(git grep -l '^#!.*python' scripts)
 	@$(STEP) reference  scripts/generate-guard-reference --check
-	@$(STEP) licenses   scripts/deny
-	@$(STEP) monitoring scripts/monitoring
-	@$(STEP) chart      scripts/chart
+	@$(STEP) licenses   scripts/check-dependencies
+	@$(STEP) monitoring scripts/test-monitoring
+	@$(STEP) chart      scripts/test-helm-chart
 	@$(STEP) clippy     $(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@RUSTDOCFLAGS="-D warnings" $(STEP) rustdoc $(CARGO) doc --locked --workspace --no-deps --quiet
 
 .PHONY: test
 test: build-tests ## Run the unit, integration and SDK tests and a short simulation.
-	@$(STEP) tests      scripts/tests
+	@$(STEP) tests      scripts/test-rust
 	@$(STEP) doctests   $(CARGO) test --locked --workspace --doc --quiet
 	@$(STEP) simulation scripts/simulate 0..20
-	@$(STEP) sdk        scripts/integration
+	@$(STEP) sdk        scripts/test-python-sdk
 
 .PHONY: fmt
 fmt: setup-test ## Format the Rust and protobuf sources.
@@ -92,12 +92,12 @@ test-simulation: build-tests build-next ## Run 200 seeds of the simulation, incl
 
 .PHONY: test-chaos
 test-chaos: build-tests ## Run real nodes under network, disk and process faults.
-	@$(STEP) chaos scripts/chaos
+	@$(STEP) chaos scripts/test-chaos
 
 .PHONY: test-injected-bugs
 test-injected-bugs: build-tests build-next ## Check that the simulation and chaos tests find injected bugs.
 	@$(STEP) simulation-bugs scripts/simulate bugs
-	@$(STEP) chaos-bugs scripts/chaos bugs
+	@$(STEP) chaos-bugs scripts/test-chaos bugs
 
 .PHONY: test-fuzz
 test-fuzz: setup-build setup-test ## Fuzz the parsers and inspectors briefly.
@@ -105,24 +105,24 @@ test-fuzz: setup-build setup-test ## Fuzz the parsers and inspectors briefly.
 
 .PHONY: test-frameworks
 test-frameworks: build-tests ## Test three Python adapters; FRAMEWORKS=all tests every integration.
-	@$(STEP) frameworks scripts/integration $(or $(FRAMEWORKS),pinned)
+	@$(STEP) frameworks scripts/test-python-sdk $(or $(FRAMEWORKS),pinned)
 
 .PHONY: test-console
 test-console: build-tests ## Test the web console in Chromium.
-	@$(STEP) console scripts/console
+	@$(STEP) console scripts/test-console
 
 .PHONY: test-monitoring
 test-monitoring: build-tests ## Trigger every alert on real nodes and follow its runbook (an hour).
-	@$(STEP) thresholds scripts/monitoring thresholds
-	@$(STEP) alerts scripts/monitoring all
+	@$(STEP) thresholds scripts/test-monitoring thresholds
+	@$(STEP) alerts scripts/test-monitoring all
 
 .PHONY: test-chart
 test-chart: dist ## Run the Helm chart's pods under Podman.
-	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate $(STEP) chart scripts/chart all
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate $(STEP) chart scripts/test-helm-chart all
 
 .PHONY: test-packages
 test-packages: dist ## Install and run each package on a minimal Debian system.
-	@$(STEP) packages scripts/dist-check
+	@$(STEP) packages scripts/test-packages
 
 .PHONY: test-load
 test-load: build-tests ## Test mass expiry and noisy neighbors. Needs an idle machine.
@@ -136,7 +136,7 @@ simulate: build-tests ## Run SEEDS new simulation seeds (default 1000) and log t
 
 .PHONY: chaos
 chaos: build-tests ## Run new chaos seeds for an hour and log the results; RUN sets the arguments.
-	@scripts/chaos more $(or $(RUN),--seeds 12 --minutes 5)
+	@scripts/test-chaos more $(or $(RUN),--seeds 12 --minutes 5)
 
 .PHONY: fuzz
 fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TARGETS limit the work.

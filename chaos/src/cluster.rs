@@ -29,7 +29,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts and initializes a cluster. `settings` is appended to every node's configuration.
-    pub fn form(nodes: usize, settings: &str) -> Self {
+    pub fn launch(nodes: usize, settings: &str) -> Self {
         let mut cluster = Self::configure(nodes, settings);
         cluster.start_and_init();
         cluster
@@ -231,18 +231,19 @@ impl Cluster {
     }
 
     /// Runs the CLI, asserts that it succeeds and returns its JSON output.
-    pub fn json(&self, caller: &str, args: &[&str]) -> Value {
-        self.json_with_endpoints(caller, &self.endpoints().join(","), args)
+    pub fn cli_json(&self, caller: &str, args: &[&str]) -> Value {
+        self.cli_json_with_endpoints(caller, &self.endpoints().join(","), args)
     }
 
     /// Runs the CLI against one node, asserts that it succeeds and returns its JSON output.
-    pub fn json_on(&self, node: usize, caller: &str, args: &[&str]) -> Value {
-        self.json_with_endpoints(caller, &self.endpoint(node), args)
+    pub fn cli_json_on(&self, node: usize, caller: &str, args: &[&str]) -> Value {
+        self.cli_json_with_endpoints(caller, &self.endpoint(node), args)
     }
 
-    fn json_with_endpoints(&self, caller: &str, endpoints: &str, args: &[&str]) -> Value {
+    fn cli_json_with_endpoints(&self, caller: &str, endpoints: &str, args: &[&str]) -> Value {
         let mut with_output = args.to_vec();
         with_output.extend(["--output", "json"]);
+        // Exit status 6 means that the command was applied, but to a scope that does not exist yet.
         let output = self.cli_with_endpoints(caller, endpoints, &with_output);
         // Exit status 6 means that the command was applied, but to a scope that does not exist yet.
         assert!(
@@ -254,8 +255,8 @@ impl Cluster {
     }
 
     /// Sets a scope's budget as the admin.
-    pub fn fund(&self, scope: &str, dollars: &str) {
-        self.json("admin", &["budget", "set", scope, dollars]);
+    pub fn set_budget(&self, scope: &str, dollars: &str) {
+        self.cli_json("admin", &["budget", "set", scope, dollars]);
     }
 
     /// Returns a node's local status, or `None` if the node does not respond.
@@ -272,7 +273,7 @@ impl Cluster {
     }
 
     /// Waits until a running node is the leader, and returns its index.
-    pub fn leader(&self) -> usize {
+    pub fn wait_for_leader(&self) -> usize {
         let running: Vec<usize> = (0..self.len()).filter(|node| self.is_running(*node)).collect();
         self.wait_for("a leader", || self.find_leader(&running))
     }
@@ -306,12 +307,11 @@ impl Cluster {
         })
     }
 
-    /// Waits until the nodes have converged and have no background writes left: every node's
-    /// signing key
-    /// is registered, and every audit entry is sealed (signed).
+    /// Waits until the nodes have converged and have no background writes left. That is the case
+    /// when every node's signing key is registered and every audit entry is sealed (signed).
     pub fn wait_idle(&self) -> Value {
         self.wait_for("the cluster to become idle", || {
-            let chain = self.chain(0);
+            let chain = self.export_audit_chain(0);
             let keys = chain
                 .iter()
                 .filter(|entry| entry["kind"] == "key_registered")
@@ -347,7 +347,7 @@ impl Cluster {
     }
 
     /// Exports a node's audit log, checks it with `haltgate audit verify` and returns its entries.
-    pub fn chain(&self, node: usize) -> Vec<AuditEntry> {
+    pub fn export_audit_chain(&self, node: usize) -> Vec<AuditEntry> {
         let file = self.dir.join(format!("export-{}.jsonl", node + 1));
         let path = file
             .to_str()
@@ -396,7 +396,12 @@ impl Cluster {
             |line: &AuditEntry| line["sequence"].as_u64().is_some_and(|sequence| sequence <= head);
         (0..self.len())
             .filter(|node| self.is_running(*node))
-            .map(|node| self.chain(node).into_iter().filter(is_included).collect())
+            .map(|node| {
+                self.export_audit_chain(node)
+                    .into_iter()
+                    .filter(is_included)
+                    .collect()
+            })
             .collect()
     }
 
@@ -473,8 +478,8 @@ impl Cluster {
         address.expect("the address should be valid").to_owned()
     }
 
-    /// Returns the sum of all samples that start with `name`, or `None` if the node does not
-    /// respond.
+    /// Returns the sum of all metric samples whose name starts with `name`, or `None` if the node
+    /// does not respond.
     pub fn metric(&self, node: usize, name: &str) -> Option<f64> {
         let mut stream = std::net::TcpStream::connect(self.http(node)).ok()?;
         stream

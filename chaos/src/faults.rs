@@ -7,8 +7,8 @@
 mod certificates;
 mod clock;
 mod disk;
-mod hostile;
-mod members;
+mod hostile_clients;
+mod membership;
 mod network;
 mod process;
 
@@ -19,8 +19,8 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::load::CallRecord;
-use crate::rig::host::Host;
-use crate::rig::{Rig, wait_until};
+use crate::simulated_hosts::host::Host;
+use crate::simulated_hosts::{Testbed, wait_until};
 use Resource::{AllNodes, Clock, Everything, Links, Node, Progress};
 use Target::{Any, Follower, Leader};
 
@@ -53,16 +53,16 @@ pub enum Target {
 /// The resource that a fault needs exclusively. Faults that need different resources may overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource {
-    /// Nothing. The fault only adds firewall rules, which can be combined with those of other
-    /// faults.
+    /// No exclusive resource. The fault only adds firewall rules to the links between nodes, and
+    /// these can be combined with the rules of other faults.
     Links,
     /// The target node.
     Node,
     /// The target node and its clock. A cluster tolerates only one incorrect clock.
     Clock,
-    /// The target node, and a cluster that can commit writes. Two such faults must not overlap,
-    /// because they
-    /// could wait for each other or delete the data of a majority of the nodes.
+    /// The target node, and the cluster's ability to commit writes. Two such faults must not
+    /// overlap, because they could wait for each other or delete the data of a majority of the
+    /// nodes.
     Progress,
     /// All nodes. Only network faults may overlap with it.
     AllNodes,
@@ -115,28 +115,28 @@ pub static FAULTS: [Fault; 38] = [
     fault("power-loss",       Any,      AllNodes,   RESTARTS,   disk::all_lose_power),
     fault("torn-file",        Follower, Everything, RESTARTS,   disk::truncate_file),
     fault("flipped-bit",      Follower, Everything, RESTARTS,   disk::flip_bit),
-    fault("replace",          Any,      Progress,   RESTARTS,   members::replace),
-    fault("remove-and-add",   Any,      Progress,   RESTARTS,   members::remove_and_add),
-    fault("snapshot",         Follower, Progress,   RESTARTS,   members::fall_behind),
+    fault("replace",          Any,      Progress,   RESTARTS,   membership::replace),
+    fault("remove-and-add",   Any,      Progress,   RESTARTS,   membership::remove_and_add),
+    fault("snapshot",         Follower, Progress,   RESTARTS,   membership::fall_behind),
     fault("new-certificate",  Any,      Progress,   NO_RESTART, certificates::renew),
     fault("new-ca",           Any,      AllNodes,   NO_RESTART, certificates::rotate_ca),
     fault("expired-stream",   Any,      Progress,   NO_RESTART, certificates::expire_during_stream),
-    fault("malformed",        Any,      Progress,   NO_RESTART, hostile::malformed),
-    fault("oversized",        Any,      Progress,   NO_RESTART, hostile::oversized),
-    fault("large-commands",   Any,      Progress,   NO_RESTART, hostile::large_commands),
-    fault("slow-client",      Any,      Progress,   NO_RESTART, hostile::slow),
-    fault("unauthenticated",  Any,      Progress,   NO_RESTART, hostile::unauthenticated),
-    fault("nonce-flood",      Any,      Progress,   NO_RESTART, hostile::nonce_flood),
-    fault("idle-connections", Any,      Progress,   NO_RESTART, hostile::idle),
-    fault("cancelled-calls",  Any,      Progress,   NO_RESTART, hostile::cancel),
-    fault("stalled-reader",   Any,      Progress,   NO_RESTART, hostile::stall),
+    fault("malformed",        Any,      Progress,   NO_RESTART, hostile_clients::malformed),
+    fault("oversized",        Any,      Progress,   NO_RESTART, hostile_clients::oversized),
+    fault("large-commands",   Any,      Progress,   NO_RESTART, hostile_clients::large_commands),
+    fault("slow-client",      Any,      Progress,   NO_RESTART, hostile_clients::incomplete_requests),
+    fault("unauthenticated",  Any,      Progress,   NO_RESTART, hostile_clients::unauthenticated),
+    fault("nonce-flood",      Any,      Progress,   NO_RESTART, hostile_clients::nonce_flood),
+    fault("idle-connections", Any,      Progress,   NO_RESTART, hostile_clients::idle_connections),
+    fault("cancelled-calls",  Any,      Progress,   NO_RESTART, hostile_clients::cancel_calls),
+    fault("stalled-reader",   Any,      Progress,   NO_RESTART, hostile_clients::stall_readers),
 ];
 
 /// The context for one injection of a fault.
 #[derive(Debug)]
 pub struct Injection<'r> {
     /// The cluster under test.
-    pub rig: &'r Rig,
+    pub testbed: &'r Testbed,
     /// The index of the target node.
     pub node: usize,
     /// The source of this injection's random choices, derived from the run's seed.
@@ -159,12 +159,14 @@ pub struct Observations {
 const DURATION_MS: RangeInclusive<u64> = 300..=4_000;
 
 impl<'r> Injection<'r> {
+    /// Returns the host of the target node.
     fn host(&self) -> &'r Host {
-        &self.rig.hosts[self.node]
+        &self.testbed.hosts[self.node]
     }
 
+    /// Returns the indexes of all nodes except the target.
     fn others(&self) -> Vec<usize> {
-        self.rig.nodes().filter(|node| *node != self.node).collect()
+        self.testbed.nodes().filter(|node| *node != self.node).collect()
     }
 
     fn millis(&mut self, range: RangeInclusive<u64>) -> Duration {
@@ -183,14 +185,15 @@ impl<'r> Injection<'r> {
         wait_until(evidence, condition);
     }
 
+    /// Returns one of the two values at random.
     fn choose<T>(&mut self, first: T, second: T) -> T {
         if self.rng.random() { first } else { second }
     }
 
-    /// Sends a call to the target node until it gets a verdict, records it, and returns whether it
-    /// was allowed.
+    /// Sends a call to the target node until it receives a verdict. Adds the call to the
+    /// observations and returns whether it was allowed.
     fn is_allowed(&mut self, mut record: CallRecord) -> bool {
-        let allowed = self.rig.decide(self.node, &mut record);
+        let allowed = self.testbed.send_until_verdict(self.node, &mut record);
         self.observations.calls.push(record);
         allowed
     }

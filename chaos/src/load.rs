@@ -80,7 +80,8 @@ pub struct LoadConfig {
     pub cost_nanos: i64,
     /// Whether agents resend some calls that already have a response, as if it had been lost.
     pub repeat: bool,
-    /// Whether agents settle their allowed, even-numbered calls at half of the estimated cost.
+    /// Whether agents report the outcome of every second allowed call. The reported cost is half of
+    /// the estimate.
     pub settle: bool,
 }
 
@@ -121,11 +122,11 @@ impl Load {
 }
 
 /// Returns the median, the 99th percentile and the maximum of the durations.
-pub fn percentiles(waits: impl IntoIterator<Item = Duration>) -> [Duration; 3] {
-    let mut waits: Vec<Duration> = waits.into_iter().collect();
-    waits.sort_unstable();
-    let last = waits.len().saturating_sub(1);
-    [50, 99, 100].map(|percent| waits.get(last * percent / 100).copied().unwrap_or_default())
+pub fn percentiles(durations: impl IntoIterator<Item = Duration>) -> [Duration; 3] {
+    let mut durations: Vec<Duration> = durations.into_iter().collect();
+    durations.sort_unstable();
+    let last = durations.len().saturating_sub(1);
+    [50, 99, 100].map(|percent| durations.get(last * percent / 100).copied().unwrap_or_default())
 }
 
 async fn agent(client: Client, config: LoadConfig, stop: Arc<AtomicBool>) -> Vec<CallRecord> {
@@ -179,8 +180,7 @@ async fn agent(client: Client, config: LoadConfig, stop: Arc<AtomicBool>) -> Vec
                 success: true,
                 ..sp::PostExecNotification::default()
             };
-            // Ignore errors. If the report is lost, the call's reserved budget is charged when its
-            // hold expires.
+            // Ignore errors. If the report is lost, the estimated cost is charged after a timeout.
             let _lost = client.post_exec(&report).await;
             if config.repeat {
                 record.send(&client).await;

@@ -23,7 +23,7 @@ use rand::rngs::StdRng;
 
 use crate::faults::{Fault, Injection, Observations};
 use crate::load::CallRecord;
-use crate::rig::{Rig, WAIT_TIMEOUT, call};
+use crate::simulated_hosts::{Testbed, WAIT_TIMEOUT, call};
 use clients::Clients;
 use plan::{Plan, Planned, Scenario};
 
@@ -63,26 +63,29 @@ pub fn execute(run: Run) {
     exit_on_panic();
     let heartbeat = watchdog();
     let nodes = run.scenario.nodes(run.seed);
-    let rig = Rig::build(nodes);
-    CLUSTER_DIR.get_or_init(|| rig.cluster.dir().to_owned());
+    let testbed = Testbed::build(nodes);
+    CLUSTER_DIR.get_or_init(|| testbed.cluster.dir().to_owned());
     println!("{}, seed {}: {nodes} nodes", run.scenario, run.seed);
-    let runtime_guard = rig.runtime.enter();
-    rig.wait_healthy();
-    let clients = Clients::start(&rig);
-    let (mut plan, probe_session) = (Plan::new(run.scenario, run.seed, nodes), rig.session());
+    let runtime_guard = testbed.runtime.enter();
+    testbed.wait_healthy();
+    let clients = Clients::start(&testbed);
+    let (mut plan, probe_session) = (
+        Plan::new(run.scenario, run.seed, nodes),
+        testbed.register_session(),
+    );
     let (mut injected, mut baseline_periods, mut observations, mut samples) =
         (Vec::new(), Vec::new(), Observations::default(), Vec::new());
-    let (began, mut numbers) = (Instant::now(), 1..);
-    while began.elapsed() < run.duration || baseline_periods.len() < run.rounds {
-        let from = Instant::now();
+    let (started, mut numbers) = (Instant::now(), 1..);
+    while started.elapsed() < run.duration || baseline_periods.len() < run.rounds {
+        let start = Instant::now();
         thread::sleep(BASELINE_PERIOD);
-        baseline_periods.push(from..Instant::now());
-        let spans = inject_round(&rig, &plan.round(), began, &mut observations);
+        baseline_periods.push(start..Instant::now());
+        let spans = inject_round(&testbed, &plan.round(), started, &mut observations);
         let faults_removed_at = Instant::now();
-        rig.wait_healthy();
-        for (node, number) in rig.nodes().zip(&mut numbers) {
+        testbed.wait_healthy();
+        for (node, number) in testbed.nodes().zip(&mut numbers) {
             let mut probe = CallRecord::new(call(&probe_session, number));
-            rig.decide(node, &mut probe);
+            testbed.send_until_verdict(node, &mut probe);
             observations.calls.push(probe);
         }
         let recovery = faults_removed_at.elapsed();
@@ -92,13 +95,13 @@ pub fn execute(run: Run) {
             recovery,
         }));
         if let Scenario::Soak = run.scenario {
-            samples.push(soak::Sample::take(&rig));
+            samples.push(soak::Sample::take(&testbed));
         }
         heartbeat.send(()).expect("the watchdog should be running");
     }
-    let seconds = began.elapsed().as_secs();
-    let history = clients.stop(&rig);
-    let checked = invariants::check(&rig, &history, observations);
+    let seconds = started.elapsed().as_secs();
+    let history = clients.stop(&testbed);
+    let checked = invariants::check(&testbed, &history, observations);
     let mut measurements = report::print(&injected, &baseline_periods, &history, &checked);
     match run.scenario {
         Scenario::Single(fault) => {
@@ -108,33 +111,33 @@ pub fn execute(run: Run) {
         Scenario::Mixed => {}
     }
     drop(runtime_guard);
-    drop(rig);
+    drop(testbed);
     println!("{RESULT_PREFIX}ok nodes={nodes} seconds={seconds}{measurements}");
 }
 
 /// Injects the faults of one round on separate threads, and returns the period in which each was
 /// active.
 fn inject_round(
-    rig: &Rig,
+    testbed: &Testbed,
     round: &[Planned],
-    began: Instant,
+    started: Instant,
     all_observations: &mut Observations,
 ) -> Vec<(&'static Fault, Range<Instant>)> {
-    let (leader, all_observations) = (rig.leader(), Mutex::new(all_observations));
+    let (leader, all_observations) = (testbed.wait_for_leader(), Mutex::new(all_observations));
     let inject_one = |planned: &Planned| {
-        let _runtime_guard = rig.runtime.enter();
-        thread::sleep(planned.after);
+        let _runtime_guard = testbed.runtime.enter();
+        thread::sleep(planned.start_delay);
         let mut ctx = Injection {
-            rig,
-            node: (leader + planned.leader_offset) % rig.hosts.len(),
+            testbed,
+            node: (leader + planned.leader_offset) % testbed.hosts.len(),
             rng: StdRng::seed_from_u64(planned.seed),
             observations: Observations::default(),
         };
-        let (from, role) = (
+        let (start, role) = (
             Instant::now(),
             if ctx.node == leader { ", the leader" } else { "" },
         );
-        let seconds = (from - began).as_secs_f64();
+        let seconds = (start - started).as_secs_f64();
         println!(
             "{seconds:7.1} s  {} (node {}{role})",
             planned.fault.name,
@@ -148,7 +151,7 @@ fn inject_round(
         all_observations
             .without_quorum
             .append(&mut ctx.observations.without_quorum);
-        (planned.fault, from..Instant::now())
+        (planned.fault, start..Instant::now())
     };
     thread::scope(|scope| {
         let threads = round

@@ -38,7 +38,7 @@ pub struct ReadRecord {
     /// The applied log index of the state that the read returned.
     pub applied: u64,
     /// How far the time that the read observed lagged behind the time of its invocation.
-    pub behind: DurationNs,
+    pub time_lag: DurationNs,
 }
 
 impl History {

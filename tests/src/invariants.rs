@@ -11,7 +11,7 @@ mod durability;
 mod entry_size;
 mod halts_and_breakers;
 mod kill_switch;
-mod linearizable;
+mod linearizability;
 mod log_time;
 mod state_agreement;
 mod violation;
@@ -22,10 +22,10 @@ pub use budget::{account_is_within_limit, allows_fit_the_limit};
 pub use durability::verdicts_are_in_the_chain;
 pub use entry_size::entries_fit_in_a_peer_message;
 pub use halts_and_breakers::{
-    no_allow_once_latched, no_allow_while_engaged_in_the_chain, no_allow_while_tripped,
+    no_allow_after_agent_breaker_trips, no_allow_while_engaged_in_the_chain, no_allow_while_tripped,
 };
 pub use kill_switch::no_allow_after_engage_returned;
-pub use linearizable::{history_is_linearizable, reads_use_current_time};
+pub use linearizability::{history_is_linearizable, reads_use_current_time};
 pub use log_time::log_time_is_bounded;
 pub use state_agreement::StateAgreement;
 pub use violation::Violation;

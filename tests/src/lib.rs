@@ -1,9 +1,9 @@
 //! The framework for deterministic simulation tests.
 //!
 //! A simulation runs a complete cluster on one thread, with a simulated network, disks and clocks,
-//! so that a seed reproduces a test run exactly. [`sim`] runs the cluster, [`nemesis`] injects
-//! faults, [`history`] records the clients' requests and responses, and [`invariants`] checks the
-//! result. See docs/internals/testing.md.
+//! so that a seed reproduces a test run exactly. [`sim`] runs the cluster, [`fault_injector`]
+//! injects faults, [`history`] records the clients' requests and responses, and [`invariants`]
+//! checks the result. See docs/internals/testing.md.
 
 #![expect(
     missing_debug_implementations,
@@ -11,7 +11,7 @@
     reason = "a panic in test support code fails the test, and turmoil's types do not implement Debug"
 )]
 
+pub mod fault_injector;
 pub mod history;
 pub mod invariants;
-pub mod nemesis;
 pub mod sim;

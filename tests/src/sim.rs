@@ -3,9 +3,9 @@
 //! The nodes and their stores are the production code. The disks, clocks and network are simulated,
 //! and the network can delay messages, lose them and be partitioned.
 
-mod client_port;
+mod client_protocol;
 mod host;
-mod shared;
+mod shared_state;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use store::{CrashSurvival, MemoryNode};
 
-pub use client_port::Client;
+pub use client_protocol::Client;
 pub use host::member;
 use host::{Host, timestamp};
-use shared::Job;
-pub use shared::{Shared, SimResult};
+use shared_state::Job;
+pub use shared_state::{SharedState, SimResult};
 
 /// The maximum latency of a healthy link.
 pub const MAX_LATENCY: Duration = Duration::from_millis(20);
@@ -31,7 +31,7 @@ pub struct Sim {
     pub turmoil: turmoil::Sim<'static>,
     /// The names of the initial members, which excludes the spare nodes.
     pub names: Vec<String>,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     rng: StdRng,
     down: BTreeSet<String>,
     /// The nodes that will stop soon because a sync of their log is set to fail.

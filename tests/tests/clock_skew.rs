@@ -51,24 +51,24 @@ fn leader_with_clock_jump_steps_down_and_is_not_reelected() {
         run_until(&mut sim, Duration::from_secs(20));
         let skewed = sim.leader().expect("a leader");
         sim.set_clock(&skewed, ahead_ms);
-        let jumped = sim.now();
-        run_until(&mut sim, jumped + TRANSFER_TIMEOUT);
+        let jumped_at = sim.now();
+        run_until(&mut sim, jumped_at + TRANSFER_TIMEOUT);
         // Crash each new leader in turn. Another node with a correct clock is always available to
         // replace it.
-        let mut next = sim.now();
+        let mut next_crash_at = sim.now();
         while sim.now() < TEST_DURATION - TRANSFER_TIMEOUT {
-            if sim.now() >= next {
+            if sim.now() >= next_crash_at {
                 let leader = sim.leader().expect("a leader");
                 sim.crash(&leader);
-                next += TRANSFER_TIMEOUT;
-            } else if sim.now() + TRANSFER_TIMEOUT / 2 >= next {
+                next_crash_at += TRANSFER_TIMEOUT;
+            } else if sim.now() + TRANSFER_TIMEOUT / 2 >= next_crash_at {
                 sim.heal();
             }
             step(&mut sim);
             assert_ne!(
                 sim.leader().as_ref(),
                 Some(&skewed),
-                "seed {seed}, {:?}",
+                "seed {seed}: the node with the skewed clock is the leader at {:?}",
                 sim.now()
             );
         }
@@ -86,7 +86,12 @@ fn leader_with_skew_below_two_seconds_remains_leader() {
     sim.set_clock(&leader, 1_800);
     while sim.now() < Duration::from_secs(60) {
         step(&mut sim);
-        assert_eq!(sim.leader().as_ref(), Some(&leader), "{:?}", sim.now());
+        assert_eq!(
+            sim.leader().as_ref(),
+            Some(&leader),
+            "the leader changed at {:?}",
+            sim.now()
+        );
     }
 }
 
@@ -106,15 +111,15 @@ fn log_time_never_decreases() {
     while sim.now() < TEST_DURATION {
         step(&mut sim);
         let now = reader.progress().borrow().log_time;
-        assert!(now >= last, "{now} after {last}");
+        assert!(now >= last, "log time decreased from {last} to {now}");
         last = now;
         // Allow a margin, because each node keeps using its peers' old clock readings for up to a
         // second.
         if sim.now() < Duration::from_secs(45) {
-            let (advanced, passed) = (now.since(before).secs(), sim.now().as_secs() - 20);
+            let (advanced, elapsed) = (now.since(before).secs(), sim.now().as_secs() - 20);
             assert!(
-                advanced <= passed / 10 * 9 + 3,
-                "log time must slow down, but it advanced {advanced} s in {passed} s"
+                advanced <= elapsed / 10 * 9 + 3,
+                "log time must slow down, but it advanced {advanced} s in {elapsed} s"
             );
         }
     }
@@ -220,9 +225,15 @@ fn assert_unaffected(sim: &Sim, seed: u64) {
         );
         times.push(attempt.returned);
     }
-    assert!(times.len() >= 6, "seed {seed}: {times:?}");
+    assert!(
+        times.len() >= 6,
+        "seed {seed}: too few calls were answered: {times:?}"
+    );
     for pair in times.windows(2) {
-        assert!(pair[1] - pair[0] < CALL_INTERVAL * 2, "seed {seed}: {times:?}");
+        assert!(
+            pair[1] - pair[0] < CALL_INTERVAL * 2,
+            "seed {seed}: the gap between two responses is too long: {times:?}"
+        );
     }
     let true_time = sim.true_time();
     for (name, reader) in sim.shared.readers.lock().iter() {
@@ -289,7 +300,7 @@ async fn agent(mut client: Client) -> SimResult {
             call_number: number,
             tool: ToolName::parse("search")?,
             digest: Some(Digest::sha256(&number.to_be_bytes())),
-            params: Params::Clear,
+            params: Params::Inspectable,
             estimate: Some(NanoUsd::new(1_000)),
             nonce: number,
             request: Some(request(&format!("call-{number}"))?),

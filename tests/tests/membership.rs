@@ -17,7 +17,8 @@ const SPARE: &str = "n4";
 /// The Raft ID of the spare node. IDs are assigned in order.
 const SPARE_ID: u64 = 4;
 const TEST_DURATION: Duration = Duration::from_secs(120);
-/// The stages that `add_spare` reports as each of its steps completes.
+/// The values that `add_spare` stores after it has added the spare node as a learner, and after it
+/// has promoted it. The initial value is 0.
 const LEARNER: u8 = 1;
 const VOTER: u8 = 2;
 /// The timeout for any expected event.
@@ -34,7 +35,12 @@ fn learner_is_promoted_only_after_catching_up() {
     let until = sim.now() + Duration::from_secs(10);
     while sim.now() < until {
         step(&mut sim);
-        assert_eq!(stage.load(Ordering::Relaxed), 0, "{:?}", sim.now());
+        assert_eq!(
+            stage.load(Ordering::Relaxed),
+            0,
+            "the learner was reported as caught up at {:?}",
+            sim.now()
+        );
     }
     let learner = member_status(&sim, &leader, SPARE_ID).expect("a member");
     assert!(!learner.voter);
@@ -99,13 +105,14 @@ fn leader_process_exit_triggers_fast_failover() {
         println!("seed {seed}: {failover_time:?}");
         assert!(
             failover_time < Duration::from_millis(600),
-            "seed {seed}: {failover_time:?}"
+            "seed {seed}: the failover took {failover_time:?}"
         );
     }
 }
 
-/// An isolated leader cannot record session heartbeats, so its sessions would expire as soon as it
-/// regained its quorum. It must start a new term, which restarts the sessions' timeouts.
+/// A leader without a quorum cannot record the heartbeats of agent sessions, so those sessions
+/// would expire as soon as it regained its quorum. It must start a new term instead, which restarts
+/// the sessions' timeouts.
 #[test]
 fn leader_transfers_leadership_after_long_isolation() {
     let mut sim = cluster(30);
@@ -227,8 +234,8 @@ fn rolled_back_follower_catches_up_without_disrupting_leader() {
     }
 }
 
-/// A snapshot replaces entries that a follower has received but not applied, and their log IDs are
-/// discarded with them (openraft issue 2116).
+/// A follower installs a snapshot that covers entries that it has received but not yet applied.
+/// Those entries are then discarded, which must not make any node stop (openraft issue 2116).
 #[test]
 fn snapshot_over_unapplied_entries_does_not_stop_any_node() {
     let options = Options {

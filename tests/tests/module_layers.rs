@@ -9,8 +9,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The modules, lowest first. Each may use only those before it. A module that is not listed belongs
-/// to the layer of its parent, and all modules under `op::` share one layer.
+/// The modules, lowest first. Each may use only those before it. A module that is not listed
+/// belongs to the layer of its parent, and all modules under `op::` share one layer.
 const LAYERS: &[&str] = &[
     "encoding",
     "scope",
@@ -82,8 +82,8 @@ fn modules_use_only_lower_layers() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/machine/src");
     let mut violations = Vec::new();
     for file in rust_files(&src) {
-        let inside = file.strip_prefix(&src).unwrap().with_extension("");
-        let module = inside.to_str().unwrap().replace('/', "::");
+        let relative = file.strip_prefix(&src).unwrap().with_extension("");
+        let module = relative.to_str().unwrap().replace('/', "::");
         let Some(layer) = layer_of(&module) else {
             violations.push(format!("{module} is not listed in LAYERS"));
             continue;
@@ -94,7 +94,7 @@ fn modules_use_only_lower_layers() {
         }
         for used in uses(&fs::read_to_string(&file).unwrap()) {
             match layer_of(&used) {
-                Some(below) if below < layer => {}
+                Some(used_layer) if used_layer < layer => {}
                 Some(_) => violations.push(format!("{module} uses {used}, which is not below it")),
                 None => violations.push(format!("{module} uses {used}, which is not listed in LAYERS")),
             }
@@ -147,14 +147,14 @@ fn uses(text: &str) -> Vec<String> {
     for (at, _) in code.match_indices("crate::") {
         let before = code[..at].chars().next_back();
         if before.is_none_or(|char| !char.is_alphanumeric() && char != '_') {
-            read_tree("", &code[at + "crate::".len()..], &mut found);
+            parse_use_tree("", &code[at + "crate::".len()..], &mut found);
         }
     }
     found
 }
 
 /// Parses one path or a brace-enclosed list of paths, and returns the remaining text.
-fn read_tree<'t>(prefix: &str, text: &'t str, found: &mut Vec<String>) -> &'t str {
+fn parse_use_tree<'t>(prefix: &str, text: &'t str, found: &mut Vec<String>) -> &'t str {
     let end = text.find(|char: char| !char.is_alphanumeric() && char != '_' && char != ':');
     let (path, mut rest) = text.split_at(end.unwrap_or(text.len()));
     if !rest.starts_with('{') {
@@ -163,7 +163,7 @@ fn read_tree<'t>(prefix: &str, text: &'t str, found: &mut Vec<String>) -> &'t st
     }
     let prefix = format!("{prefix}{path}");
     loop {
-        rest = read_tree(&prefix, rest[1..].trim_start(), found);
+        rest = parse_use_tree(&prefix, rest[1..].trim_start(), found);
         rest = rest.trim_start();
         if let Some(renamed) = rest.strip_prefix("as ") {
             rest = renamed.trim_start_matches(|char: char| char.is_alphanumeric() || char == '_');

@@ -15,14 +15,14 @@
 mod generator;
 #[path = "../../crates/machine/tests/properties/lookup.rs"]
 mod lookup;
-#[path = "../../crates/machine/tests/properties/names.rs"]
-mod names;
 #[path = "simulation/random_client.rs"]
 mod random_client;
 #[path = "../../crates/machine/tests/properties/rare_commands.rs"]
 mod rare_commands;
 #[path = "simulation/run.rs"]
 mod run;
+#[path = "../../crates/machine/tests/properties/sample_values.rs"]
+mod sample_values;
 #[path = "simulation/scripted_clients.rs"]
 mod scripted_clients;
 #[path = "../../crates/machine/tests/properties/step.rs"]
@@ -31,7 +31,7 @@ mod step;
 use std::env::{current_exe, var};
 use std::process::Command;
 
-use tests::nemesis::FAULTS;
+use tests::fault_injector::FAULTS;
 use tracing_subscriber::fmt::format::Writer;
 
 /// The production allocator, which makes a seed run faster.

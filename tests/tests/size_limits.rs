@@ -1,8 +1,8 @@
-//! Tests the size limits of log entries, proposal queues and the log.
+//! Tests the size limits of Raft log entries, of the proposal queues and of the whole log.
 //!
 //! Without a byte limit on entries, many large commands at once would stop replication. The first
-//! test shows that the kill switch stays responsive under that load, and the second that this is
-//! due to the limit.
+//! test shows that the kill switch stays responsive under that load. The second test removes the
+//! limit to show that it is needed.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use machine::{Command, Guard, GuardScope, Refusal, Reply, Scope};
 use rand::Rng as _;
 use tests::sim::{Client, Sim, SimResult};
 
-/// Each tenant writes a guard of 0.85 MB. Together they exceed the size limit of a peer message.
+/// The number of tenants. Each writes a guard (a policy configuration) of 0.85 MB. Together the
+/// guards exceed the size limit of a message between nodes.
 const TENANTS: usize = 40;
 const RULES: usize = 54;
 /// When the load starts. The cluster has been bootstrapped by then.
@@ -26,7 +27,10 @@ const LOAD_END: Duration = Duration::from_secs(28);
 #[test]
 fn kill_switch_responds_within_a_second_during_large_guard_writes() {
     let slowest = worst_halt_latency(3, &Options::default()).unwrap();
-    assert!(slowest < Duration::from_secs(1), "{slowest:?}");
+    assert!(
+        slowest < Duration::from_secs(1),
+        "engaging a halt took {slowest:?}"
+    );
 }
 
 #[test]
@@ -70,8 +74,11 @@ fn sealing_keeps_up_with_full_batches() {
         last = chain.head.sequence;
     }
     println!("{last} audit entries, of which at most {max_unsealed} were unsealed");
-    assert!(last > 60 * 512, "{last}");
-    assert!(max_unsealed < 8 * 512, "{max_unsealed}");
+    assert!(last > 60 * 512, "only {last} audit entries were written");
+    assert!(
+        max_unsealed < 8 * 512,
+        "up to {max_unsealed} audit entries were unsealed"
+    );
 }
 
 #[test]
@@ -111,7 +118,7 @@ fn queue_accepts_large_command_despite_small_entry_limit() {
     while sim.now() < LOAD_START {
         sim.step().unwrap();
     }
-    let (results_in, results) = std::sync::mpsc::channel();
+    let (sender, results) = std::sync::mpsc::channel();
     sim.spawn_on(&sim.leader().expect("a leader"), |node| async move {
         for (priority, bytes) in [(Priority::Urgent, 40 << 10), (Priority::Call, 400 << 10)] {
             let command = Command::RecordAuthFailure(RecordAuthFailure {
@@ -119,7 +126,7 @@ fn queue_accepts_large_command_despite_small_entry_limit() {
                 rpc: "Halts.Engage".to_owned(),
                 reason: "x".repeat(bytes),
             });
-            results_in
+            sender
                 .send(node.propose(command, priority, LOAD_END).await.is_ok())
                 .unwrap();
         }
@@ -162,7 +169,10 @@ fn log_is_purged_when_it_exceeds_byte_limit() {
         "the log is far below the limit of 100,000 entries"
     );
     let by_bytes = purged(4 << 20);
-    assert!(by_bytes.iter().all(|purged| *purged > 0), "{by_bytes:?}");
+    assert!(
+        by_bytes.iter().all(|purged| *purged > 0),
+        "some nodes purged nothing; purged indexes: {by_bytes:?}"
+    );
 }
 
 /// Returns the worst latency of engaging a halt during and after the guard writes.
@@ -178,17 +188,17 @@ fn worst_halt_latency(seed: u64, options: &Options) -> SimResult<Duration> {
     let history = sim.shared.history();
     // The latency of a retried command is measured from its first attempt.
     let mut slowest = Duration::ZERO;
-    let mut since: Option<Duration> = None;
+    let mut first_attempt_at: Option<Duration> = None;
     let mut engaged = 0;
     for attempt in history.attempts.iter() {
         if !matches!(attempt.command, Command::Engage(_)) {
             continue;
         }
-        let first = *since.get_or_insert(attempt.invoked);
+        let first = *first_attempt_at.get_or_insert(attempt.invoked);
         slowest = slowest.max(attempt.returned - first);
         if matches!(attempt.reply, Some(Reply::Halt(_))) {
             engaged += 1;
-            since = None;
+            first_attempt_at = None;
         }
     }
     if engaged == 0 {

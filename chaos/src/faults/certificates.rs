@@ -13,48 +13,58 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::Injection;
 use crate::cluster::binary;
-use crate::rig::{RPC_TIMEOUT, Rig, call, net, run_command, wait_for, wait_until};
+use crate::simulated_hosts::{RPC_TIMEOUT, Testbed, call, net, run_command, wait_for, wait_until};
 
 const AGENT: &str = "org/globex/agent/bot-1";
 
 /// Replaces the target node's certificate and waits for the node to reload it.
 pub fn renew(ctx: &mut Injection<'_>) {
-    let rig = ctx.rig;
-    let reloads = || rig.cluster.metric(ctx.node, "haltgate_certificate_reloads_total");
+    let testbed = ctx.testbed;
+    let reloads = || {
+        testbed
+            .cluster
+            .metric(ctx.node, "haltgate_certificate_reloads_total")
+    };
     let before = wait_for("the node's metrics", || reloads().ok_or("no response"));
-    install_node_certificate(rig, ctx.node, rig.cluster.dir());
+    install_node_certificate(testbed, ctx.node, testbed.cluster.dir());
     wait_until("a certificate reload", || reloads() > Some(before));
 }
 
 /// Rotates all nodes to a new CA and back to the original one, and then removes the new CA from the
 /// trust store. Clients keep their certificates from the original CA throughout.
 pub fn rotate_ca(ctx: &mut Injection<'_>) {
-    let rig = ctx.rig;
-    let (original, new) = (rig.cluster.dir(), create_ca(ctx));
-    let (trusted, original_ca) = (original.join("ca.crt"), new.join("first.crt"));
-    std::fs::copy(&trusted, &original_ca).expect("the CA certificate should be copied");
+    let testbed = ctx.testbed;
+    let (original_dir, new_dir) = (testbed.cluster.dir(), create_ca(ctx));
+    let (trust_store, original_ca) = (original_dir.join("ca.crt"), new_dir.join("first.crt"));
+    std::fs::copy(&trust_store, &original_ca).expect("the CA certificate should be copied");
     let read = |path: &Path| std::fs::read_to_string(path).expect("the CA certificate should be readable");
     let trust = |ca_bundle: String| {
-        std::fs::write(new.join("trusted"), ca_bundle).expect("the file should be writable");
-        std::fs::rename(new.join("trusted"), &trusted).expect("the CA bundle should be replaced");
+        std::fs::write(new_dir.join("trusted"), ca_bundle).expect("the file should be writable");
+        std::fs::rename(new_dir.join("trusted"), &trust_store).expect("the CA bundle should be replaced");
     };
     let wait = |description: &str, client: &Credentials, expected: bool| {
-        for node in rig.nodes() {
-            wait_until(description, || accepts_certificate(rig, node, client) == expected);
+        for node in testbed.nodes() {
+            wait_until(description, || {
+                accepts_certificate(testbed, node, client) == expected
+            });
         }
     };
     let new_ca_client = Credentials {
-        ca: trusted.clone(),
-        ..issue(&new, AGENT, "agent", "")
+        ca: trust_store.clone(),
+        ..issue(&new_dir, AGENT, "agent", "")
     };
-    trust(read(&original_ca) + &read(&new.join("ca.crt")));
+    trust(read(&original_ca) + &read(&new_dir.join("ca.crt")));
     wait("the nodes to trust both CAs", &new_ca_client, true);
-    for (issuer, ca) in [(&*new, new.join("ca.crt")), (original, original_ca.clone())] {
-        rig.nodes()
-            .for_each(|node| install_node_certificate(rig, node, issuer));
+    for (issuer, ca) in [
+        (&*new_dir, new_dir.join("ca.crt")),
+        (original_dir, original_ca.clone()),
+    ] {
+        testbed
+            .nodes()
+            .for_each(|node| install_node_certificate(testbed, node, issuer));
         let trusts_only_issuer = Credentials {
             ca,
-            ..rig.cluster.credentials("other")
+            ..testbed.cluster.credentials("other")
         };
         wait(
             "the nodes to present their new certificates",
@@ -67,22 +77,21 @@ pub fn rotate_ca(ctx: &mut Injection<'_>) {
 }
 
 /// Checks that a stream receives no ALLOW for requests that it sends after its client certificate
-/// has
-/// expired (invariant I6 in the specification).
+/// has expired (invariant I6 in `docs/internals/specification.md`).
 pub fn expire_during_stream(ctx: &mut Injection<'_>) {
     const CERTIFICATE_TTL: Duration = Duration::from_secs(3);
-    let rig = ctx.rig;
+    let testbed = ctx.testbed;
     wait_until("an ALLOW on the stream", || {
-        let session = rig.session();
+        let session = testbed.register_session();
         let short_lived = issue(
-            rig.cluster.dir(),
+            testbed.cluster.dir(),
             AGENT,
             "brief",
             &format!(" --ttl {}s", CERTIFICATE_TTL.as_secs()),
         );
         // Certificate validity has a resolution of one second.
         let expired_at = Instant::now() + CERTIFICATE_TTL + Duration::from_secs(1);
-        let pool = Pool::open(&[rig.cluster.endpoint(ctx.node)], &short_lived)
+        let pool = Pool::open(&[testbed.cluster.endpoint(ctx.node)], &short_lived)
             .expect("the connection pool should be created");
         // Calls have even numbers before the certificate expires, and odd numbers afterward.
         let requests = futures::stream::iter(1..=50).then(move |index| {
@@ -92,7 +101,7 @@ pub fn expire_during_stream(ctx: &mut Injection<'_>) {
                 call(&session, 2 * index + u64::from(Instant::now() > expired_at))
             }
         });
-        let allowed: Vec<u64> = rig.runtime.block_on(async {
+        let allowed: Vec<u64> = testbed.runtime.block_on(async {
             let mut client = ShackleDaemonClient::new(pool.channel());
             let responses = futures::stream::iter(client.pre_exec_stream(requests).await);
             let responses = responses.flat_map(tonic::Response::into_inner);
@@ -115,7 +124,7 @@ pub fn expire_during_stream(ctx: &mut Injection<'_>) {
 /// Creates a new, untrusted CA and returns its directory.
 pub fn create_ca(ctx: &mut Injection<'_>) -> PathBuf {
     let dir = ctx
-        .rig
+        .testbed
         .cluster
         .dir()
         .join(format!("authority-{}", ctx.rng.random::<u64>()));
@@ -138,22 +147,26 @@ pub fn issue(dir: &Path, identity: &str, name: &str, extra_args: &str) -> Creden
     }
 }
 
-fn install_node_certificate(rig: &Rig, node: usize, issuer: &Path) {
+fn install_node_certificate(testbed: &Testbed, node: usize, issuer: &Path) {
     let host = format!(" --host {}", net::address(node));
     let pair = issue(issuer, &format!("node/{}", node + 1), "renewed", &host);
     for (file, extension) in [(pair.key, "key"), (pair.cert, "crt")] {
-        let destination = rig.cluster.dir().join(format!("node-{}.{extension}", node + 1));
+        let destination = testbed
+            .cluster
+            .dir()
+            .join(format!("node-{}.{extension}", node + 1));
         std::fs::rename(file, destination).expect("the node's certificate and key should be replaced");
     }
 }
 
 /// Returns whether a node and a newly connected client accept each other's certificates.
-pub fn accepts_certificate(rig: &Rig, node: usize, credentials: &Credentials) -> bool {
+pub fn accepts_certificate(testbed: &Testbed, node: usize, credentials: &Credentials) -> bool {
     let client =
-        Client::open(&[rig.cluster.endpoint(node)], credentials).expect("the client should be created");
-    let response = rig
+        Client::open(&[testbed.cluster.endpoint(node)], credentials).expect("the client should be created");
+    let response = testbed
         .runtime
         .block_on(client.timeout(RPC_TIMEOUT / 2).session_state("ses_none"));
+    // The session does not exist. An application error for it shows that both sides authenticated.
     response.is_err_and(|status| {
         client::error_detail(&status).is_some() && status.code() != Code::Unauthenticated
     })

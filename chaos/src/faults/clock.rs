@@ -3,8 +3,9 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::Injection;
-use crate::rig::preload::Control;
+use crate::simulated_hosts::preload::Control;
 
+/// Moves the clock forward or back by two minutes.
 pub fn jump_minutes(ctx: &mut Injection<'_>) {
     skew(ctx, Control::AheadMs, 120_000);
 }
@@ -27,6 +28,8 @@ pub fn drift(ctx: &mut Injection<'_>) {
     skew(ctx, Control::DriftPercent, 80);
 }
 
+/// Sets `control` to `amount` or `-amount`, waits until the node has read the skewed clock, and
+/// then resets it.
 fn skew(ctx: &mut Injection<'_>, control: Control, amount: i64) {
     let controls = &ctx.host().controls;
     let before = controls.get(Control::SkewedClockReads);

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
-use super::{DURATION_MS, Injection, members, process};
+use super::{DURATION_MS, Injection, membership, process};
 use crate::load::CallRecord;
-use crate::rig::disk::files;
-use crate::rig::host::Host;
-use crate::rig::preload::Control;
-use crate::rig::{call, run_command, wait_until};
+use crate::simulated_hosts::disk::files;
+use crate::simulated_hosts::host::Host;
+use crate::simulated_hosts::preload::Control;
+use crate::simulated_hosts::{call, run_command, wait_until};
 
 /// Repeatedly takes all free space, including any that the node releases.
 pub fn fill(ctx: &mut Injection<'_>) {
@@ -21,6 +21,7 @@ pub fn fill(ctx: &mut Injection<'_>) {
     disk.free_space();
 }
 
+/// Delays every sync of the target node by 50 to 900 ms.
 pub fn slow_syncs(ctx: &mut Injection<'_>) {
     let controls = &ctx.host().controls;
     let before = controls.get(Control::AffectedSyncs);
@@ -29,9 +30,8 @@ pub fn slow_syncs(ctx: &mut Injection<'_>) {
     controls.set(Control::SyncDelayMs, 0);
 }
 
-/// Makes syncs fail and checks that the node exits (invariant I6 in the specification). Its
-/// unsynced
-/// writes are then discarded.
+/// Makes syncs fail and checks that the node exits (invariant I6 in
+/// `docs/internals/specification.md`). The node's unsynced writes are then discarded.
 pub fn fail_syncs(ctx: &mut Injection<'_>) {
     let host = ctx.host();
     let before = host.controls.get(Control::AffectedSyncs);
@@ -50,6 +50,7 @@ pub fn fail_syncs(ctx: &mut Injection<'_>) {
     host.start();
 }
 
+/// Cuts the power to the target node, which discards its unsynced writes, and restarts it.
 pub fn lose_power(ctx: &mut Injection<'_>) {
     ctx.host().kill();
     ctx.host().disk.lose_power();
@@ -59,7 +60,7 @@ pub fn lose_power(ctx: &mut Injection<'_>) {
 /// Cuts the power to all nodes. Each node has a 50% chance of slow syncs beforehand, which
 /// increases the amount of unsynced data.
 pub fn all_lose_power(ctx: &mut Injection<'_>) {
-    let hosts = &ctx.rig.hosts;
+    let hosts = &ctx.testbed.hosts;
     for host in hosts {
         host.controls.set(Control::SyncDelayMs, ctx.choose(0, 100));
     }
@@ -97,7 +98,7 @@ pub fn flip_bit(ctx: &mut Injection<'_>) {
 /// are checked against the audit chain, and the other nodes must remain available.
 fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
     let host = ctx.host();
-    let (data, intact_copy) = (host.disk.data(), host.disk.root.join("sound"));
+    let (data, intact_copy) = (host.disk.data(), host.disk.root.join("intact"));
     host.kill();
     run_command(&format!("cp -a {} {}", data.display(), intact_copy.display()));
     let mut candidates = files(&data);
@@ -134,15 +135,15 @@ fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
         std::fs::rename(&intact_copy, &data).expect("the data directory should be restored");
         return host.start();
     }
-    let (session, client) = (ctx.rig.session(), ctx.rig.globex_client(ctx.node));
+    let (session, client) = (ctx.testbed.register_session(), ctx.testbed.globex_agent(ctx.node));
     let deadline = Instant::now() + Duration::from_secs(3);
     for number in (1..=200).take_while(|_| Instant::now() < deadline) {
         let mut record = CallRecord::new(call(&session, number));
-        ctx.rig.runtime.block_on(record.send(&client));
+        ctx.testbed.runtime.block_on(record.send(&client));
         ctx.observations.calls.push(record);
     }
     // The node could detect the corruption at any later time, so replace its data.
     host.reap();
     std::fs::remove_dir_all(&intact_copy).expect("the intact copy should be removed");
-    members::restart_empty(ctx);
+    membership::restart_empty(ctx);
 }

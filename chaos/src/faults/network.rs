@@ -5,13 +5,13 @@ use std::time::Instant;
 use rand::RngExt as _;
 
 use super::{DURATION_MS, Injection};
-use crate::rig::net::{self, Link, Rules};
-use crate::rig::{WAIT_TIMEOUT, wait_until};
+use crate::simulated_hosts::net::{self, Link, Rules};
+use crate::simulated_hosts::{WAIT_TIMEOUT, wait_until};
 
 /// Partitions the largest possible minority, including the target node, from the other nodes.
 pub fn minority(ctx: &mut Injection<'_>) {
     let mut others = ctx.others();
-    let mut minority = others.split_off(ctx.rig.hosts.len() / 2 + 1);
+    let mut minority = others.split_off(ctx.testbed.hosts.len() / 2 + 1);
     minority.push(ctx.node);
     drop_packets(ctx, &both_ways(&minority, &others), 100);
 }
@@ -19,20 +19,20 @@ pub fn minority(ctx: &mut Injection<'_>) {
 /// Isolates every node from all others.
 pub fn no_majority(ctx: &mut Injection<'_>) {
     let rules = Rules::dropping(&all_links(ctx), 100);
-    let from = Instant::now();
+    let start = Instant::now();
     ctx.sleep(DURATION_MS);
     wait_until("a dropped packet", || rules.have_matched());
-    ctx.observations.without_quorum.push(from..Instant::now());
+    ctx.observations.without_quorum.push(start..Instant::now());
 }
 
 /// Splits the cluster into two groups that cannot reach each other, and one node that can reach
 /// both.
 pub fn bridge(ctx: &mut Injection<'_>) {
-    let mut far = ctx.others();
-    far.remove(ctx.rng.random_range(0..far.len()));
-    let mut near = far.split_off(ctx.rig.hosts.len() / 2);
-    near.push(ctx.node);
-    drop_packets(ctx, &both_ways(&near, &far), 100);
+    let mut other_group = ctx.others();
+    other_group.remove(ctx.rng.random_range(0..other_group.len()));
+    let mut target_group = other_group.split_off(ctx.testbed.hosts.len() / 2);
+    target_group.push(ctx.node);
+    drop_packets(ctx, &both_ways(&target_group, &other_group), 100);
 }
 
 /// Drops either all outgoing or all incoming peer traffic of the target node.
@@ -55,10 +55,10 @@ pub fn delay(ctx: &mut Injection<'_>) {
         ctx.rng.random_range(20..=600),
         ctx.millis(DURATION_MS),
     );
-    let began = Instant::now();
+    let started = Instant::now();
     let is_over = |has_delayed| {
-        assert!(began.elapsed() < WAIT_TIMEOUT, "no packet was delayed");
-        has_delayed && began.elapsed() > duration
+        assert!(started.elapsed() < WAIT_TIMEOUT, "no packet was delayed");
+        has_delayed && started.elapsed() > duration
     };
     net::delay(&links, || ctx.millis(max_delay_ms / 2..=max_delay_ms), is_over);
 }
@@ -74,7 +74,7 @@ fn random_links(ctx: &mut Injection<'_>) -> Vec<Link> {
 }
 
 fn all_links(ctx: &Injection<'_>) -> Vec<Link> {
-    let nodes: Vec<usize> = ctx.rig.nodes().collect();
+    let nodes: Vec<usize> = ctx.testbed.nodes().collect();
     from_to(&nodes, &nodes)
 }
 

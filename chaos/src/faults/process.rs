@@ -1,28 +1,29 @@
 //! Faults that kill, suspend and restart node processes.
 
 use super::{DURATION_MS, Injection};
-use crate::rig::host::Host;
+use crate::simulated_hosts::host::Host;
 
+/// Kills the target node and restarts it up to two seconds later.
 pub fn kill(ctx: &mut Injection<'_>) {
     ctx.host().kill();
     ctx.sleep(0..=2_000);
     ctx.host().start();
 }
 
+/// Kills all nodes and restarts them.
 pub fn kill_all(ctx: &mut Injection<'_>) {
     sigkill_all(ctx);
-    ctx.rig.hosts.iter().for_each(Host::start);
+    ctx.testbed.hosts.iter().for_each(Host::start);
 }
 
 /// Kills all nodes as close to simultaneously as possible.
 pub fn sigkill_all(ctx: &Injection<'_>) {
-    ctx.rig.hosts.iter().for_each(|host| host.signal("KILL"));
-    ctx.rig.hosts.iter().for_each(Host::reap);
+    ctx.testbed.hosts.iter().for_each(|host| host.signal("KILL"));
+    ctx.testbed.hosts.iter().for_each(Host::reap);
 }
 
-/// Suspends a node for longer than an election takes. If the node was the leader, it has been
-/// replaced
-/// by the time it resumes.
+/// Suspends a node for longer than an election takes. If the node was the leader, another node has
+/// become the leader by the time it resumes.
 pub fn stop(ctx: &mut Injection<'_>) {
     ctx.host().signal("STOP");
     ctx.sleep(1_500..=*DURATION_MS.end());
@@ -31,7 +32,7 @@ pub fn stop(ctx: &mut Injection<'_>) {
 
 /// Restarts the nodes one at a time, as in a rolling upgrade.
 pub fn restart_all(ctx: &mut Injection<'_>) {
-    for host in &ctx.rig.hosts {
+    for host in &ctx.testbed.hosts {
         host.signal("TERM");
         let status = host.wait();
         assert!(
@@ -39,6 +40,6 @@ pub fn restart_all(ctx: &mut Injection<'_>) {
             "the node did not exit cleanly after SIGTERM: {status}"
         );
         host.start();
-        ctx.rig.wait_healthy();
+        ctx.testbed.wait_healthy();
     }
 }

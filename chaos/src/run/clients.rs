@@ -17,8 +17,9 @@ use wire::rpc::Unary;
 
 use super::linearizability::{Access, Operation};
 use crate::load::{CallRecord, Load, LoadConfig};
-use crate::rig::{RPC_TIMEOUT, Rig, WAIT_TIMEOUT};
+use crate::simulated_hosts::{RPC_TIMEOUT, Testbed, WAIT_TIMEOUT};
 
+/// The estimated cost of each call, in nanodollars.
 pub const COST_NANOS: i64 = 1_000_000;
 /// The initial budget of `acme`, and the amount of each grant.
 pub const FUNDS_NANOS: i64 = 200 * COST_NANOS;
@@ -29,11 +30,12 @@ const ACME: &str = "org/acme";
 /// spends from it.
 const REGISTER: &str = "org/register";
 
+/// The running clients.
 #[derive(Debug)]
 pub struct Clients {
     long_deadline: Load,
     default_deadline: Load,
-    stop: Stop,
+    stop: StopFlag,
     halt_task: JoinHandle<Vec<Range<Instant>>>,
     grant_task: JoinHandle<()>,
     register_tasks: Vec<JoinHandle<Vec<Operation>>>,
@@ -46,7 +48,8 @@ pub struct ClientHistory {
     pub long_deadline: Vec<CallRecord>,
     /// The calls of the agents with the client library's default deadline.
     pub default_deadline: Vec<CallRecord>,
-    /// The periods from each Engage response until the matching Release was sent.
+    /// The periods during which the halt was certainly active: from the response to each `Engage`
+    /// request until the matching `Release` request was sent.
     pub halted: Vec<Range<Instant>>,
     /// The reads and writes of the register.
     pub register: Vec<Operation>,
@@ -59,9 +62,9 @@ impl ClientHistory {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Stop(Arc<AtomicBool>);
+struct StopFlag(Arc<AtomicBool>);
 
-impl Stop {
+impl StopFlag {
     /// Sleeps, and then returns whether the client should continue.
     async fn continues_after(&self, millis: u64) -> bool {
         sleep(Duration::from_millis(millis)).await;
@@ -70,17 +73,18 @@ impl Stop {
 }
 
 impl Clients {
-    pub fn start(rig: &Rig) -> Self {
-        let (cluster, stop) = (&rig.cluster, Stop::default());
-        let admin = |first| {
+    pub fn start(testbed: &Testbed) -> Self {
+        let (cluster, stop) = (&testbed.cluster, StopFlag::default());
+        let admin = |first_node| {
             let mut endpoints = cluster.endpoints();
-            endpoints.rotate_left(first);
+            endpoints.rotate_left(first_node);
             Pool::open(&endpoints, &cluster.credentials("admin"))
                 .expect("the connection pool should be created")
         };
         for (scope, nanos) in [(ACME, FUNDS_NANOS), ("org/globex", 1 << 40), (REGISTER, 1)] {
-            rig.runtime
-                .block_on(send_until_success(&admin(0), &set(scope, nanos)));
+            testbed
+                .runtime
+                .block_on(send_until_success(&admin(0), &set_budget_request(scope, nanos)));
         }
         let config = LoadConfig {
             agents: 3,
@@ -89,23 +93,26 @@ impl Clients {
             repeat: true,
             settle: true,
         };
-        let register_client = |first| {
-            let nodes = rig.nodes().map(|node| cluster.pool_on(node, "admin")).collect();
-            tokio::spawn(write_and_read(first, admin(first), nodes, stop.clone()))
+        let register_client = |first_node| {
+            let nodes = testbed
+                .nodes()
+                .map(|node| cluster.pool_on(node, "admin"))
+                .collect();
+            tokio::spawn(write_and_read(first_node, admin(first_node), nodes, stop.clone()))
         };
         Self {
             long_deadline: Load::start(cluster, config),
             default_deadline: Load::start_with_deadline(cluster, config, DEFAULT_DEADLINE),
-            halt_task: tokio::spawn(halt(admin(1), stop.clone())),
-            grant_task: tokio::spawn(grant(admin(2), stop.clone())),
+            halt_task: tokio::spawn(engage_and_release_halts(admin(1), stop.clone())),
+            grant_task: tokio::spawn(grant_budget(admin(2), stop.clone())),
             register_tasks: (0..3).map(register_client).collect(),
             stop,
         }
     }
 
-    pub fn stop(self, rig: &Rig) -> ClientHistory {
+    pub fn stop(self, testbed: &Testbed) -> ClientHistory {
         self.stop.0.store(true, Ordering::Relaxed);
-        rig.runtime.block_on(async {
+        testbed.runtime.block_on(async {
             let (long_deadline, default_deadline) =
                 tokio::join!(self.long_deadline.stop(), self.default_deadline.stop());
             self.grant_task.await.expect("the grant task should not panic");
@@ -125,14 +132,16 @@ impl Clients {
 /// Retries a request with the same request ID until it succeeds, so that its outcome is always
 /// known.
 async fn send_until_success<M: Unary + std::fmt::Debug>(pool: &Pool, request: &M) {
-    let began = Instant::now();
+    let started = Instant::now();
     while let Err(status) = pool.call(request, RPC_TIMEOUT).await {
-        assert!(began.elapsed() < WAIT_TIMEOUT * 2, "{request:?}: {status}");
+        assert!(started.elapsed() < WAIT_TIMEOUT * 2, "{request:?}: {status}");
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
+/// Repeatedly halts and releases the organization `acme`. Returns the periods in which it was
+/// halted.
+async fn engage_and_release_halts(pool: Pool, stop: StopFlag) -> Vec<Range<Instant>> {
     let mut halted = Vec::new();
     // The pauses vary so that the halts do not synchronize with the fault rounds.
     let mut pauses = [300, 2_300, 900, 3_100, 1_700].into_iter().cycle();
@@ -147,9 +156,9 @@ async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
             ..admin::HaltsEngageRequest::default()
         };
         send_until_success(&pool, &engage).await;
-        let from = Instant::now();
+        let start = Instant::now();
         sleep(Duration::from_millis(400)).await;
-        halted.push(from..Instant::now());
+        halted.push(start..Instant::now());
         let release = admin::HaltsReleaseRequest {
             request_id: request_id(),
             scope: ACME.to_owned(),
@@ -163,7 +172,7 @@ async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
 
 /// Grants more budget only when the remainder is too small for another call, so that the agents
 /// reach the limit repeatedly.
-async fn grant(pool: Pool, stop: Stop) {
+async fn grant_budget(pool: Pool, stop: StopFlag) {
     while stop.continues_after(300).await {
         let available = account(&pool, ACME)
             .await
@@ -181,14 +190,14 @@ async fn grant(pool: Pool, stop: Stop) {
 }
 
 /// Repeatedly writes a unique value to the register and then reads the register from two nodes.
-async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop: Stop) -> Vec<Operation> {
+async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop: StopFlag) -> Vec<Operation> {
     let mut history = Vec::new();
     let mut numbers =
         (10 + i64::try_from(client_index).expect("the client index should fit in i64")..).step_by(10);
     let mut nodes = nodes.iter().cycle().skip(client_index);
     while stop.continues_after(500).await {
         let (number, invoked) = (numbers.next().expect("the range is unbounded"), Instant::now());
-        send_until_success(&pool, &set(REGISTER, number)).await;
+        send_until_success(&pool, &set_budget_request(REGISTER, number)).await;
         history.push((invoked..Instant::now(), Access::Write(number)));
         for node in nodes.by_ref().take(2) {
             let invoked = Instant::now();
@@ -201,7 +210,7 @@ async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop:
     history
 }
 
-fn set(scope: &str, nanos: i64) -> admin::BudgetsSetRequest {
+fn set_budget_request(scope: &str, nanos: i64) -> admin::BudgetsSetRequest {
     admin::BudgetsSetRequest {
         request_id: request_id(),
         scope: scope.to_owned(),

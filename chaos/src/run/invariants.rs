@@ -10,11 +10,11 @@ use wire::proto::shackle::v1 as sp;
 
 use super::clients::{COST_NANOS, ClientHistory, FUNDS_NANOS};
 use super::{linearizability, spawn_named};
+use crate::audit_checks;
 use crate::audit_export::{AuditEntry, at};
-use crate::checks;
 use crate::faults::Observations;
 use crate::load::{CallRecord, ResponseRecord};
-use crate::rig::{Rig, call, wait_for};
+use crate::simulated_hosts::{Testbed, call, wait_for};
 
 /// The times of the events, such as responses, that an invariant check examined. The report shows
 /// how many of them occurred during each fault.
@@ -35,7 +35,7 @@ const INVARIANTS: [(&str, Invariant); 8] = [
 ];
 
 struct RunData<'r> {
-    rig: &'r Rig,
+    testbed: &'r Testbed,
     history: &'r ClientHistory,
     /// The calls made by agents, faults and recovery probes.
     calls: Vec<CallRecord>,
@@ -56,23 +56,23 @@ impl RunData<'_> {
 
 /// Checks all invariants, and returns the times of the events that each check examined.
 pub fn check(
-    rig: &Rig,
+    testbed: &Testbed,
     history: &ClientHistory,
     mut observations: Observations,
 ) -> Vec<(&'static str, EventTimes)> {
     let mut calls = std::mem::take(&mut observations.calls);
     calls.extend(history.calls().cloned());
-    ticket_expires_on_idle_cluster(rig);
+    ticket_expires_on_idle_cluster(testbed);
     std::thread::scope(|scope| {
-        let chain = spawn_named(scope, "I7, I8, I16", || nodes_have_same_chain_and_state(rig)).join();
+        let chain = spawn_named(scope, "I7, I8, I16", || nodes_have_same_chain_and_state(testbed)).join();
         let chain = chain.expect("the audit chain check should pass");
         println!(
             "all {} nodes have the same state and the same audit chain ({} entries, verified and replayed)",
-            rig.hosts.len(),
+            testbed.hosts.len(),
             chain.len()
         );
         let data = std::sync::Arc::new(RunData {
-            rig,
+            testbed,
             history,
             calls,
             observations,
@@ -92,11 +92,12 @@ pub fn check(
 }
 
 /// Checks that a read uses the current time, and not the time of the last log entry (I9). The two
-/// differ only on an idle cluster.
-fn ticket_expires_on_idle_cluster(rig: &Rig) {
-    let file = rig.cluster.dir().join("tickets.toml");
+/// differ only on an idle cluster. The check lets a ticket (a signed authorization with a time
+/// limit) expire and then verifies it.
+fn ticket_expires_on_idle_cluster(testbed: &Testbed) {
+    let file = testbed.cluster.dir().join("tickets.toml");
     std::fs::write(&file, "ticket_ttl_seconds = 1\n").expect("the guard file should be writable");
-    rig.run_admin_command(&[
+    testbed.run_admin_command(&[
         "guard",
         "put",
         "org/globex",
@@ -104,14 +105,17 @@ fn ticket_expires_on_idle_cluster(rig: &Rig) {
         "--reason",
         "chaos",
     ]);
-    let mut record = CallRecord::new(call(&rig.session(), 1));
-    assert!(rig.decide(0, &mut record), "{record:?}");
+    let mut record = CallRecord::new(call(&testbed.register_session(), 1));
+    assert!(testbed.send_until_verdict(0, &mut record), "{record:?}");
     // Wait for the ticket's TTL of one second, plus one second, because the time in the Raft log
     // may be that far ahead of real time.
     std::thread::sleep(Duration::from_millis(2_100));
-    let (agent, ticket) = (rig.globex_client(1), &record.responses[0].response.authorization);
+    let (agent, ticket) = (
+        testbed.globex_agent(1),
+        &record.responses[0].response.authorization,
+    );
     let verified = wait_for("a response to the ticket verification", || {
-        rig.runtime.block_on(agent.verify_authorization(ticket))
+        testbed.runtime.block_on(agent.verify_authorization(ticket))
     });
     assert_eq!(
         verified.reason, "delegation:ticket_expired",
@@ -121,9 +125,9 @@ fn ticket_expires_on_idle_cluster(rig: &Rig) {
 
 /// Checks that all nodes have the same state and audit chain, and returns the chain (I7, I8, I16).
 /// Each node's export is verified, and its verdicts are replayed from their recorded facts.
-fn nodes_have_same_chain_and_state(rig: &Rig) -> Vec<AuditEntry> {
+fn nodes_have_same_chain_and_state(testbed: &Testbed) -> Vec<AuditEntry> {
     let converged = wait_for("the nodes to converge and seal all entries", || {
-        let statuses: Option<Vec<_>> = rig.nodes().map(|node| rig.status(node, true)).collect();
+        let statuses: Option<Vec<_>> = testbed.nodes().map(|node| testbed.status(node, true)).collect();
         let statuses = statuses.ok_or("a node did not respond".to_owned())?;
         let head =
             |status: &admin::ClusterStatusResponse| status.chain_head.clone().unwrap_or_default().sequence;
@@ -147,32 +151,34 @@ fn nodes_have_same_chain_and_state(rig: &Rig) -> Vec<AuditEntry> {
     );
     let sealed = usize::try_from(converged[0].sealed_to).expect("the sequence number should fit in usize");
     let chain_of = |node| {
-        let mut chain = rig.cluster.chain(node);
+        let mut chain = testbed.cluster.export_audit_chain(node);
         chain.truncate(sealed);
         chain
     };
     let mut chains = vec![chain_of(0)];
-    for node in rig.nodes().skip(1) {
+    for node in testbed.nodes().skip(1) {
         chains.push(chain_of(node));
-        checks::assert_chains_equal(&chains);
+        audit_checks::assert_chains_equal(&chains);
         chains.pop();
     }
     chains.remove(0)
 }
 
+/// Checks that every response that a client received is in the audit chain.
 fn responses_are_audited(data: &RunData<'_>) -> EventTimes {
-    checks::assert_responses_audited(&data.calls, &data.chain);
+    audit_checks::assert_responses_audited(&data.calls, &data.chain);
     data.response_times(|_| true)
 }
 
 fn budget_is_not_exceeded(data: &RunData<'_>) -> EventTimes {
-    checks::assert_within_budget(&data.chain, FUNDS_NANOS, COST_NANOS);
+    audit_checks::assert_within_budget(&data.chain, FUNDS_NANOS, COST_NANOS);
     data.response_times(|response| response.verdict() == sp::Verdict::Allow)
 }
 
+/// Checks that no call was allowed twice, and that retries received consistent responses.
 fn at_most_once(data: &RunData<'_>) -> EventTimes {
-    checks::assert_nonces_unique(&data.chain);
-    checks::assert_retries_consistent(&data.calls);
+    audit_checks::assert_nonces_unique(&data.chain);
+    audit_checks::assert_retries_consistent(&data.calls);
     let retries = data
         .calls
         .iter()
@@ -180,6 +186,7 @@ fn at_most_once(data: &RunData<'_>) -> EventTimes {
     retries.map(|record| record.returned).collect()
 }
 
+/// Checks that the audit chain has no ALLOW between the entries that engage and release a halt.
 fn no_allow_while_halted_in_chain(data: &RunData<'_>) -> EventTimes {
     let mut is_halted = false;
     for entry in &data.chain {
@@ -195,9 +202,10 @@ fn no_allow_while_halted_in_chain(data: &RunData<'_>) -> EventTimes {
     data.response_times(|response| response.reason.starts_with("run_halted"))
 }
 
+/// Checks that no client received an ALLOW for a call that it made entirely during a halt.
 fn no_allow_after_engage_response(data: &RunData<'_>) -> EventTimes {
     let responses = data.history.calls().flat_map(|call| &call.responses);
-    let while_halted = responses.filter(|record| is_within(record, &data.history.halted));
+    let while_halted = responses.filter(|record| is_during(record, &data.history.halted));
     while_halted
         .inspect(|record| assert_ne!(record.response.verdict(), sp::Verdict::Allow, "{record:?}"))
         .map(|record| record.returned)
@@ -208,17 +216,17 @@ fn no_allow_after_engage_response(data: &RunData<'_>) -> EventTimes {
 fn failures_allow_nothing(data: &RunData<'_>) -> EventTimes {
     for record in data.responses() {
         assert!(
-            !is_within(record, &data.observations.without_quorum),
+            !is_during(record, &data.observations.without_quorum),
             "a verdict was returned without a quorum: {record:?}"
         );
     }
-    for node in data.rig.nodes() {
-        let log = data.rig.cluster.dir().join(format!("node-{}.log", node + 1));
+    for node in data.testbed.nodes() {
+        let log = data.testbed.cluster.dir().join(format!("node-{}.log", node + 1));
         let log = std::fs::read_to_string(log).expect("the node's log should be readable");
         assert_eq!(
             log.lines().find(|line| line.contains("panicked")),
             None,
-            "node {}",
+            "node {} logged a panic",
             node + 1
         );
     }
@@ -229,8 +237,9 @@ fn failures_allow_nothing(data: &RunData<'_>) -> EventTimes {
         .collect()
 }
 
-fn is_within(record: &ResponseRecord, spans: &[std::ops::Range<Instant>]) -> bool {
-    spans
+/// Returns whether a request and its response both fall within one of the periods.
+fn is_during(record: &ResponseRecord, periods: &[std::ops::Range<Instant>]) -> bool {
+    periods
         .iter()
         .any(|span| span.contains(&record.invoked) && span.contains(&record.returned))
 }
@@ -242,10 +251,10 @@ fn operations_are_linearizable(data: &RunData<'_>) -> EventTimes {
         .responses()
         .flat_map(|record| [(record.invoked, false, record), (record.returned, true, record)])
         .collect();
-    events.sort_by_key(|(at, returns, _)| (*at, *returns));
+    events.sort_by_key(|(at, is_response, _)| (*at, *is_response));
     let mut newest = 0;
-    for (_, returns, ResponseRecord { response, .. }) in events {
-        match returns {
+    for (_, is_response, ResponseRecord { response, .. }) in events {
+        match is_response {
             true => newest = newest.max(response.audit_sequence),
             false => assert!(
                 response.replayed || response.audit_sequence > newest,

@@ -19,38 +19,39 @@ pub type Operation = (Range<Instant>, Access);
 
 /// Returns the first operation that cannot be linearized, or `None` if the history is linearizable.
 pub fn find_violation(initial_value: i64, history: &[Operation]) -> Option<&Operation> {
+    // An event is a time, whether it is the response or the invocation, and the operation's index.
     let events_for =
         |(index, (span, _)): (usize, &Operation)| [(span.start, false, index), (span.end, true, index)];
     let mut events: Vec<_> = history.iter().enumerate().flat_map(events_for).collect();
     events.sort_unstable();
     // Each possible state is a register value and the in-flight operations that have not taken
     // effect.
-    let mut possible = BTreeSet::from([(initial_value, BTreeSet::new())]);
-    for (_, returns, index) in events {
-        let mut open: Vec<_> = std::mem::take(&mut possible).into_iter().collect();
-        while let Some((value, mut waiting)) = open.pop() {
-            if !returns {
-                waiting.insert(index);
+    let mut possible_states = BTreeSet::from([(initial_value, BTreeSet::new())]);
+    for (_, is_response, index) in events {
+        let mut unexplored: Vec<_> = std::mem::take(&mut possible_states).into_iter().collect();
+        while let Some((value, mut in_flight)) = unexplored.pop() {
+            if !is_response {
+                in_flight.insert(index);
             }
-            if !returns || !waiting.contains(&index) {
-                possible.insert((value, waiting));
+            if !is_response || !in_flight.contains(&index) {
+                possible_states.insert((value, in_flight));
                 continue;
             }
             // The returning operation must take effect now, possibly after other in-flight
             // operations.
-            for next in &waiting {
-                let after = match history[*next].1 {
+            for next in &in_flight {
+                let new_value = match history[*next].1 {
                     Access::Write(written) => written,
                     Access::Read(read) if read == value => value,
                     Access::Read(_) => continue,
                 };
-                open.push((
-                    after,
-                    waiting.iter().copied().filter(|other| other != next).collect(),
+                unexplored.push((
+                    new_value,
+                    in_flight.iter().copied().filter(|other| other != next).collect(),
                 ));
             }
         }
-        if possible.is_empty() {
+        if possible_states.is_empty() {
             return Some(&history[index]);
         }
     }
@@ -65,7 +66,7 @@ mod tests {
 
     #[test]
     fn detects_non_linearizable_histories() {
-        let rows: [(&[_], bool); 7] = [
+        let cases: [(&[_], bool); 7] = [
             (&[(0, 1, Read(0)), (2, 3, Write(1)), (4, 5, Read(1))], true),
             (&[(0, 1, Write(1)), (2, 3, Read(0))], false),
             (&[(0, 1, Read(1)), (2, 3, Write(1))], false),
@@ -82,17 +83,17 @@ mod tests {
                 false,
             ),
         ];
-        let began = Instant::now();
-        let at = |seconds| began + Duration::from_secs(seconds);
-        for (row, is_linearizable) in rows {
-            let history: Vec<_> = row
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (case, is_linearizable) in cases {
+            let history: Vec<_> = case
                 .iter()
                 .map(|(from, to, access)| (at(*from)..at(*to), *access))
                 .collect();
             assert_eq!(
                 super::find_violation(0, &history).is_none(),
                 is_linearizable,
-                "{row:?}"
+                "{case:?}"
             );
         }
     }

@@ -76,7 +76,7 @@ pub struct Planned {
     /// The target node, as an offset from the leader's index.
     pub leader_offset: usize,
     /// The delay from the start of the round.
-    pub after: Duration,
+    pub start_delay: Duration,
     /// The seed for the fault's remaining random choices.
     pub seed: u64,
 }
@@ -128,7 +128,7 @@ impl Plan {
             .expect("the scenario should have at least one fault");
         let mut round = vec![self.schedule(first)];
         if let Scenario::Single(_) = self.scenario {
-            round[0].after = Duration::ZERO;
+            round[0].start_delay = Duration::ZERO;
             return round;
         }
         for _ in 0..self.rng.random_range(0..=5) {
@@ -152,7 +152,7 @@ impl Plan {
         Planned {
             fault,
             leader_offset,
-            after: Duration::from_millis(self.rng.random_range(0..1_200)),
+            start_delay: Duration::from_millis(self.rng.random_range(0..1_200)),
             seed: self.rng.random(),
         }
     }

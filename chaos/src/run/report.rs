@@ -13,7 +13,7 @@ use crate::load::percentiles;
 
 /// The maximum median outage for the faults that disable one of three nodes. The limit is two
 /// election timeouts if the fault requires an election, and one otherwise. Typical outages are a
-/// tenth of this, and the margin allows for a busy machine.
+/// tenth of the limit, and the margin allows for a busy machine.
 const MEDIAN_OUTAGE_MAX: [(&str, Duration); 4] = [
     ("leader-kill", Duration::from_secs(2)),
     ("follower-stop", Duration::from_secs(1)),
@@ -88,12 +88,13 @@ fn spans(fault: &Fault, injected: &[InjectedFault]) -> Vec<Range<Instant>> {
         .collect()
 }
 
-fn millis(figures: &[Duration]) -> String {
-    let each: Vec<String> = figures
+/// Formats durations as milliseconds, separated by slashes.
+fn format_millis(durations: &[Duration]) -> String {
+    let formatted: Vec<String> = durations
         .iter()
-        .map(|figure| figure.as_millis().to_string())
+        .map(|duration| duration.as_millis().to_string())
         .collect();
-    each.join("/")
+    formatted.join("/")
 }
 
 /// Prints the report, and returns the response and fault counts for the results log.
@@ -125,7 +126,7 @@ pub fn print(
             decision_time,
         } = Latencies::measure(spans, history);
         let [outage, wait, decision_time, recovery] =
-            [&outage[..], &wait[..2], &decision_time[2..], &[recovery]].map(millis);
+            [&outage[..], &wait[..2], &decision_time[2..], &[recovery]].map(format_millis);
         println!(
             "{name:17}{:6}{counts}{outage:>25}{wait:>14}{decision_time:>11}{recovery:>14}",
             spans.len()
@@ -173,21 +174,21 @@ pub fn check_single_fault(
         assert!(
             with_fault.outage[0] <= *max + baseline.outage[0],
             "the median outage is too long (p50/p99/max: {} ms)",
-            millis(&with_fault.outage)
+            format_millis(&with_fault.outage)
         );
     }
     if matches!(fault.name, "leader-stop" | "follower-stop") {
         assert!(
             with_fault.decision_time[2] <= DECISION_TIME_MAX + baseline.decision_time[2],
             "a verdict or local denial took too long (p50/p99/max: {} ms)",
-            millis(&with_fault.decision_time)
+            format_millis(&with_fault.decision_time)
         );
     }
     format!(
         " outage_ms={} wait_ms={} baseline_wait_ms={} decision_ms={}",
-        millis(&with_fault.outage),
-        millis(&with_fault.wait),
-        millis(&baseline.wait),
-        millis(&with_fault.decision_time)
+        format_millis(&with_fault.outage),
+        format_millis(&with_fault.wait),
+        format_millis(&baseline.wait),
+        format_millis(&with_fault.decision_time)
     )
 }

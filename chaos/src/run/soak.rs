@@ -1,8 +1,8 @@
 //! Detects resource leaks by sampling the nodes' resource usage after each round of a soak test.
 
 use crate::cluster::memory_mib;
-use crate::rig::Rig;
-use crate::rig::disk::files;
+use crate::simulated_hosts::Testbed;
+use crate::simulated_hosts::disk::files;
 
 /// The highest usage of each resource among the nodes.
 #[derive(Debug, Clone, Copy)]
@@ -15,17 +15,17 @@ pub struct Sample {
 }
 
 impl Sample {
-    pub fn take(rig: &Rig) -> Self {
+    pub fn take(testbed: &Testbed) -> Self {
         let max_across_nodes =
-            |measure: &dyn Fn(usize) -> u64| rig.nodes().map(measure).max().unwrap_or_default();
+            |measure: &dyn Fn(usize) -> u64| testbed.nodes().map(measure).max().unwrap_or_default();
         let descriptors = |node: usize| {
-            let open = std::fs::read_dir(format!("/proc/{}/fd", rig.hosts[node].pid()));
+            let open = std::fs::read_dir(format!("/proc/{}/fd", testbed.hosts[node].pid()));
             open.expect("the process's descriptors should be listed")
                 .map(|_| 1)
                 .sum()
         };
         let disk = |node: usize| {
-            let data = rig.hosts[node].disk.data();
+            let data = testbed.hosts[node].disk.data();
             let is_excluded =
                 |path: &std::path::Path| path.starts_with(data.join("archive")) || path.ends_with("reserve");
             files(&data)
@@ -36,7 +36,7 @@ impl Sample {
                 >> 20
         };
         let sample = Self {
-            memory_mib: max_across_nodes(&|node| memory_mib(rig.hosts[node].pid())),
+            memory_mib: max_across_nodes(&|node| memory_mib(testbed.hosts[node].pid())),
             descriptors: max_across_nodes(&descriptors),
             disk_mib: max_across_nodes(&disk),
         };
@@ -68,7 +68,7 @@ pub fn assert_no_growth(samples: &[Sample]) -> String {
             [0, 1, 2].map(|number| third(number).iter().map(value).min().unwrap_or_default());
         assert!(
             last <= middle + max_increase,
-            "{name} keeps growing: {first}, {middle}, {last}"
+            "{name} keeps growing: the minimum in each third of the run was {first}, {middle} and {last}"
         );
         format!(" {name}={first}/{middle}/{last}")
     };

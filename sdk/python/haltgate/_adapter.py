@@ -137,7 +137,7 @@ async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
             f"Haltgate stopped this call while it was running ({reason}). It may have partly "
             f"completed. Do not repeat it{qualifier}; tell the user."
         )
-        raise Denied(message, reason=reason, model_message=message, verdict=None) from error
+        raise Denied(message, reason=reason, model_message=message) from error
 
 
 async def _begin_in_thread(call: Call) -> Call:

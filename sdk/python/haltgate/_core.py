@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from decimal import ROUND_CEILING, Context, Decimal, InvalidOperation
+from ssl import SSLCertVerificationError
 from time import monotonic
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 from urllib.parse import quote
@@ -43,6 +44,10 @@ _MAX_CONCURRENT_REQUESTS = 32
 _UNDECIDED_STATUSES = ("pending", "deferred", "escalated")
 # This precision fits the largest amount, and does not depend on the application's decimal context.
 _DECIMAL_CONTEXT = Context(prec=30)
+_CERTIFICATE_HINT = (
+    "; a server certificate could not be verified, so check that HALTGATE_CA (or the `ca` "
+    "argument) is the path of this cluster's CA certificate"
+)
 
 
 class Attempt(NamedTuple):
@@ -99,12 +104,13 @@ class Cluster:
         # ALLOW can still be accepted.
         response_timeout = self.timeout / 4 + long_poll
         backoff = 0.005
+        # The hint is kept across attempts, because the last attempt may simply time out.
+        hint = ""
         while True:
             index = self._current
+            endpoint = self.endpoints[index]
             try:
-                attempt = Attempt(
-                    request, self.endpoints[index], connect_timeout, response_timeout, deadline
-                )
+                attempt = Attempt(request, endpoint, connect_timeout, response_timeout, deadline)
                 # Long polls take no permit, so that they do not block other requests.
                 response = (yield attempt) if long_poll else (yield from self._with_permit(attempt))
                 # The response may be stale if this process was suspended while it waited.
@@ -117,13 +123,16 @@ class Cluster:
                 failure = error
             except OSError as error:
                 failure = RetryableError(str(error) or "the request timed out")
+                if isinstance(error, SSLCertVerificationError):
+                    hint = _CERTIFICATE_HINT
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
                 failure = RetryableError(f"malformed response ({type(error).__name__})")
             if self._current == index:
                 self._current = (index + 1) % len(self.endpoints)
             backoff = max(failure.retry_after, backoff * random.uniform(1, 3))
             if monotonic() + backoff >= deadline:
-                raise unavailable("daemon_unavailable", str(failure)) from failure
+                detail = f"the request to {endpoint.url} failed: {failure}{hint}"
+                raise unavailable("daemon_unavailable", detail) from failure
             yield backoff
 
     def _with_permit(self, attempt: Attempt) -> Steps[Response]:
@@ -144,16 +153,15 @@ class Cluster:
         def parse(body: Any) -> Verdict:
             # If the request was retried, the cluster reports a replay of a response that this
             # client never received.
-            return parse_verdict(
-                body, request.id, was_retried=request.send_count > earlier_sends + 1
-            )
+            was_retried = request.send_count > earlier_sends + 1
+            return parse_verdict(body, request.id, was_retried)
 
         while True:
             earlier_sends = request.send_count
             verdict = yield from self.send(request, parse)
-            approval = (
-                verdict.approval.id if verdict.approval and verdict.verdict == "HITL" else None
-            )
+            if verdict.verdict != "HITL" or not verdict.approval:
+                return verdict
+            approval = verdict.approval.id
             # A guard can keep returning HITL for an approved call indefinitely. Waiting only once
             # for each approval prevents a busy loop.
             if not approval or approval in awaited_approvals:
@@ -268,7 +276,6 @@ def unavailable(reason: str, detail: str) -> Unavailable:
         reason=reason,
         model_message=f"Haltgate could not authorize this call ({reason}), so it did not run. "
         "Do not try to achieve the same effect in another way; tell the user.",
-        verdict=None,
     )
 
 

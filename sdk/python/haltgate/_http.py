@@ -82,6 +82,15 @@ class Endpoint(NamedTuple):
             )
         return cls(parts.hostname, parts.port or 443)
 
+    @property
+    def address(self) -> str:
+        """The host and port, with brackets around an IPv6 address."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @property
+    def url(self) -> str:
+        return f"unix://{self.socket}" if self.socket else f"https://{self.address}"
+
 
 class Credentials:
     """The client's API key or certificate, and the CAs that it trusts."""
@@ -114,21 +123,14 @@ def verify_node_certificate(certificate: Any) -> None:
     """
     for kind, name in (certificate or {}).get("subjectAltName", ()):
         if kind == "URI" and name.startswith("spiffe://") and name.split("/")[3:4] != ["node"]:
-            raise ssl.SSLCertVerificationError(
-                f"the server's identity {name} is not a Haltgate node"
-            )
+            raise ConnectionError(f"the server's identity {name} is not a Haltgate node")
 
 
 class HttpProtocol:
     """The HTTP/1.1 state of one connection. It performs no I/O."""
 
     def __init__(self, endpoint: Endpoint, headers: list[tuple[str, str]]) -> None:
-        host = f"[{endpoint.host}]" if ":" in endpoint.host else endpoint.host
-        self._headers = [
-            ("host", f"{host}:{endpoint.port}"),
-            ("content-type", "application/json"),
-            *headers,
-        ]
+        self._headers = [("host", endpoint.address), ("content-type", "application/json"), *headers]
         self._h11 = h11.Connection(h11.CLIENT)
         self.status = 0
         self.content_type = ""

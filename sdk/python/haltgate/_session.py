@@ -17,9 +17,10 @@ import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import closing
 from random import uniform
 from time import monotonic, sleep
-from typing import Any
+from typing import Any, Generic, TypeVar
 from urllib.parse import quote
 
 from haltgate._core import (
@@ -48,22 +49,24 @@ _EVENT_STREAM_TIMEOUT = 40.0
 # the background, so the cluster may still consider these sessions open.
 _recently_ended: deque[str] = deque(maxlen=_MAX_REMEMBERED_IDS)
 
+CallType = TypeVar("CallType", bound="BaseCall")
 
-class BaseSession:
+
+class BaseSession(Generic[CallType]):
     """The state and methods that `Session` and `AsyncSession` share."""
 
-    def __init__(self, transport: Transport, options: Mapping[str, Any]) -> None:
+    _call_type: type[CallType]
+
+    def __init__(self, transport: Transport, key: str | None, options: Mapping[str, Any]) -> None:
         self.id = ""
         """The session ID that the cluster assigned. Empty until the session is open."""
         self._transport = transport
         self._halt_listeners: list[Callable[[str], object]] = []
         self._watcher = EventWatcher(self, "")
         # The request always has a session key, so that repeating it finds the same session.
-        session_key = options["session_key"] or new_id()
-        self._register_request = Request(
-            "POST", "/v1/sessions", body=encode_json({**options, "session_key": session_key})
-        )
-        self._has_caller_key = bool(options["session_key"])
+        body = encode_json({"session_key": key or new_id(), **options})
+        self._register_request = Request("POST", "/v1/sessions", body=body)
+        self._has_caller_key = bool(key)
         self._open_lock = threading.Lock()
         self._owner_pid = 0
         # The most recent caller-supplied call IDs whose tools have started.
@@ -89,6 +92,53 @@ class BaseSession:
         because the cluster denies them during a halt.
         """
         return self._watcher.halted
+
+    def call(
+        self,
+        tool: str,
+        params: Mapping[str, Any],
+        *,
+        id: str | None = None,
+        estimate: Money | None = None,
+        wait: Wait | None = None,
+        tags: Mapping[str, str] | None = None,
+        model: str | None = None,
+        estimated_tokens: int | None = None,
+        follow_approval: bool = False,
+    ) -> CallType:
+        """Returns a context manager that runs its block only if the cluster allows the call.
+
+        Entering the `with` block requests a verdict, and leaving it reports the outcome. Nothing is
+        checked if the result is not used in a `with` statement. Inside the block, run the tool with
+        `call.params`, because an approver may have edited the parameters. With an `AsyncSession`,
+        use `async with`.
+
+        Args:
+            tool: The name of the tool.
+            params: The tool's arguments. They must be JSON-serializable.
+            id: An idempotency key of 1 to 64 visible ASCII characters. Requests with the same ID in
+                a session are one call, which is decided, charged and run at most once, even across
+                processes. The default is a random ID.
+            estimate: The expected cost in US dollars, which is reserved from the budget until the
+                outcome is reported. If it is omitted, the guard determines the amount.
+            wait: How long to wait for an approver if the call needs approval. The default is not
+                to wait.
+            tags: Up to 32 key-value pairs that policy rules can match.
+            model: The name of the model that the call uses, for policy rules and meters.
+            estimated_tokens: The number of tokens that the call is expected to use.
+            follow_approval: Whether an approval of the same tool and parameters in this session
+                also authorizes this call, once. Set it if a retry cannot use the same `id`.
+
+        Raises:
+            Denied: The cluster denied the call.
+            ApprovalPending: The call needs approval, and no approver decided within `wait`.
+            Unavailable: No valid verdict arrived in time, the request was invalid, or `id` was
+                already allowed and the tool may have run.
+            TypeError: `estimate` is not a `str` or `Decimal`.
+            ValueError: `id`, `estimate` or `wait` is invalid.
+        """
+        fields = call_fields(tool, tags, follow_approval, model, estimated_tokens)
+        return self._call_type(self, params, id, estimate, wait, fields)
 
     def report(
         self,
@@ -268,7 +318,7 @@ class EventWatcher(threading.Thread):
     The open stream also serves as the session's heartbeat.
     """
 
-    def __init__(self, session: BaseSession, path: str) -> None:
+    def __init__(self, session: BaseSession[Any], path: str) -> None:
         super().__init__(name="haltgate-session", daemon=True)
         self.halted: str | None = None
         self.stopped = False
@@ -300,7 +350,7 @@ class EventWatcher(threading.Thread):
         backoff = 0.5
         while not self.stopped:
             try:
-                with self._transport._connect() as connection:
+                with closing(self._transport._connect()) as connection:
                     connection.send(Request("GET", f"{self._path}/events"), _EVENT_STREAM_TIMEOUT)
                     halted = aborted = None
                     stream_ended = False
@@ -343,16 +393,12 @@ class BaseCall:
 
     def __init__(
         self,
-        session: BaseSession,
-        tool: str,
+        session: BaseSession[Any],
         params: Mapping[str, Any],
         id: str | None,
         estimate: Money | None,
         wait: Wait | None,
-        tags: Mapping[str, str] | None,
-        follow_approval: bool,
-        model: str | None,
-        estimated_tokens: int | None,
+        fields: Mapping[str, Any],
     ) -> None:
         self._has_generated_id = id is None
         self.id = validate_id(id or new_id())
@@ -362,12 +408,7 @@ class BaseCall:
         self.verdict: Verdict | None = None
         """The cluster's verdict, or `None` until one has been received."""
         self._session = session
-        self._fields: dict[str, Any] = {
-            "tool": tool,
-            "tags": tags,
-            "follow_approval": follow_approval or None,
-        }
-        self._fields.update(model=model, estimated_tokens=estimated_tokens)
+        self._fields = fields
         self._estimate = None if estimate is None else format_dollars(estimate)
         self._wait = parse_wait(wait)
         self._outcome: dict[str, Any] = {"ok": True}
@@ -418,22 +459,14 @@ class BaseCall:
             elif self._session.id and isinstance(error, Unavailable):
                 # A generated ID is never retried, so release the budget hold if there is one.
                 not_run = {"ok": False, "error": "not run: no verdict was received", "cost": "0"}
-                self._session._transport._outbox.put(
-                    outcome_request(self._session.id, self.id, not_run)
-                )
+                self._session._report(self._session.id, self.id, not_run)
             raise
         if successor := verdict.successor:
             # An approver edited the parameters. Submit the replacement call once, without waiting
             # for another approval or following another successor.
             self.id, self.params = successor.request_id or new_id(), successor.params
-            verdict = yield from self._session._ask(
-                self.id,
-                None,
-                self._estimate,
-                params=self.params,
-                nonce=successor.nonce,
-                **self._fields,
-            )
+            fields = {"params": self.params, "nonce": successor.nonce, **self._fields}
+            verdict = yield from self._session._ask(self.id, None, self._estimate, **fields)
         self.verdict = verdict
         self._span.record_verdict(self.id, verdict)
         if not verdict.allowed:
@@ -486,20 +519,22 @@ class Signature:
         return inspect.BoundArguments(self._signature, params)
 
 
-def session_options(
-    key: str | None,
-    agent: str | None,
-    guard: str | None,
-    framework: str | None,
-    metadata: Mapping[str, str] | None,
+def call_fields(
+    tool: str,
+    tags: Mapping[str, str] | None,
+    follow_approval: bool,
+    model: str | None,
+    estimated_tokens: int | None,
+    dry_run: bool = False,
 ) -> dict[str, Any]:
-    """Returns the fields of a session registration request."""
+    """Returns the fields of a verdict request, except for its parameters and cost estimate."""
     return {
-        "session_key": key,
-        "agent": agent,
-        "guard": guard,
-        "framework": framework,
-        "metadata": metadata,
+        "tool": tool,
+        "tags": tags,
+        "follow_approval": follow_approval or None,
+        "model": model,
+        "estimated_tokens": estimated_tokens,
+        "dry_run": dry_run or None,
     }
 
 

@@ -67,9 +67,8 @@ class Span:
         except BaseException as error:
             if self._span and isinstance(error, Unavailable):
                 self._span.set_attribute("haltgate.reason", error.reason)
-            self.end(
-                None if isinstance(error, Denied) and not isinstance(error, Unavailable) else error
-            )
+            is_denial = isinstance(error, Denied) and not isinstance(error, Unavailable)
+            self.end(None if is_denial else error)
             raise
 
     def record_verdict(self, call_id: str, verdict: Verdict) -> None:

@@ -13,8 +13,6 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from haltgate._core import Attempt, Cluster, Steps, fail_closed
@@ -120,16 +118,10 @@ class Transport:
         for connection in self._idle.pop(endpoint, []):
             connection.close()
 
-    @contextmanager
-    def _connect(self) -> Iterator[Connection]:
+    def _connect(self) -> Connection:
         """Opens a dedicated connection to a random node, for an event stream."""
-        connection = Connection(
-            random.choice(self._cluster.endpoints), self._credentials, self._cluster.timeout
-        )
-        try:
-            yield connection
-        finally:
-            connection.close()
+        endpoint = random.choice(self._cluster.endpoints)
+        return Connection(endpoint, self._credentials, self._cluster.timeout)
 
 
 # The references are weak, but a transport with unsent reports is kept alive by its worker threads.

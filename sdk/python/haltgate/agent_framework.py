@@ -63,10 +63,10 @@ class _CheckedContext(FunctionInvocationContext):
     """
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name == "function" and self.metadata.pop(
-            _ALLOWED_PARAMS_KEY, None
-        ) != to_jsonable_python(self.arguments):
-            raise RuntimeError(
-                "Later middleware changed or repeated this call; put HaltgateMiddleware last."
-            )
+        if name == "function":
+            allowed = self.metadata.pop(_ALLOWED_PARAMS_KEY, None)
+            if allowed != to_jsonable_python(self.arguments):
+                raise RuntimeError(
+                    "Later middleware changed or repeated this call; put HaltgateMiddleware last."
+                )
         super().__setattr__(name, value)

@@ -20,7 +20,7 @@ from haltgate._http import (
     verify_node_certificate,
 )
 from haltgate._outbox import log
-from haltgate._session import BaseCall, BaseSession, Signature, session_options
+from haltgate._session import BaseCall, BaseSession, Signature, call_fields
 from haltgate.client import Haltgate, options_from_env
 from haltgate.verdict import Verdict
 
@@ -72,7 +72,8 @@ class AsyncHaltgate:
         metadata: Mapping[str, str] | None = None,
     ) -> AsyncSession:
         """Returns a session for one run of an agent. See `Haltgate.session`."""
-        return AsyncSession(self, session_options(key, agent, guard, framework, metadata))
+        options = {"agent": agent, "guard": guard, "framework": framework, "metadata": metadata}
+        return AsyncSession(self, key, options)
 
     async def close(self, timeout: float = 2.0) -> None:
         """Waits up to `timeout` seconds for queued reports to be sent. See `Haltgate.close`."""
@@ -142,38 +143,39 @@ class AsyncHaltgate:
         return self._idle[loop]
 
 
-class AsyncSession(BaseSession):
+class AsyncCall(BaseCall):
+    """One tool call, as an async context manager. Create it with `AsyncSession.call`."""
+
+    _session: AsyncSession
+
+    async def _begin(self) -> Self:
+        await self._session._run(self._enter())
+        return self
+
+    async def __aenter__(self) -> Self:
+        await self._begin()
+        self._span_context = self._span.current()
+        self._span_context.__enter__()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._exit(error)
+        self._span_context.__exit__(None, None, None)
+
+
+class AsyncSession(BaseSession[AsyncCall]):
     """One run of an agent, for asyncio. Create it with `AsyncHaltgate.session`.
 
     It behaves like `Session`, but is used with `async with`. `report` and `end` only queue a
     request, so they are not coroutines.
     """
 
-    def __init__(self, client: AsyncHaltgate, options: Mapping[str, Any]) -> None:
-        super().__init__(client._transport, options)
+    _call_type = AsyncCall
+
+    def __init__(self, client: AsyncHaltgate, key: str | None, options: Mapping[str, Any]) -> None:
+        super().__init__(client._transport, key, options)
         self._run = client._run
         self._callback_tasks: set[asyncio.Task[None]] = set()
-
-    def call(
-        self,
-        tool: str,
-        params: Mapping[str, Any],
-        *,
-        id: str | None = None,
-        estimate: Money | None = None,
-        wait: Wait | None = None,
-        tags: Mapping[str, str] | None = None,
-        model: str | None = None,
-        estimated_tokens: int | None = None,
-        follow_approval: bool = False,
-    ) -> AsyncCall:
-        """Returns an async context manager that runs its block only if the call is allowed.
-
-        The arguments and exceptions are those of `Session.call`.
-        """
-        return AsyncCall(
-            self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens
-        )
 
     def guard(
         self,
@@ -224,15 +226,8 @@ class AsyncSession(BaseSession):
         follow_approval: bool = False,
     ) -> Verdict:
         """Requests a verdict and returns it. See `Session.ask`."""
-        fields = {
-            "tool": tool,
-            "params": dict(params),
-            "tags": tags,
-            "model": model,
-            "estimated_tokens": estimated_tokens,
-        }
-        flags = {"dry_run": dry_run or None, "follow_approval": follow_approval or None}
-        return await self._run(self._ask(id, wait, estimate, **fields, **flags))
+        fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, dry_run)
+        return await self._run(self._ask(id, wait, estimate, params=dict(params), **fields))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
         """Registers a callback for when the session is halted. See `Session.on_halt`.
@@ -274,26 +269,6 @@ class AsyncSession(BaseSession):
 
     async def __aexit__(self, *_: object) -> None:
         self._exit()
-
-
-class AsyncCall(BaseCall):
-    """One tool call, as an async context manager. Create it with `AsyncSession.call`."""
-
-    _session: AsyncSession
-
-    async def _begin(self) -> Self:
-        await self._session._run(self._enter())
-        return self
-
-    async def __aenter__(self) -> Self:
-        await self._begin()
-        self._span_context = self._span.current()
-        self._span_context.__enter__()
-        return self
-
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._exit(error)
-        self._span_context.__exit__(None, None, None)
 
 
 class _AsyncConnection:

@@ -45,12 +45,9 @@ def guard(
         timeout=parse_wait(wait) + _HOOK_TIMEOUT_MARGIN,
         on_failure="block",
     )
-    hooks["PreToolUse"] = [
-        before,
-        *(
-            dataclasses.replace(other, hooks=[_forbid_input_changes(hook) for hook in other.hooks])
-            for other in others
-        ),
+    hooks["PreToolUse"] = [before] + [
+        dataclasses.replace(other, hooks=[_forbid_input_changes(hook) for hook in other.hooks])
+        for other in others
     ]
     for event in "PostToolUse", "PostToolUseFailure":
         hooks[event] = [*hooks.get(event, []), HookMatcher(hooks=[haltgate_hooks.after])]
@@ -67,9 +64,7 @@ class _Hooks(_adapter.Authorizer):
     async def before(self, event: Any, tool_use_id: str | None, context: HookContext) -> Any:
         call = await self.begin_async(_tool_name(event["tool_name"]), event["tool_input"])
         if isinstance(call, Denied):
-            return _hook_output(
-                permissionDecision="deny", permissionDecisionReason=call.model_message
-            )
+            return _deny(call.model_message)
         self._calls[event["tool_use_id"]] = call
         return _hook_output(updatedInput=call.params) if call.params != event["tool_input"] else {}
 
@@ -93,13 +88,14 @@ def _forbid_input_changes(hook: HookCallback) -> HookCallback:
     async def run(event: Any, tool_use_id: str | None, context: HookContext) -> Any:
         output: Any = await hook(event, tool_use_id, context)
         if "updatedInput" in (output or {}).get("hookSpecificOutput", {}):
-            return _hook_output(
-                permissionDecision="deny",
-                permissionDecisionReason="A hook changed the arguments that Haltgate checked.",
-            )
+            return _deny("A hook changed the arguments that Haltgate checked.")
         return output
 
     return run
+
+
+def _deny(reason: str) -> dict[str, Any]:
+    return _hook_output(permissionDecision="deny", permissionDecisionReason=reason)
 
 
 def _hook_output(**fields: Any) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from haltgate._core import Cluster, Money, Wait
 from haltgate._http import Credentials, StrPath
 from haltgate._outbox import log
-from haltgate._session import BaseCall, BaseSession, Signature, session_options
+from haltgate._session import BaseCall, BaseSession, Signature, call_fields
 from haltgate._transport import Transport
 from haltgate.verdict import Verdict
 
@@ -102,7 +102,8 @@ class Haltgate(Transport):
             framework: The name of the agent framework. It is informational only.
             metadata: Up to 32 key-value pairs to store with the session.
         """
-        return Session(self, session_options(key, agent, guard, framework, metadata))
+        options = {"agent": agent, "guard": guard, "framework": framework, "metadata": metadata}
+        return Session(self, key, options)
 
     def __enter__(self) -> Self:
         return self
@@ -111,7 +112,25 @@ class Haltgate(Transport):
         self.close()
 
 
-class Session(BaseSession):
+class Call(BaseCall):
+    """One tool call, as a context manager. Create it with `Session.call`."""
+
+    def _begin(self) -> Self:
+        self._session._transport._run(self._enter())
+        return self
+
+    def __enter__(self) -> Self:
+        self._begin()
+        self._span_context = self._span.current()
+        self._span_context.__enter__()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._exit(error)
+        self._span_context.__exit__(None, None, None)
+
+
+class Session(BaseSession[Call]):
     """One run of an agent. Create it with `Haltgate.session`.
 
     The session opens when its `with` block is entered or when it makes its first call. A background
@@ -121,52 +140,7 @@ class Session(BaseSession):
     waiting for approval. It then stays open, so that a later run with the same key can resume it.
     """
 
-    def call(
-        self,
-        tool: str,
-        params: Mapping[str, Any],
-        *,
-        id: str | None = None,
-        estimate: Money | None = None,
-        wait: Wait | None = None,
-        tags: Mapping[str, str] | None = None,
-        model: str | None = None,
-        estimated_tokens: int | None = None,
-        follow_approval: bool = False,
-    ) -> Call:
-        """Returns a context manager that runs its block only if the cluster allows the call.
-
-        Entering the `with` block requests a verdict, and leaving it reports the outcome. Nothing is
-        checked if the result is not used in a `with` statement. Inside the block, run the tool with
-        `call.params`, because an approver may have edited the parameters.
-
-        Args:
-            tool: The name of the tool.
-            params: The tool's arguments. They must be JSON-serializable.
-            id: An idempotency key of 1 to 64 visible ASCII characters. Requests with the same ID in
-                a session are one call, which is decided, charged and run at most once, even across
-                processes. The default is a random ID.
-            estimate: The expected cost in US dollars, which is reserved from the budget until the
-                outcome is reported. If it is omitted, the guard determines the amount.
-            wait: How long to wait for an approver if the call needs approval. The default is not
-                to wait.
-            tags: Up to 32 key-value pairs that policy rules can match.
-            model: The name of the model that the call uses, for policy rules and meters.
-            estimated_tokens: The number of tokens that the call is expected to use.
-            follow_approval: Whether an approval of the same tool and parameters in this session
-                also authorizes this call, once. Set it if a retry cannot use the same `id`.
-
-        Raises:
-            Denied: The cluster denied the call.
-            ApprovalPending: The call needs approval, and no approver decided within `wait`.
-            Unavailable: No valid verdict arrived in time, the request was invalid, or `id` was
-                already allowed and the tool may have run.
-            TypeError: `estimate` is not a `str` or `Decimal`.
-            ValueError: `id`, `estimate` or `wait` is invalid.
-        """
-        return Call(
-            self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens
-        )
+    _call_type = Call
 
     def guard(
         self,
@@ -239,15 +213,8 @@ class Session(BaseSession):
             TypeError: `estimate` is not a `str` or `Decimal`.
             ValueError: `id`, `estimate` or `wait` is invalid.
         """
-        fields = {
-            "tool": tool,
-            "params": dict(params),
-            "tags": tags,
-            "model": model,
-            "estimated_tokens": estimated_tokens,
-        }
-        flags = {"dry_run": dry_run or None, "follow_approval": follow_approval or None}
-        return self._transport._run(self._ask(id, wait, estimate, **fields, **flags))
+        fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, dry_run)
+        return self._transport._run(self._ask(id, wait, estimate, params=dict(params), **fields))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
         """Registers a callback for when the session is halted.
@@ -288,24 +255,6 @@ class Session(BaseSession):
 
     def __exit__(self, *_: object) -> None:
         self._exit()
-
-
-class Call(BaseCall):
-    """One tool call, as a context manager. Create it with `Session.call`."""
-
-    def _begin(self) -> Self:
-        self._session._transport._run(self._enter())
-        return self
-
-    def __enter__(self) -> Self:
-        self._begin()
-        self._span_context = self._span.current()
-        self._span_context.__enter__()
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._exit(error)
-        self._span_context.__exit__(None, None, None)
 
 
 def options_from_env() -> dict[str, Any]:

@@ -58,11 +58,8 @@ class HaltgatePlugin(BasePlugin):
         setattr(tool_context, _ALLOWED_PARAMS_ATTRIBUTE, copy_params(call.params))
         # An agent's callbacks run after all plugins, so the final check must be the last of them.
         if isinstance(agent := tool_context._invocation_context.agent, LlmAgent):
-            others = [
-                callback
-                for callback in agent.canonical_before_tool_callbacks
-                if callback is not _check_args_unchanged
-            ]
+            callbacks = agent.canonical_before_tool_callbacks
+            others = [callback for callback in callbacks if callback is not _check_args_unchanged]
             agent.before_tool_callback = [*others, _check_args_unchanged]
         return None
 

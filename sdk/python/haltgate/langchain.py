@@ -55,30 +55,21 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     def wrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Result]
     ) -> Result:
-        return (
-            handler(self._with_guarded_tool(request))
-            if request.tool
-            else _unknown_tool_error(request)
-        )
+        if not request.tool:
+            return _unknown_tool_error(request)
+        return handler(self._with_guarded_tool(request))
 
     async def awrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[Result]]
     ) -> Result:
-        return (
-            await handler(self._with_guarded_tool(request))
-            if request.tool
-            else _unknown_tool_error(request)
-        )
+        if not request.tool:
+            return _unknown_tool_error(request)
+        return await handler(self._with_guarded_tool(request))
 
     def _with_guarded_tool(self, request: ToolCallRequest) -> ToolCallRequest:
         # Authorization happens inside the tool, because later middleware can change the arguments
         # or run the tool twice.
-        assert request.tool
-        return request.override(
-            tool=_GuardedTool(
-                request.tool, _injected_names(request), self._authorizer, self._suspend
-            )
-        )
+        return request.override(tool=_GuardedTool(request, self._authorizer, self._suspend))
 
 
 class _GuardedTool(BaseTool):
@@ -89,25 +80,20 @@ class _GuardedTool(BaseTool):
     _authorizer: Authorizer = PrivateAttr()
     _suspend: bool = PrivateAttr()
 
-    def __init__(
-        self, tool: BaseTool, injected_names: frozenset[str], authorizer: Authorizer, suspend: bool
-    ) -> None:
+    def __init__(self, request: ToolCallRequest, authorizer: Authorizer, suspend: bool) -> None:
+        tool = request.tool
+        assert tool
         super().__init__(name=tool.name, description=tool.description, args_schema=tool.args_schema)
-        self._tool, self._injected_names, self._authorizer, self._suspend = (
-            tool,
-            injected_names,
-            authorizer,
-            suspend,
-        )
+        self._tool, self._injected_names = tool, _injected_names(tool, request)
+        self._authorizer, self._suspend = authorizer, suspend
 
     def invoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:
         params, injected = self._split(input)
         with self._authorizer.call(self.name, params) as call:
             if isinstance(call, Denied):
                 return self._handle_denial(input, call) or self.invoke(input, config, **kwargs)
-            result = self._tool.invoke(
-                {**input, "args": {**call.params, **injected}}, config, **kwargs
-            )
+            authorized = {**input, "args": {**call.params, **injected}}
+            result = self._tool.invoke(authorized, config, **kwargs)
             call.done(**_outcome(result))
             return result
 
@@ -115,12 +101,10 @@ class _GuardedTool(BaseTool):
         params, injected = self._split(input)
         async with self._authorizer.call_async(self.name, params) as call:
             if isinstance(call, Denied):
-                return self._handle_denial(input, call) or await self.ainvoke(
-                    input, config, **kwargs
-                )
-            result = await self._tool.ainvoke(
-                {**input, "args": {**call.params, **injected}}, config, **kwargs
-            )
+                message = self._handle_denial(input, call)
+                return message or await self.ainvoke(input, config, **kwargs)
+            authorized = {**input, "args": {**call.params, **injected}}
+            result = await self._tool.ainvoke(authorized, config, **kwargs)
             call.done(**_outcome(result))
             return result
 
@@ -146,32 +130,21 @@ class _GuardedTool(BaseTool):
         )
 
 
-def _injected_names(request: ToolCallRequest) -> frozenset[str]:
+def _injected_names(tool: BaseTool, request: ToolCallRequest) -> frozenset[str]:
     """Returns the names of the injected parameters, which the model neither sees nor supplies."""
-    tool = request.tool
-    assert tool
     function = getattr(tool, "func", None) or getattr(tool, "coroutine", None) or tool._run
-    return frozenset(
-        inspect.signature(function).parameters.keys()
-        - tool.args.keys()
-        - request.tool_call["args"].keys()
-    )
+    parameters = frozenset(inspect.signature(function).parameters)
+    return parameters.difference(tool.args, request.tool_call["args"])
 
 
 def _outcome(result: Any) -> dict[str, Any]:
-    return (
-        {"ok": result.status != "error", "result": result.content}
-        if isinstance(result, ToolMessage)
-        else {}
-    )
+    if not isinstance(result, ToolMessage):
+        return {}
+    return {"ok": result.status != "error", "result": result.content}
 
 
 def _unknown_tool_error(request: ToolCallRequest) -> ToolMessage:
     # Reject the call here, because later middleware could supply an unguarded tool.
-    name = request.tool_call["name"]
-    return ToolMessage(
-        f"{name} is not a tool of this agent.",
-        name=name,
-        tool_call_id=request.tool_call["id"],
-        status="error",
-    )
+    name, id = request.tool_call["name"], request.tool_call["id"]
+    message = f"{name} is not a tool of this agent."
+    return ToolMessage(message, name=name, tool_call_id=id, status="error")

@@ -61,9 +61,9 @@ def measure(client: Haltgate, operation: Callable[[Session, int], None]) -> tupl
         operation(session, -1)
         start, latencies = time.process_time(), []
         for index in range(CALLS):
-            began = time.perf_counter()
+            call_start = time.perf_counter()
             operation(session, index)
-            latencies.append(time.perf_counter() - began)
+            latencies.append(time.perf_counter() - call_start)
         # The CPU time includes sending the reports.
         client.close(timeout=60)
         return (time.process_time() - start) * 1e3 / CALLS, median(latencies) * 1e3

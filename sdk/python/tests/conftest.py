@@ -1,3 +1,5 @@
+"""Fixtures for the tests that use a fake node."""
+
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -125,6 +125,33 @@ def test_server_certificate_from_another_ca_is_rejected(node: FakeNode, tmp_path
     assert not node.other_requests
 
 
+def connection_error(url: str, is_async: bool) -> Unavailable:
+    """Returns the error from a client that trusts only the system's CAs and cannot reach `url`."""
+    with pytest.raises(Unavailable) as raised:
+        if is_async:
+            asyncio.run(AsyncHaltgate(url, api_key="hg_test", timeout=2).session().ask("pay", {}))
+        else:
+            Haltgate(url, api_key="hg_test", timeout=2).session().ask("pay", {})
+    assert raised.value.reason == "daemon_unavailable"
+    assert url not in raised.value.model_message
+    return raised.value
+
+
+@pytest.mark.parametrize("url", ["https://127.0.0.1:1", "https://[::1]:1", "unix:///nonexistent"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_connection_error_names_the_url(url: str, is_async: bool) -> None:
+    message = str(connection_error(url, is_async))
+    assert f"the request to {url} failed" in message
+    assert "HALTGATE_CA" not in message
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_certificate_error_names_the_url_and_haltgate_ca(node: FakeNode, is_async: bool) -> None:
+    message = str(connection_error(node.url, is_async))
+    assert node.url in message
+    assert "HALTGATE_CA" in message
+
+
 def test_unsolicited_response_is_not_used_for_the_next_call(node: FakeNode) -> None:
     with (
         Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client,

@@ -87,7 +87,7 @@ def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
         # The node registers its signing key in the background, which affects sequence numbers.
         shell.run("until haltgate audit key list | grep -q '[0-9]'; do sleep 0.1; done", "")
 
-    def follow(block: re.Match[str]) -> str:
+    def run_block(block: re.Match[str]) -> str:
         kind, body = block.groups()
         if name := re.match(r"# ([\w-]+\.\w+)\n", body):
             (shell.directory / name[1]).write_text(body)
@@ -98,7 +98,7 @@ def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
             body = COMMAND.sub(lambda step: f"$ {step[1]}\n{run(step[1], step[2])}", body)
         return f"```{kind}\n{body}```"
 
-    updated = BLOCK.sub(follow, text)
+    updated = BLOCK.sub(run_block, text)
     if UPDATE and updated != text:
         page.write_text(shell.with_real_ids(updated))
 

@@ -29,14 +29,14 @@ pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HA
 
 
 @pytest.fixture(scope="module")
-def real() -> Iterator[Node]:
+def real_node() -> Iterator[Node]:
     with Node.dev() as node:
         yield node
 
 
 @pytest.fixture
-def client(real: Node) -> Iterator[Haltgate]:
-    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as client:
+def client(real_node: Node) -> Iterator[Haltgate]:
+    with Haltgate(real_node.url, api_key=real_node.api_key, ca=real_node.ca, timeout=20) as client:
         yield client
 
 
@@ -62,49 +62,49 @@ def spent(node: Node) -> Decimal:
     return Decimal(account["spent"])
 
 
-def guard(node: Node, scope: str, text: str) -> None:
+def put_guard(node: Node, scope: str, text: str) -> None:
     (node.directory / "guard.toml").write_text(text)
     cli(node, "guard", "put", scope, str(node.directory / "guard.toml"))
 
 
-def test_call_is_charged_its_reported_cost(real: Node, client: Haltgate) -> None:
-    before = spent(real)
+def test_call_is_charged_its_reported_cost(real_node: Node, client: Haltgate) -> None:
+    before = spent(real_node)
     with client.session("charged") as session:
         with session.call("search", {"query": "raft"}, estimate="0.50") as call:
             call.done(cost="0.008")
         assert session.ask("search", {"query": "paxos"}, estimate="0.25", id="call_2").allowed
         session.report("call_2", ok=False, error="timed out", cost="0")
     client.close(timeout=30)
-    assert spent(real) - before == Decimal("0.008")
+    assert spent(real_node) - before == Decimal("0.008")
 
 
-def test_unix_socket_needs_an_api_key_but_no_ca(real: Node) -> None:
+def test_unix_socket_needs_an_api_key_but_no_ca(real_node: Node) -> None:
     with (
-        Haltgate(real.local_url, api_key=real.api_key, timeout=20) as client,
+        Haltgate(real_node.local_url, api_key=real_node.api_key, timeout=20) as client,
         client.session("local") as session,
     ):
         assert session.ask("search", {}).allowed
 
     async def ask() -> bool:
         async with (
-            AsyncHaltgate(real.local_url, api_key=real.api_key, timeout=20) as client,
+            AsyncHaltgate(real_node.local_url, api_key=real_node.api_key, timeout=20) as client,
             client.session("local") as session,
         ):
             return (await session.ask("search", {})).allowed
 
     assert asyncio.run(ask())
     with (
-        Haltgate(real.local_url, api_key="hg_unknown", timeout=20) as client,
+        Haltgate(real_node.local_url, api_key="hg_unknown", timeout=20) as client,
         pytest.raises(Unavailable),
     ):
         client.session().ask("search", {})
 
 
-def test_client_certificate_authenticates_an_agent(real: Node) -> None:
-    agent = real.directory / "clients/agent"
+def test_client_certificate_authenticates_an_agent(real_node: Node) -> None:
+    agent = real_node.directory / "clients/agent"
     with (
         Haltgate(
-            real.url, cert=f"{agent}.crt", key=f"{agent}.key", ca=real.ca, timeout=20
+            real_node.url, cert=f"{agent}.crt", key=f"{agent}.key", ca=real_node.ca, timeout=20
         ) as client,
         client.session() as session,
     ):
@@ -112,19 +112,19 @@ def test_client_certificate_authenticates_an_agent(real: Node) -> None:
 
 
 def test_delayed_end_request_does_not_end_the_next_session(
-    real: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
+    real_node: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    late: list[Request] = []
-    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as other:
-        monkeypatch.setattr(other._outbox, "put", late.append)
+    delayed_requests: list[Request] = []
+    with Haltgate(real_node.url, api_key=real_node.api_key, ca=real_node.ca, timeout=20) as other:
+        monkeypatch.setattr(other._outbox, "put", delayed_requests.append)
         with other.session("again") as first:
             pass
         with client.session("again") as second:
-            other._send(*late)
+            other._send(*delayed_requests)
             assert second.ask("search", {}).allowed and second.id != first.id
 
 
-def test_budgets_and_guards_deny(real: Node, client: Haltgate) -> None:
+def test_budgets_and_guards_deny(real_node: Node, client: Haltgate) -> None:
     with (
         client.session() as session,
         pytest.raises(Denied) as denied,
@@ -135,17 +135,17 @@ def test_budgets_and_guards_deny(real: Node, client: Haltgate) -> None:
         denied.value.reason == "organization_quota_exceeded"
         and "Tell the user" in denied.value.model_message
     )
-    guard(real, "org/acme/guard/readers", 'agents = ["*"]\nallowed_tools = ["search"]\n')
+    put_guard(real_node, "org/acme/guard/readers", 'agents = ["*"]\nallowed_tools = ["search"]\n')
     with client.session(guard="readers") as session:
         assert session.ask("search", {}).allowed
         assert session.ask("pay", {}).reason == "escalation:tool_not_allowed"
 
 
 def test_reported_labels_apply_to_the_next_call(
-    real: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
+    real_node: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    guard(
-        real,
+    put_guard(
+        real_node,
         "org/acme/guard/no-untrusted",
         """agents = ["*"]
         rules = [{ id = "no-untrusted", tools = ["send"], given.labels = [{ label = "untrusted" }] }]
@@ -157,7 +157,7 @@ def test_reported_labels_apply_to_the_next_call(
     with session.call("read", {}) as call:
         call.done(labels=["untrusted"], model="m", tokens_in=1_000, tokens_cached=1_000)
     assert session.ask("send", {}).reason == "policy:no-untrusted"
-    assert cli(real, "session", "show", session.id)["budget_spent_usd"] == 0.0001
+    assert cli(real_node, "session", "show", session.id)["budget_spent_usd"] == 0.0001
     with session.call("read", {}, estimate="0") as call:
         call.done(labels="misspelled")
     with pytest.raises(Unavailable, match="misspelled"):
@@ -173,22 +173,26 @@ with session.call("pay", {"amount": 1}, id=sys.argv[5]):
 """
 
 
-def test_call_does_not_run_again_after_a_crash(real: Node, tmp_path: Path) -> None:
+def test_call_does_not_run_again_after_a_crash(real_node: Node, tmp_path: Path) -> None:
     for id, journal in ("without-journal", None), ("with-journal", tmp_path):
         crash = [
             sys.executable,
             "-c",
             CRASHING_AGENT,
-            real.url,
-            real.api_key,
-            real.ca,
+            real_node.url,
+            real_node.api_key,
+            real_node.ca,
             str(journal or ""),
             id,
         ]
         assert subprocess.run(crash, check=False).returncode == 7
         with (
             Haltgate(
-                real.url, api_key=real.api_key, ca=real.ca, timeout=20, journal=journal
+                real_node.url,
+                api_key=real_node.api_key,
+                ca=real_node.ca,
+                timeout=20,
+                journal=journal,
             ) as client,
             pytest.raises(Denied),
             client.session("crashed").call("pay", {"amount": 1}, id=id),
@@ -196,7 +200,7 @@ def test_call_does_not_run_again_after_a_crash(real: Node, tmp_path: Path) -> No
             raise AssertionError("the tool ran again")
     # An unreported call keeps its budget hold until the session ends, and other tests require that
     # there are no holds.
-    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as client:
+    with Haltgate(real_node.url, api_key=real_node.api_key, ca=real_node.ca, timeout=20) as client:
         with client.session("crashed"):
             pass
         client.close(timeout=60)
@@ -217,15 +221,15 @@ def decide(node: Node, *command: str) -> None:
     cli(node, "approvals", command[0], approval, *command[1:], user="approver")
 
 
-def test_approved_call_runs_and_rejected_call_does_not(real: Node, client: Haltgate) -> None:
-    guard(real, "org/acme/guard/approvals", APPROVAL_GUARD)
+def test_approved_call_runs_and_rejected_call_does_not(real_node: Node, client: Haltgate) -> None:
+    put_guard(real_node, "org/acme/guard/approvals", APPROVAL_GUARD)
     with client.session(guard="approvals") as session:
         with pytest.raises(ApprovalPending), session.call("pay", {"amount": 1}, id="pending"):
             raise AssertionError("the tool ran")
-        decide(real, "approve")
+        decide(real_node, "approve")
         with session.call("pay", {"amount": 1}, id="pending") as call:
             assert call.verdict is not None and call.verdict.reason == "hitl_transition:approve"
-        approver = threading.Thread(target=decide, args=(real, "reject"))
+        approver = threading.Thread(target=decide, args=(real_node, "reject"))
         approver.start()
         with (
             pytest.raises(Denied, match="hitl_transition:reject"),
@@ -235,10 +239,12 @@ def test_approved_call_runs_and_rejected_call_does_not(real: Node, client: Haltg
         approver.join()
 
 
-def test_modified_call_runs_with_the_edited_params(real: Node, client: Haltgate) -> None:
-    guard(real, "org/acme/guard/approvals", APPROVAL_GUARD)
+def test_modified_call_runs_with_the_edited_params(real_node: Node, client: Haltgate) -> None:
+    put_guard(real_node, "org/acme/guard/approvals", APPROVAL_GUARD)
     with client.session(guard="approvals") as session:
-        approver = threading.Thread(target=decide, args=(real, "modify", '--params={"amount": 3}'))
+        approver = threading.Thread(
+            target=decide, args=(real_node, "modify", '--params={"amount": 3}')
+        )
         approver.start()
         try:
             with session.call("pay", {"amount": 500}, wait="2m") as call:
@@ -247,21 +253,21 @@ def test_modified_call_runs_with_the_edited_params(real: Node, client: Haltgate)
             approver.join()
 
 
-def test_kill_switch_denies_calls_and_notifies_sessions(real: Node, client: Haltgate) -> None:
+def test_kill_switch_denies_calls_and_notifies_sessions(real_node: Node, client: Haltgate) -> None:
     with client.session("killed") as session:
         assert session.ask("search", {}).allowed
         reasons: list[str] = []
         session.on_halt(reasons.append)
-        cli(real, "kill", "engage", "org/acme", "--reason", "drill")
+        cli(real_node, "kill", "engage", "org/acme", "--reason", "drill")
         with pytest.raises(Denied) as denied, session.call("search", {}):
             raise AssertionError("the tool ran")
         assert denied.value.reason == "run_halted:organization"
         until(lambda: session.halted == "run_halted:organization")
         # A client that opens the session later also sees the halt.
-        late = client.session("killed").__enter__()
-        until(lambda: late.halted)
-        cli(real, "kill", "release", "org/acme", "--justification", "drill")
-        until(lambda: not session.halted and not late.halted)
+        later_session = client.session("killed").__enter__()
+        until(lambda: later_session.halted)
+        cli(real_node, "kill", "release", "org/acme", "--justification", "drill")
+        until(lambda: not session.halted and not later_session.halted)
         assert session.ask("search", {}).allowed
     # Ending the session must not trigger the halt callback.
     until(lambda: not session._watcher.is_alive())
@@ -269,14 +275,14 @@ def test_kill_switch_denies_calls_and_notifies_sessions(real: Node, client: Halt
 
 
 @pytest.fixture
-def parallel(real: Node) -> None:
+def no_unreported_call_limit(real_node: Node) -> None:
     """Disables the breaker for unreported calls, which many concurrent calls would trip."""
-    guard(real, "default", "breakers = { unreported_streak_threshold = 0 }")
+    put_guard(real_node, "default", "breakers = { unreported_streak_threshold = 0 }")
 
 
-@pytest.mark.usefixtures("parallel")
-def test_fifty_threads_share_a_session(real: Node, client: Haltgate) -> None:
-    before, allowed = spent(real), set()
+@pytest.mark.usefixtures("no_unreported_call_limit")
+def test_fifty_threads_share_a_session(real_node: Node, client: Haltgate) -> None:
+    before, allowed = spent(real_node), set()
     session = client.session()
 
     def agent(number: int) -> None:
@@ -290,15 +296,17 @@ def test_fifty_threads_share_a_session(real: Node, client: Haltgate) -> None:
     session.end()
     client.close(timeout=60)
     assert len(allowed) == 200
-    assert spent(real) - before == Decimal("0.02")
+    assert spent(real_node) - before == Decimal("0.02")
 
 
-@pytest.mark.usefixtures("parallel")
-def test_two_hundred_tasks_share_a_session(real: Node) -> None:
-    before = spent(real)
+@pytest.mark.usefixtures("no_unreported_call_limit")
+def test_two_hundred_tasks_share_a_session(real_node: Node) -> None:
+    before = spent(real_node)
 
     async def main() -> int:
-        async with AsyncHaltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as client:
+        async with AsyncHaltgate(
+            real_node.url, api_key=real_node.api_key, ca=real_node.ca, timeout=20
+        ) as client:
             session = client.session()
 
             @session.guard("search", estimate="0.0001")
@@ -312,7 +320,7 @@ def test_two_hundred_tasks_share_a_session(real: Node) -> None:
             return total
 
     assert asyncio.run(main()) == sum(range(200))
-    assert spent(real) - before == Decimal("0.02")
+    assert spent(real_node) - before == Decimal("0.02")
 
 
 def test_no_tool_starts_after_the_node_is_killed() -> None:

@@ -16,7 +16,7 @@ from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
-from test_real_node import BINARY, cli, guard
+from test_real_node import BINARY, cli, put_guard
 
 from haltgate.testing import Node
 
@@ -56,7 +56,7 @@ def replay(node: Node, paragraph: str) -> str:
 )
 def test_responses_match_the_golden_file(file: Path) -> None:
     with Node.dev() as node:
-        guard(node, "org/acme", RULES)
+        put_guard(node, "org/acme", RULES)
         actual = "\n".join(replay(node, paragraph) for paragraph in file.read_text().split("\n\n"))
     if os.environ.get("UPDATE_GOLDENFILES"):
         file.write_text(actual)

@@ -95,20 +95,20 @@ def test_allowed_call_runs_and_is_reported(node: FakeNode, session: Session) -> 
 
 
 def test_every_exit_from_the_block_is_reported(node: FakeNode, session: Session) -> None:
-    with session.call("a", {}, id="left"):
+    with session.call("a", {}, id="completed"):
         pass
     with pytest.raises(ZeroDivisionError), session.call("a", {}, id="failed"):
         _ = 1 / 0
-    with pytest.raises(OSError), session.call("a", {}, id="late") as call:
+    with pytest.raises(OSError), session.call("a", {}, id="raised") as call:
         call.done(cost="0.5")
         raise OSError("\udcff")
     with pytest.raises(KeyboardInterrupt), session.call("a", {}, id="stopped"):
         raise KeyboardInterrupt
     until(lambda: len(outcomes(node)) == 4)
     reported = outcomes(node)
-    assert reported["left"] == {"ok": True}
+    assert reported["completed"] == {"ok": True}
     assert reported["failed"] == {"ok": False, "error": "ZeroDivisionError: division by zero"}
-    assert (reported["late"]["ok"], reported["late"]["cost"], reported["late"]["error"]) == (
+    assert (reported["raised"]["ok"], reported["raised"]["cost"], reported["raised"]["error"]) == (
         False,
         "0.500000000",
         "OSError: ?",
@@ -334,12 +334,12 @@ def test_async_on_halt_callback_can_cancel_tasks(
                 await reasons.put(reason)
                 raise ValueError("bug in the callback")
 
-            working = asyncio.create_task(asyncio.sleep(60))
+            running_task = asyncio.create_task(asyncio.sleep(60))
             session.on_halt(failing_callback)
-            session.on_halt(lambda reason: working.cancel())
+            session.on_halt(lambda reason: running_task.cancel())
             async with session:
                 with pytest.raises(asyncio.CancelledError):
-                    await working
+                    await running_task
                 return [await reasons.get()]
 
     assert asyncio.run(main()) == ["drill"]
@@ -398,15 +398,15 @@ def test_connection_closed_by_the_server_is_not_reused(node: FakeNode, session: 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_receives_halt_callbacks(node: FakeNode, client: Haltgate) -> None:
     node.events = [event("halt", "drill")]
-    reasons = threading.Event()
+    was_notified = threading.Event()
     with client.session("run-1") as session:
-        session.on_halt(lambda reason: reasons.set())
-        assert reasons.wait(10)
-        reasons.clear()
+        session.on_halt(lambda reason: was_notified.set())
+        assert was_notified.wait(10)
+        was_notified.clear()
         child = os.fork()
         if not child:
             session.ask("a", {})
-            os._exit(0 if reasons.wait(10) else 1)
+            os._exit(0 if was_notified.wait(10) else 1)
         assert os.waitpid(child, 0)[1] == 0
 
 
@@ -476,8 +476,8 @@ def test_reprs_and_logs_omit_arguments_and_api_keys(
 ) -> None:
     call = session.call("a", {"password": "hunter2"})
     verdict = session.ask("a", {"password": "hunter2"})
-    shown = f"{client!r} {session!r} {call!r} {verdict!r} {vars(client)!r} {vars(session)!r} {caplog.text}"
-    assert "hunter2" not in shown and "hg_test" not in shown
+    text = f"{client!r} {session!r} {call!r} {verdict!r} {vars(client)!r} {vars(session)!r} {caplog.text}"
+    assert "hunter2" not in text and "hg_test" not in text
 
 
 def test_authentication_failure_is_not_retried(node: FakeNode, session: Session) -> None:

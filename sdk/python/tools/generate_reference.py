@@ -89,8 +89,13 @@ def render_class(node: ast.ClassDef, bases: dict[str, ast.ClassDef]) -> Iterator
     yield f"### `{node.name}`"
     yield from render_docstring(node)
     members = list(node.body)
-    for base in map(ast.unparse, node.bases):
-        members += bases[base].body if base in bases else []
+    # `Session` derives from `BaseSession[Call]`, so its inherited methods return that call type.
+    call_type = ""
+    for expression in node.bases:
+        base, _, argument = ast.unparse(expression).removesuffix("]").partition("[")
+        if base in bases:
+            members += bases[base].body
+            call_type = argument
     functions = [member for member in members if isinstance(member, Function)]
     constructors = [function for function in functions if function.name == "__init__"]
     if constructors and ast.get_docstring(constructors[0]):
@@ -105,7 +110,7 @@ def render_class(node: ast.ClassDef, bases: dict[str, ast.ClassDef]) -> Iterator
         if is_public(function.name) and ast.get_docstring(function):
             name = f"{node.name}.{function.name}"
             yield f"#### `{name}`"
-            yield render_signature(name, function)
+            yield render_signature(name, function).replace("CallType", call_type)
             yield from render_docstring(function)
 
 

@@ -7,14 +7,14 @@
     reason = "a panic is how a fuzz target reports a bug"
 )]
 
-mod arguments;
+mod call_parameters;
 // The export parser belongs to a binary crate, so it is included by path.
 #[cfg(feature = "node")]
 #[path = "../../../crates/cli/src/export.rs"]
 pub mod export;
 #[cfg(feature = "node")]
-mod node;
-mod rules;
+mod node_inputs;
+mod reference_rules;
 
 use decision::catalog::Kind;
 
@@ -23,33 +23,33 @@ pub type Target = fn(&[u8]) -> Option<()>;
 
 /// All fuzz targets, by name.
 pub const TARGETS: &[(&str, Target)] = &[
-    ("shell", |bytes| arguments::inspector(Kind::Shell, bytes)),
-    ("sql", |bytes| arguments::inspector(Kind::Sql, bytes)),
-    ("path", |bytes| arguments::inspector(Kind::Path, bytes)),
-    ("url", |bytes| arguments::inspector(Kind::Url, bytes)),
-    ("mail", |bytes| arguments::inspector(Kind::Mail, bytes)),
-    ("text", arguments::text),
-    ("json", arguments::json),
-    ("expr", arguments::expr),
-    ("decide", rules::matches_reference),
+    ("shell", |bytes| call_parameters::inspector(Kind::Shell, bytes)),
+    ("sql", |bytes| call_parameters::inspector(Kind::Sql, bytes)),
+    ("path", |bytes| call_parameters::inspector(Kind::Path, bytes)),
+    ("url", |bytes| call_parameters::inspector(Kind::Url, bytes)),
+    ("mail", |bytes| call_parameters::inspector(Kind::Mail, bytes)),
+    ("text", call_parameters::text),
+    ("json", call_parameters::json),
+    ("expr", call_parameters::expr),
+    ("decide", reference_rules::matches_reference),
     #[cfg(feature = "node")]
-    ("pre_exec", node::pre_exec),
+    ("pre_exec", node_inputs::pre_exec),
     #[cfg(feature = "node")]
-    ("log_entry", node::log_entry),
+    ("log_entry", node_inputs::log_entry),
     #[cfg(feature = "node")]
-    ("command", node::command),
+    ("command", node_inputs::command),
     #[cfg(feature = "node")]
-    ("row", node::row),
+    ("row", node_inputs::row),
     #[cfg(feature = "node")]
-    ("snapshot", node::snapshot),
+    ("snapshot", node_inputs::snapshot),
     #[cfg(feature = "node")]
-    ("export", node::export),
+    ("export", node_inputs::export),
     #[cfg(feature = "node")]
-    ("config", node::config),
+    ("config", node_inputs::config),
     #[cfg(feature = "node")]
-    ("spiffe", node::spiffe),
+    ("spiffe", node_inputs::spiffe),
     #[cfg(feature = "node")]
-    ("checkpoint", node::checkpoint),
+    ("checkpoint", node_inputs::checkpoint),
     #[cfg(feature = "node")]
-    ("signed_command", node::signed_command),
+    ("signed_command", node_inputs::signed_command),
 ];

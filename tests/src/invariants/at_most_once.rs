@@ -1,4 +1,7 @@
-//! Checks that a call is allowed at most once (invariant I3 in the specification).
+//! Checks that a call is allowed at most once (invariant I3 in `docs/internals/specification.md`).
+//!
+//! A call is identified by its session and its nonce. A client may also give it a request ID, which
+//! makes it safe to retry.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,7 @@ use crate::history::History;
 use crate::invariants::violation::violated;
 use crate::sim::SimResult;
 
-/// Checks that the chain has at most one ALLOW for each nonce of a session.
+/// Checks that the audit chain has at most one ALLOW for each nonce of a session.
 pub fn no_nonce_is_allowed_twice(chain: &[Entry]) -> SimResult {
     let mut seen: BTreeMap<(&str, u64), u64> = BTreeMap::new();
     for entry in chain.iter().filter(|entry| entry.verdict == Some(Verdict::Allow)) {
@@ -21,7 +24,9 @@ pub fn no_nonce_is_allowed_twice(chain: &[Entry]) -> SimResult {
             let (session, sequence) = (&entry.session_id, entry.sequence);
             return violated(
                 "I3",
-                format!("nonce {nonce} of {session} was allowed at {earlier} and {sequence}"),
+                format!(
+                    "nonce {nonce} of {session} was allowed twice, in audit entries {earlier} and {sequence}"
+                ),
             );
         }
     }
@@ -53,6 +58,8 @@ pub fn calls_without_id_are_not_resent(history: &History, organization: &str) ->
 /// Checks that a retried request is allowed at most once, and never after a permanent denial.
 /// Returns the number of retries that were decided at a new sequence number.
 pub fn retries_agree(history: &History) -> SimResult<usize> {
+    // These maps contain the audit sequence number of each request's first verdict, first ALLOW and
+    // first permanent denial.
     let mut first: BTreeMap<(String, String, u64), u64> = BTreeMap::new();
     let mut allowed: BTreeMap<(String, String, u64), u64> = BTreeMap::new();
     let mut denied: BTreeMap<(String, String, u64), u64> = BTreeMap::new();

@@ -1,5 +1,5 @@
 //! Checks that all nodes have the same audit chain and that an auditor can verify it (invariants I7
-//! and I16 in the specification).
+//! and I16 in `docs/internals/specification.md`).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Checks that spending never exceeds a budget (invariant I2 in the specification).
+//! Checks that spending never exceeds a budget (invariant I2 in `docs/internals/specification.md`).
 //!
 //! An allowed call reserves its estimated cost. The reservation is called a hold, and settlement
 //! replaces it with the actual cost.
@@ -27,14 +27,15 @@ pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organizatio
     if used > limit {
         return violated(
             "I2",
-            format!("{organization} has spent and held {used} of {limit}"),
+            format!("{organization} has spent or reserved {used}, but its limit is {limit}"),
         );
     }
     Ok(())
 }
 
-/// Checks, from the chain alone, that the total of holds and charges is within the limit after
-/// every ALLOW and settlement. Every hold is assumed to be `price`. Returns the number of ALLOWs.
+/// Checks, using only the audit chain, that the total of holds and charges is within the limit
+/// after every ALLOW and settlement. Every hold is assumed to equal `price`. Returns the number of
+/// ALLOW verdicts.
 pub fn allows_fit_the_limit(
     chain: &[Entry],
     limit: NanoUsd,
@@ -63,7 +64,10 @@ pub fn allows_fit_the_limit(
         if used > limit {
             return violated(
                 "I2",
-                format!("{used} of {limit} is held or charged at entry {}", entry.sequence),
+                format!(
+                    "{used} is spent or reserved at audit entry {}, but the limit is {limit}",
+                    entry.sequence
+                ),
             );
         }
     }

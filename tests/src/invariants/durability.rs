@@ -1,4 +1,5 @@
-//! Checks that an acknowledged verdict is never lost (invariant I1 in the specification).
+//! Checks that an acknowledged verdict is never lost (invariant I1 in
+//! `docs/internals/specification.md`).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Every log entry fits into one peer message. A larger entry could never be replicated to a
-//! quorum.
+//! Checks that every Raft log entry fits into one message between nodes. A larger entry could never
+//! be replicated to a quorum.
 
 use cluster::PEER_MESSAGE_MAX;
 use store::MemoryNode;

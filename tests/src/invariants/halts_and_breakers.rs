@@ -1,5 +1,8 @@
 //! Checks that the audit chain has no ALLOW while a halt is engaged or a circuit breaker is open
-//! (invariant I4 in the specification).
+//! (invariant I4 in `docs/internals/specification.md`).
+//!
+//! A halt is an engaged kill switch. A circuit breaker trips (opens) when an agent misbehaves, and
+//! stays open until an operator resets it.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +19,7 @@ pub fn no_allow_while_engaged_in_the_chain(chain: &[Entry], organization: &str) 
         let scope = format!("org/{organization}");
         match Detail::from_entry(entry)? {
             Detail::Engaged { scope: halted, .. } if halted == scope => engaged = true,
-            Detail::Lifted { scope: halted, .. } if halted == scope => engaged = false,
+            Detail::HaltLifted { scope: halted, .. } if halted == scope => engaged = false,
             _ if engaged
                 && entry.kind == Kind::Verdict
                 && entry.organization_id == organization
@@ -33,7 +36,8 @@ pub fn no_allow_while_engaged_in_the_chain(chain: &[Entry], organization: &str) 
     Ok(())
 }
 
-/// Checks that a session has no ALLOW between a trip and its reset.
+/// Checks that a session has no ALLOW from the time that its circuit breaker trips until it is
+/// reset.
 pub fn no_allow_while_tripped(chain: &[Entry]) -> SimResult {
     let mut tripped = BTreeSet::new();
     for entry in chain {
@@ -41,7 +45,13 @@ pub fn no_allow_while_tripped(chain: &[Entry]) -> SimResult {
             (Kind::CircuitTripped, _) => drop(tripped.insert(&entry.session_id)),
             (Kind::CircuitReset, _) => drop(tripped.remove(&entry.session_id)),
             (Kind::Verdict, Some(Verdict::Allow)) if tripped.contains(&entry.session_id) => {
-                return violated("I4", format!("entry {} is an ALLOW after a trip", entry.sequence));
+                return violated(
+                    "I4",
+                    format!(
+                        "entry {} is an ALLOW while the circuit breaker is open",
+                        entry.sequence
+                    ),
+                );
             }
             _ => {}
         }
@@ -54,14 +64,17 @@ pub fn no_allow_while_tripped(chain: &[Entry]) -> SimResult {
 ///
 /// The organization must have a single agent, whose breaker blocks all of its sessions and is never
 /// reset.
-pub fn no_allow_once_latched(chain: &[Entry], organization: &str) -> SimResult<usize> {
+pub fn no_allow_after_agent_breaker_trips(chain: &[Entry], organization: &str) -> SimResult<usize> {
     let entries = chain.iter().filter(|entry| entry.organization_id == organization);
-    let after = entries.skip_while(|entry| entry.kind != Kind::CircuitTripped);
-    let mut verdicts = after.filter(|entry| entry.kind == Kind::Verdict);
+    let after_trip = entries.skip_while(|entry| entry.kind != Kind::CircuitTripped);
+    let mut verdicts = after_trip.filter(|entry| entry.kind == Kind::Verdict);
     verdicts.try_fold(0, |denials, entry| match entry.verdict {
         Some(Verdict::Allow) => violated(
             "I4",
-            format!("entry {} is an ALLOW for a latched agent", entry.sequence),
+            format!(
+                "entry {} is an ALLOW for an agent whose circuit breaker is open",
+                entry.sequence
+            ),
         ),
         _ => Ok(denials + 1),
     })

@@ -1,5 +1,5 @@
-//! Checks that a halt is in effect from the moment that `Engage` returns (invariant I5 in the
-//! specification).
+//! Checks that the kill switch blocks calls from the moment that the `Engage` request returns
+//! (invariant I5 in `docs/internals/specification.md`).
 
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use crate::sim::SimResult;
 /// Checks that no call received an ALLOW if it started after `Engage` had returned and finished
 /// before `Release` was invoked. Returns the number of such intervals.
 pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> SimResult<usize> {
+    // The periods in which the organization was halted. An end of `Duration::MAX` means that the
+    // halt has not been released yet.
     let mut intervals: Vec<(Duration, Duration)> = Vec::new();
     let scope: Scope = format!("org/{organization}").parse()?;
     let mut attempts: Vec<_> = history.attempts.iter().collect();

@@ -1,5 +1,5 @@
-//! Checks that one wrong clock cannot move log time (invariant I10 in the specification). Log time
-//! is the cluster's time, as stored in the Raft log.
+//! Checks that one wrong clock cannot move log time (invariant I10 in
+//! `docs/internals/specification.md`). Log time is the cluster's time, as stored in the Raft log.
 
 use decision::{DurationNs, Timestamp};
 use store::StateReader;
@@ -20,7 +20,7 @@ pub fn log_time_is_bounded(node: &str, reader: &StateReader, median: Timestamp) 
             "I10",
             format!(
                 "the log time {log_time} of {node} is {} ms ahead",
-                ahead.millis_up()
+                ahead.millis_rounded_up()
             ),
         );
     }

@@ -1,5 +1,5 @@
 //! Checks that all nodes have the same state at the same log index, whether they reached it from
-//! the log or from a snapshot (invariant I8 in the specification).
+//! the log or from a snapshot (invariant I8 in `docs/internals/specification.md`).
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl StateAgreement {
     /// Compares a node's running digest with earlier observations and records it.
     pub fn observe(&mut self, node: &str, reader: &StateReader) -> SimResult {
         let progress = *reader.progress().borrow();
-        agree(
+        compare_and_record(
             &mut self.changes,
             node,
             progress.applied_index,
@@ -36,11 +36,17 @@ impl StateAgreement {
             .state_hash()
             .now_or_never()
             .ok_or("hashing did not complete immediately, so the disk is not simulated")??;
-        agree(&mut self.rows, node, state.applied_index, *state.hash.as_bytes())
+        compare_and_record(&mut self.rows, node, state.applied_index, *state.hash.as_bytes())
     }
 }
 
-fn agree(seen: &mut BTreeMap<u64, [u8; 32]>, node: &str, index: u64, digest: [u8; 32]) -> SimResult {
+/// Records the digest for a log index, or fails if a different one was recorded earlier.
+fn compare_and_record(
+    seen: &mut BTreeMap<u64, [u8; 32]>,
+    node: &str,
+    index: u64,
+    digest: [u8; 32],
+) -> SimResult {
     if *seen.entry(index).or_insert(digest) == digest {
         return Ok(());
     }

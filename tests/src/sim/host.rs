@@ -25,8 +25,8 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::sim::client_port::serve_clients;
-use crate::sim::shared::{Shared, SimResult};
+use crate::sim::client_protocol::serve_clients;
+use crate::sim::shared_state::{SharedState, SimResult};
 
 const PEER_PORT: u16 = 9001;
 /// How often a node checks for tasks from the test.
@@ -40,17 +40,17 @@ pub(super) struct Host {
     pub initial_raft_id: u64,
     pub name: String,
     pub names: Vec<String>,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     pub options: Options,
 }
 
 impl Host {
     pub async fn run(self) -> SimResult {
-        let start = {
+        let start_count = {
             let mut starts = self.shared.starts.lock();
-            let start = starts.entry(self.name.clone()).or_default();
-            *start += 1;
-            *start
+            let start_count = starts.entry(self.name.clone()).or_default();
+            *start_count += 1;
+            *start_count
         };
         let disk = self
             .shared
@@ -58,7 +58,7 @@ impl Host {
             .lock()
             .get(&self.name)
             .cloned()
-            .ok_or("no disk")?;
+            .ok_or("the node has no simulated disk")?;
         let options = store::Options {
             recent_entries: 64,
             ..store::Options::default()
@@ -66,8 +66,9 @@ impl Host {
         let store = Store::in_memory(&disk, options)?;
         let raft_id = store.identity.identity().raft_id;
         let machine_version = self.shared.newest_version(&self.name);
-        let rng =
-            StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.initial_raft_id << 32) ^ start);
+        let rng = StdRng::seed_from_u64(
+            self.seed.wrapping_mul(1_000_003) ^ (self.initial_raft_id << 32) ^ start_count,
+        );
         let node = Node::start(Setup {
             member: member(&self.name),
             configured_members: self.names.iter().map(|name| member(name)).collect(),
@@ -116,7 +117,7 @@ impl Host {
     }
 }
 
-async fn run_jobs(node: Node, name: String, shared: Arc<Shared>) {
+async fn run_jobs(node: Node, name: String, shared: Arc<SharedState>) {
     loop {
         let jobs = shared.jobs.lock().remove(&name).unwrap_or_default();
         for job in jobs {
@@ -249,7 +250,7 @@ impl Connector for SimConnector {
 
 struct SimClock {
     name: String,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 impl Clock for SimClock {

@@ -11,8 +11,8 @@ use rand::{Rng as _, RngExt as _};
 use tests::sim::{Client, SimResult};
 
 use crate::generator::{Generator, Rows};
-use crate::names::GUARDS;
 use crate::rare_commands::rare_command;
+use crate::sample_values::GUARDS;
 use crate::scripted_clients::FAULT_PHASE;
 use crate::step::{Step, step};
 

@@ -17,15 +17,15 @@ use machine::row::Read as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use store::StateView;
+use tests::fault_injector::FaultInjector;
 use tests::history::ReadRecord;
 use tests::invariants::{self, ChainAgreement, StateAgreement};
-use tests::nemesis::Nemesis;
 use tests::sim::{Sim, SimResult};
 
 use crate::random_client::random_client;
 use crate::scripted_clients::{
-    BUSY_ORGANIZATION, FAULT_PHASE, LATCHED_ORGANIZATION, LIMIT, ORGANIZATION, PRICE, agent, busy_agent,
-    latched_agent, operator,
+    BUSY_ORGANIZATION, EVADING_ORGANIZATION, FAULT_PHASE, LIMIT, ORGANIZATION, PRICE, agent,
+    breaker_evading_agent, busy_agent, operator,
 };
 
 const AGENTS: usize = 3;
@@ -40,7 +40,7 @@ pub type EventCounts = BTreeMap<&'static str, usize>;
 
 pub struct Run {
     pub sim: Sim,
-    nemesis: Nemesis,
+    fault_injector: FaultInjector,
     rng: StdRng,
     chain: ChainAgreement,
     state: StateAgreement,
@@ -68,9 +68,9 @@ impl Run {
         (1..AGENTS).for_each(|number| sim.client(seed, number, agent));
         sim.client(seed, AGENTS, operator);
         sim.client(seed, AGENTS + 1, random_client);
-        sim.client(seed, AGENTS + 2, latched_agent);
+        sim.client(seed, AGENTS + 2, breaker_evading_agent);
         Self {
-            nemesis: Nemesis::new(seed, &mut sim),
+            fault_injector: FaultInjector::new(seed, &mut sim),
             sim,
             rng,
             chain: ChainAgreement::default(),
@@ -83,7 +83,7 @@ impl Run {
     pub fn execute(&mut self) -> SimResult<EventCounts> {
         while self.sim.now() < FAULT_PHASE {
             self.step()?;
-            self.nemesis.act(&mut self.sim);
+            self.fault_injector.step(&mut self.sim);
             if self.rng.random_bool(0.01) {
                 self.read();
                 if let Some(leader) = self.sim.leader() {
@@ -91,7 +91,7 @@ impl Run {
                 }
             }
         }
-        self.nemesis.heal(&mut self.sim);
+        self.fault_injector.heal(&mut self.sim);
         let members = self.recover()?;
         self.check_invariants(&members)
     }
@@ -105,13 +105,13 @@ impl Run {
             invariants::log_time_is_bounded(name, node.reader(), self.sim.true_time())?;
             let status = node.watch_status();
             let term = status.borrow().term;
-            let known = self.terms.entry(node.raft_id()).or_default();
+            let persisted_term = self.terms.entry(node.raft_id()).or_default();
             // The term is 0 until Raft has started.
-            if (1..*known).contains(&term) {
-                return Err(format!("{name} lost its durable vote for term {known}").into());
+            if (1..*persisted_term).contains(&term) {
+                return Err(format!("{name} lost its durable vote for term {persisted_term}").into());
             }
-            if term > *known && self.sim.is_synced(name) {
-                *known = term;
+            if term > *persisted_term && self.sim.is_synced(name) {
+                *persisted_term = term;
             }
             if node.progress().version > self.sim.shared.newest_version(name) {
                 return Err(format!("{name} does not support the active state machine version").into());
@@ -123,12 +123,16 @@ impl Run {
     /// Starts a linearizable read on a random node and records its result in the history.
     fn read(&mut self) {
         let name = self.sim.names[self.rng.random_range(0..self.sim.names.len())].clone();
-        let (shared, true_start) = (self.sim.shared.clone(), self.sim.true_time());
-        let since = self.sim.now();
+        let (shared, true_time_at_request) = (self.sim.shared.clone(), self.sim.true_time());
+        let requested_at = self.sim.now();
         self.sim.spawn_on(&name.clone(), async move |node| {
             let invoked = turmoil::sim_elapsed().unwrap_or_default();
-            let invoked_at = true_start.plus(DurationNs::from_millis(
-                invoked.saturating_sub(since).as_millis().try_into().unwrap(),
+            let invoked_at = true_time_at_request.plus(DurationNs::from_millis(
+                invoked
+                    .saturating_sub(requested_at)
+                    .as_millis()
+                    .try_into()
+                    .unwrap(),
             ));
             let query =
                 |view: &StateView<'_>| (view.applied().map_or(0, |id| id.index), view.cluster().unwrap());
@@ -137,7 +141,7 @@ impl Run {
                     node: name,
                     invoked,
                     applied,
-                    behind: invoked_at.since(cluster.map_or(invoked_at, |cluster| cluster.now)),
+                    time_lag: invoked_at.since(cluster.map_or(invoked_at, |cluster| cluster.now)),
                 });
             }
         });
@@ -189,7 +193,7 @@ impl Run {
             }
         }
         let history = &self.sim.shared.history();
-        let mut counts = self.nemesis.injected.clone();
+        let mut counts = self.fault_injector.injected.clone();
         let activations = chain.iter().filter(|entry| entry.kind == Kind::VersionActivated);
         counts.insert("activations", activations.count());
         counts.extend([
@@ -206,10 +210,10 @@ impl Run {
             ("reads", invariants::history_is_linearizable(history)?),
             (
                 "latched",
-                invariants::no_allow_once_latched(chain, LATCHED_ORGANIZATION)?,
+                invariants::no_allow_after_agent_breaker_trips(chain, EVADING_ORGANIZATION)?,
             ),
         ]);
-        if !counts.contains_key("clock") && !counts.contains_key("leap") {
+        if !counts.contains_key("clock") && !counts.contains_key("time-jump") {
             invariants::reads_use_current_time(history)?;
         }
         invariants::account_is_within_limit(members[0].reader(), LIMIT, ORGANIZATION)?;

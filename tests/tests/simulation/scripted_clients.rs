@@ -1,5 +1,8 @@
-//! Scripted agents and an operator whose results the invariants check. They use dedicated
-//! organizations, which the random client's commands do not affect.
+//! Simulated agents and an operator that follow fixed scripts. The invariant checks examine the
+//! responses that they receive.
+//!
+//! These clients use their own organizations, so the commands of the random client do not affect
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +23,8 @@ use tests::sim::{Client, SimResult};
 pub const ORGANIZATION: &str = "initech";
 /// The organization of [`busy_agent`].
 pub const BUSY_ORGANIZATION: &str = "hooli";
-/// The organization of [`latched_agent`].
-pub const LATCHED_ORGANIZATION: &str = "umbrella";
+/// The organization of [`breaker_evading_agent`].
+pub const EVADING_ORGANIZATION: &str = "umbrella";
 /// The budget of [`ORGANIZATION`].
 pub const LIMIT: NanoUsd = NanoUsd::new(1_500_000_000);
 /// The estimated cost of every call.
@@ -53,17 +56,17 @@ pub async fn agent(mut client: Client) -> SimResult {
         };
         if key.is_some() {
             register.request = Some(request(&mut client)?);
-            let again = client
+            let second_registration = client
                 .send_with_retry(&Command::Register(register), FAULT_PHASE)
                 .await;
-            if let Some(Reply::Registered(again)) = again
-                && again.session != registered.session
+            if let Some(Reply::Registered(second_registration)) = second_registration
+                && second_registration.session != registered.session
                 // A time jump expires the session, so the key may then open a new one.
                 && !client.has_time_jumped()
             {
                 return Err(format!(
                     "session key {key:?} opened two sessions: {} and {}",
-                    registered.session, again.session
+                    registered.session, second_registration.session
                 )
                 .into());
             }
@@ -81,19 +84,19 @@ pub async fn agent(mut client: Client) -> SimResult {
                 false => None,
             };
             let has_request_id = request.is_some();
-            let is_numbered = key.is_none() || !has_request_id;
-            let fresh = u64::from(client.rng.next_u32()).max(1);
+            let client_assigns_number = key.is_none() || !has_request_id;
+            let new_nonce = u64::from(client.rng.next_u32()).max(1);
             let is_replay = has_request_id && client.rng.random_bool(0.1);
             let nonce = if is_replay {
-                *first_nonce.get_or_insert(fresh)
+                *first_nonce.get_or_insert(new_nonce)
             } else {
-                fresh
+                new_nonce
             };
             let call = PreExec {
-                call_number: if is_numbered { number } else { 0 },
+                call_number: if client_assigns_number { number } else { 0 },
                 // There are only a few distinct digests, so that loop detection triggers too.
                 digest: Some(Digest::sha256(&[client.rng.random_range(0..4)])),
-                nonce: if is_numbered { nonce } else { 0 },
+                nonce: if client_assigns_number { nonce } else { 0 },
                 request,
                 ..call_without_id(&by, &registered.session, number)?
             };
@@ -150,9 +153,9 @@ pub async fn busy_agent(mut client: Client) -> SimResult {
 
 /// An agent that trips its circuit breaker and then tries to evade it by opening new sessions. Its
 /// guard makes the breaker apply to all of the agent's sessions until it is reset.
-pub async fn latched_agent(mut client: Client) -> SimResult {
+pub async fn breaker_evading_agent(mut client: Client) -> SimResult {
     let (organization, agent) = (
-        OrganizationId::parse(LATCHED_ORGANIZATION)?,
+        OrganizationId::parse(EVADING_ORGANIZATION)?,
         AgentId::parse("bot")?,
     );
     let by = Principal::agent(&organization, &agent);
@@ -211,7 +214,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         call_number: number,
         tool: ToolName::parse("search")?,
         digest: Some(Digest::sha256(&number.to_be_bytes())),
-        params: Params::Clear,
+        params: Params::Inspectable,
         estimate: Some(PRICE),
         nonce: number,
         request: None,
@@ -242,6 +245,7 @@ async fn fund(client: &mut Client, organization: &OrganizationId, limit: Limit) 
     Ok(())
 }
 
+/// Reports the outcome and the actual cost of a call, and sometimes repeats the report.
 async fn settle(client: &mut Client, by: &Principal, session: &SessionId, number: u64) -> SimResult {
     let report = Command::PostExec(PostExec {
         by: by.clone(),

@@ -43,7 +43,7 @@ pub(crate) fn table_rows(document: &str, heading: &str) -> Vec<Vec<String>> {
 /// Returns the contents of all inline code spans. Fenced code blocks are skipped.
 pub(crate) fn code_spans(text: &str) -> impl Iterator<Item = String> {
     let mut fenced = false;
-    let plain: Vec<_> = text
+    let unfenced_lines: Vec<_> = text
         .lines()
         .filter(|line| {
             let fence = line.trim_start().starts_with("```");
@@ -51,7 +51,7 @@ pub(crate) fn code_spans(text: &str) -> impl Iterator<Item = String> {
             !fence && !fenced
         })
         .collect();
-    let parts: Vec<_> = plain.join("\n").split('`').map(str::to_owned).collect();
+    let parts: Vec<_> = unfenced_lines.join("\n").split('`').map(str::to_owned).collect();
     parts.into_iter().skip(1).step_by(2)
 }
 

@@ -47,6 +47,7 @@ fn mentions_ignores_comments_and_longer_names() {
     ));
 }
 
+/// A `u8` constant that the store uses in its database keys.
 pub(crate) struct KeyByte {
     pub(crate) group: String,
     pub(crate) name: String,
@@ -54,6 +55,8 @@ pub(crate) struct KeyByte {
     pub(crate) value: Option<u8>,
 }
 
+/// Returns all `u8` constants in the code. A comment `// group: name` sets the group of the
+/// constants that follow it.
 pub(crate) fn key_bytes(code: &str) -> Vec<KeyByte> {
     let mut group = String::new();
     let mut found = Vec::new();
@@ -71,14 +74,14 @@ pub(crate) fn key_bytes(code: &str) -> Vec<KeyByte> {
         found.push(KeyByte {
             group: group.clone(),
             name: name.to_owned(),
-            value: byte(value.trim()),
+            value: parse_byte(value.trim()),
         });
     }
     found
 }
 
-/// Reads `7`, `0x07`, `0b111` or `b'x'`.
-pub(crate) fn byte(literal: &str) -> Option<u8> {
+/// Parses a byte literal such as `7`, `0x07`, `0b111` or `b'x'`.
+pub(crate) fn parse_byte(literal: &str) -> Option<u8> {
     if let Some(character) = literal
         .strip_prefix("b'")
         .and_then(|rest| rest.strip_suffix('\''))
@@ -101,15 +104,15 @@ pub(crate) fn byte(literal: &str) -> Option<u8> {
 /// Returns the names in all dependency sections of a Cargo manifest, in order.
 pub(crate) fn dependencies(manifest: &str) -> Vec<String> {
     let mut found = Vec::new();
-    let mut inside = false;
+    let mut in_dependencies = false;
     for line in manifest.lines().map(str::trim) {
         if let Some(section) = line.strip_prefix('[') {
             let section = section.trim_end_matches(']');
-            inside = section.ends_with("dependencies");
+            in_dependencies = section.ends_with("dependencies");
             if let Some((_, name)) = section.split_once("dependencies.") {
                 found.push(name.to_owned());
             }
-        } else if inside {
+        } else if in_dependencies {
             let name: String = line
                 .chars()
                 .take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c))
@@ -191,14 +194,14 @@ pub(crate) fn directories(directory: &Path) -> io::Result<Vec<String>> {
 /// Returns the sorted paths of all files under a directory, except for build output.
 pub(crate) fn files_under(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let mut open = vec![directory.to_owned()];
-    while let Some(directory) = open.pop() {
+    let mut unvisited = vec![directory.to_owned()];
+    while let Some(directory) = unvisited.pop() {
         for entry in fs::read_dir(&directory)? {
             let entry = entry?;
             if !entry.file_type()?.is_dir() {
                 found.push(entry.path());
             } else if entry.file_name() != "target" {
-                open.push(entry.path());
+                unvisited.push(entry.path());
             }
         }
     }

@@ -56,15 +56,8 @@ class Scripted(Haltgate):
         self.asked.append((body["tool"], body["params"]))
         verdict = self.tools.get(body["tool"], allow())
         if not verdict:
-            raise ConnectionRefusedError("simulated outage")
-        nulls = dict.fromkeys(("message", "budget", "blocked_by", "ticket", "audit_sequence"))
-        defaults: dict[str, Any] = {
-            **nulls,
-            "session": "ses_scripted",
-            "retry_after_ms": 0,
-            "warnings": [],
-        }
-        return _json_response({**defaults, "request_id": request.id, **verdict})
+            raise ConnectionRefusedError("the test scripted an outage for this tool")
+        return _verdict_response(request.id, "ses_scripted", verdict)
 
     def _connect(self) -> NoReturn:
         raise ConnectionRefusedError("a scripted client has no event stream")
@@ -117,6 +110,13 @@ def _json_response(body: Mapping[str, Any]) -> Response:
     return Response(200, "application/json", json.dumps(body).encode())
 
 
+def _verdict_response(id: str, session: str, verdict: ScriptedVerdict) -> Response:
+    """Returns a node's response to the call `id`, with defaults for the omitted fields."""
+    nulls = dict.fromkeys(("budget", "blocked_by", "ticket", "audit_sequence"))
+    defaults: dict[str, Any] = {"message": "", "retry_after_ms": 0, "warnings": [], **nulls}
+    return _json_response({**defaults, "session": session, "request_id": id, **verdict})
+
+
 class Node:
     """A real single-node cluster that stores its data in memory. Start one with `Node.dev`.
 
@@ -132,18 +132,9 @@ class Node:
         # process is killed. The inner shell prints its PID, which the node inherits through exec.
         supervisor = """sh -c 'echo $$; exec "$@"' sh "$@" & exec >&-; read _; kill $!; wait"""
         socket = str(directory / "socket")
-        command = [
-            binary,
-            "dev",
-            str(directory),
-            "--memory",
-            "--base-port",
-            "0",
-            "--socket",
-            socket,
-        ]
+        options = ["--memory", "--base-port", "0", "--socket", socket, "--output", "json"]
         self._shell = subprocess.Popen(
-            ["sh", "-c", supervisor, "sh", *command, "--output", "json"],
+            ["sh", "-c", supervisor, "sh", binary, "dev", str(directory), *options],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,

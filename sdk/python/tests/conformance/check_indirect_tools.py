@@ -1,6 +1,7 @@
 """Confirms that an adapter guards indirect tools, such as MCP tools and those of nested agents.
 
-Run `check_indirect_tools.py ADAPTER` in the framework's environment.
+Run `check_indirect_tools.py ADAPTER` in the framework's environment. It runs the function below that
+is named after the adapter.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ server.run()
 
 def check_mcp_tool(name: str, run: Any) -> None:
     """Runs an agent that calls an MCP server's `pay` tool, first allowed and then denied."""
-    for verdict, runs in (None, True), (deny(), False):
+    for verdict, should_run in (None, True), (deny(), False):
         with (
             tempfile.TemporaryDirectory() as directory,
             Scripted({"pay": verdict} if verdict else {}) as haltgate,
@@ -40,7 +41,7 @@ def check_mcp_tool(name: str, run: Any) -> None:
             scenario = Scenario(haltgate.session(), [("pay", 5)])
             asyncio.run(run(scenario, ["-c", SERVER, str(paid)]))
             assert haltgate.asked == [("pay", {"amount": 5})], haltgate.asked
-            assert paid.exists() == runs, scenario.model_saw
+            assert paid.exists() == should_run, scenario.model_saw
     print(f"{name}: guarded")
 
 
@@ -88,20 +89,20 @@ def openai_agents() -> None:
         session = haltgate.session()
         payer = agent("payer", "pay", tools=[pay])
         Runner.run_sync(
-            guard(agent("boss", "transfer_to_payer", handoffs=[payer]), session),
+            guard(agent("parent", "transfer_to_payer", handoffs=[payer]), session),
             "go",
             run_config=NO_TRACING,
         )
         assert haltgate.asked == [("pay", {"amount": 5})] and not ran
         print("a tool of a handoff target: guarded")
 
-        boss = guard(agent("boss", "transfer_to_payer"), session)
-        boss.handoffs.append(agent("payer", "pay", tools=[pay]))
-        clone = guard(agent("boss", "transfer_to_payer"), session).clone(
+        parent = guard(agent("parent", "transfer_to_payer"), session)
+        parent.handoffs.append(agent("payer", "pay", tools=[pay]))
+        clone = guard(agent("parent", "transfer_to_payer"), session).clone(
             handoffs=[handoff(agent("payer", "pay", tools=[pay]))]
         )
-        for later in boss, clone:
-            Runner.run_sync(later, "go", run_config=NO_TRACING)
+        for changed_agent in parent, clone:
+            Runner.run_sync(changed_agent, "go", run_config=NO_TRACING)
         assert len(haltgate.asked) == 3 and not ran, ran
         print("a handoff added after guard(): guarded")
 
@@ -109,7 +110,7 @@ def openai_agents() -> None:
             assert isinstance(tool, (FunctionTool, WebSearchTool))
             try:
                 Runner.run_sync(
-                    guard(agent("boss", tools=[tool]), session), "go", run_config=NO_TRACING
+                    guard(agent("parent", tools=[tool]), session), "go", run_config=NO_TRACING
                 )
             except UserError as error:
                 print("refused:", error)
@@ -195,8 +196,8 @@ def google_adk() -> None:
         payer = LlmAgent(
             name="payer", **model_kwargs(inner), tools=inner.tools.functions(is_async=False)
         )
-        boss = LlmAgent(name="boss", **model_kwargs(outer), tools=[AgentTool(payer)])
-        app = App(name="indirect", root_agent=boss, plugins=[HaltgatePlugin(outer.session)])
+        parent = LlmAgent(name="parent", **model_kwargs(outer), tools=[AgentTool(payer)])
+        app = App(name="indirect", root_agent=parent, plugins=[HaltgatePlugin(outer.session)])
         asyncio.run(InMemoryRunner(app=app).run_debug("go", quiet=True))
         assert [tool for tool, _ in haltgate.asked] == [
             "payer",
@@ -321,14 +322,14 @@ def claude_agent() -> None:
             async for _ in query(prompt="go", options=guard(options, scenario.session)):
                 pass
 
-    for verdict, runs in (None, True), (deny(), False):
+    for verdict, should_run in (None, True), (deny(), False):
         with (
             tempfile.TemporaryDirectory() as home,
             Scripted({"Bash": verdict} if verdict else {}) as haltgate,
         ):
             scenario = Scenario(haltgate.session(), [("Bash", 0)])
             asyncio.run(bash(scenario, home))
-            assert Path(home, "ran").exists() == runs, scenario.model_saw
+            assert Path(home, "ran").exists() == should_run, scenario.model_saw
             assert haltgate.asked == [("Bash", {"command": f"touch {home}/ran"})], haltgate.asked
     print("Bash: guarded")
 

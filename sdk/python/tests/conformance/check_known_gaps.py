@@ -160,7 +160,7 @@ def google_adk() -> None:
     def run(**agent: Any) -> None:
         app = App(
             name="gaps",
-            root_agent=LlmAgent(name="boss", **agent),
+            root_agent=LlmAgent(name="parent", **agent),
             plugins=[HaltgatePlugin(haltgate.session())],
         )
         asyncio.run(InMemoryRunner(app=app).run_debug("go", quiet=True))
@@ -200,13 +200,13 @@ def agent_framework() -> None:
     from haltgate.testing.conformance.agent_framework import model_kwargs
 
     scenario, banned = scenario_for()
-    boss = model_kwargs(scenario_for("payer")[0])
+    parent = model_kwargs(scenario_for("payer")[0])
 
     async def payer(amount: int) -> None:
         await Agent(**model_kwargs(scenario), tools=[banned]).run("go")
 
     asyncio.run(
-        Agent(**boss, tools=[payer], middleware=[HaltgateMiddleware(scenario.session)]).run("go")
+        Agent(**parent, tools=[payer], middleware=[HaltgateMiddleware(scenario.session)]).run("go")
     )
     confirm_gap("an agent used as a tool, without its own middleware", scenario.tools.runs)
 

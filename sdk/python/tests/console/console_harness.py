@@ -43,7 +43,7 @@ BUILD_DIRECTORY = tempfile.TemporaryDirectory()
 def clock_ahead(seconds: int) -> dict[str, str]:
     """Returns environment variables that advance a process's wall clock by `seconds`."""
     source, library = (
-        Path(__file__).parents[4] / "chaos/src/rig/preload.c",
+        Path(__file__).parents[4] / "chaos/src/simulated_hosts/preload.c",
         Path(BUILD_DIRECTORY.name) / "preload.so",
     )
     if not library.exists():
@@ -56,7 +56,7 @@ class Cluster(ThreeNodeCluster):
 
     def __init__(self, settings: str = "") -> None:
         super().__init__(settings)
-        self.calls = count(1)
+        self.id_counter = count(1)
         self.agents = ThreadPoolExecutor(32)
         self.cli("budget", "set", "org/acme", "500.00")
         self.put_guard(ALWAYS_REQUIRE_APPROVAL)
@@ -128,14 +128,15 @@ class Cluster(ThreeNodeCluster):
     def submit_call(self, tool: str, wait: str = "60s", **params: Any) -> Future[dict[str, Any]]:
         """Makes a call in a new session. The response waits up to `wait` for an approver."""
         body = {
-            "session_key": f"run-{next(self.calls)}",
+            "session_key": f"run-{next(self.id_counter)}",
             "tool": tool,
             "params": params,
             "estimate": "2.00",
         }
-        return self.send(body, f"call-{next(self.calls)}", wait)
+        return self.send(body, f"call-{next(self.id_counter)}", wait)
 
     def send(self, body: dict[str, Any], id: str, wait: str = "0s") -> Future[dict[str, Any]]:
+        """Posts a call with the idempotency key `id` on a background thread."""
         headers = {"authorization": f"Bearer {self.api_key}", "idempotency-key": id}
         request = Request(
             f"{self.url}/v1/calls?wait={wait}",

@@ -22,7 +22,7 @@ def use_keyboard(target: Locator, typed: str = "\n") -> None:
     """Moves the focus to `target` with the Tab key, and then types `typed`."""
     expect(target).to_be_visible()
     for _ in range(80):
-        if target.evaluate("one => one === document.activeElement"):
+        if target.evaluate("element => element === document.activeElement"):
             return target.page.keyboard.type(typed)
         target.page.keyboard.press("Tab")
     pytest.fail(f"{target} cannot be reached with the Tab key")
@@ -35,10 +35,10 @@ def test_new_approval_appears_within_a_second_and_keeps_the_focus(
     page = signed_in("approver")
     expect(page.get_by_text("Live", exact=True)).to_be_visible()
     use_keyboard(page.get_by_role("link", name="earlier"), "")
-    begun = time.monotonic()
+    started = time.monotonic()
     cluster.pending_call_url("later")
     until(page.get_by_role("link", name="later").count, 1)
-    print(f"seen after {time.monotonic() - begun:.2f} s")
+    print(f"seen after {time.monotonic() - started:.2f} s")
     expect(page.get_by_role("link", name="earlier")).to_be_focused()
 
 
@@ -116,8 +116,13 @@ def test_node_replaces_a_losing_edit_with_the_winning_edit(signed_in: OpenPage) 
             name: page.locator(f"main [name={name}]").first.input_value()
             for name in ["form", "request_id"]
         }
-        lost = fields | {"decision": "modify", "shown": "01" * 32, "params": '{"edit":"lost"}'}
-        assert page.request.post(page.url, form=lost).status == 409
+        # The wrong digest in `shown` makes this edit fail after the node has stored its parameters.
+        losing_edit = fields | {
+            "decision": "modify",
+            "shown": "01" * 32,
+            "params": '{"edit":"lost"}',
+        }
+        assert page.request.post(page.url, form=losing_edit).status == 409
         cluster.kill(0)
         cluster.cli("approvals", "modify", approval, '--params={"edit":"won"}', user="approver")
         cluster.start(0)
@@ -128,17 +133,17 @@ def test_node_replaces_a_losing_edit_with_the_winning_edit(signed_in: OpenPage) 
 def test_request_that_expires_while_displayed_cannot_be_approved(
     cluster: Cluster, signed_in: OpenPage
 ) -> None:
-    live, static = signed_in("approver"), signed_in("approver", script=False)
+    live_page, static_page = signed_in("approver"), signed_in("approver", script=False)
     cluster.put_guard(f"{ALWAYS_REQUIRE_APPROVAL}approval_ttl_seconds = 8")
     response = cluster.submit_call("brief")
-    live.get_by_role("link", name="brief").click()
+    live_page.get_by_role("link", name="brief").click()
     cluster.put_guard(ALWAYS_REQUIRE_APPROVAL)
-    static.goto(live.url)
+    static_page.goto(live_page.url)
     assert response.result(30)["verdict"] == "DENY"
-    expect(live.get_by_role("main")).to_contain_text("expired without running")
-    expect(live.get_by_role("button", name="Approve this call")).to_have_count(0)
-    assert press(static, "Approve this call") == 409
-    expect(static.get_by_role("alert")).to_contain_text("expired")
+    expect(live_page.get_by_role("main")).to_contain_text("expired without running")
+    expect(live_page.get_by_role("button", name="Approve this call")).to_have_count(0)
+    assert press(static_page, "Approve this call") == 409
+    expect(static_page.get_by_role("alert")).to_contain_text("expired")
 
 
 def test_approving_without_the_arguments_requires_confirmation(signed_in: OpenPage) -> None:

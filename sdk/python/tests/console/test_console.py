@@ -45,7 +45,7 @@ def assert_accessible(page: Page) -> None:
 def refresh_live_region(page: Page) -> None:
     """Forces a refresh of the page's live region, and waits for it to complete."""
     page.evaluate("document.getElementById('live-region').dataset.old = 'yes'")
-    page.evaluate("last = ''; refresh()")
+    page.evaluate("lastMarkup = ''; refresh()")
     expect(page.locator("#live-region[data-old]")).to_have_count(0, timeout=30_000)
 
 
@@ -289,7 +289,7 @@ def test_ten_consoles_reconnect_after_the_leader_is_killed(
     def leader_index() -> int:
         return next(int(row["node"]) for row in cluster.cli("members") if row["leader"]) - 1
 
-    # The agent uses the first node, so the leader that is killed must be a different one.
+    # The agent uses the first node (index 0), so the killed leader must be a different node.
     while not (killed := leader_index()):
         cluster.cli("transfer-leader")
     pages = [signed_in("approver") for _ in range(10)]

@@ -33,11 +33,13 @@ from test_approvals import press
 
 from haltgate import Haltgate
 
-AGENTS, RATE = 16, 200
+AGENTS = 16
+# The total number of calls per second.
+RATE = 200
 
 
 class Call(NamedTuple):
-    begun: float
+    started: float
     latency: float
     verdict: str | None
 
@@ -52,9 +54,9 @@ def background_load(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
         connection = HTTPSConnection(
             cluster.https[0], context=ssl.create_default_context(cafile=cluster.ca)
         )
-        run, first = os.urandom(8).hex(), time.monotonic() + index / RATE
+        run, start_at = os.urandom(8).hex(), time.monotonic() + index / RATE
         for number in count():
-            if stop.wait(first + number * AGENTS / RATE - time.monotonic()):
+            if stop.wait(start_at + number * AGENTS / RATE - time.monotonic()):
                 return
             body = json.dumps(
                 {
@@ -63,7 +65,7 @@ def background_load(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
                     "params": {"page": number},
                 }
             )
-            begun = time.monotonic()
+            started = time.monotonic()
             connection.request(
                 "POST",
                 "/v1/calls",
@@ -71,7 +73,7 @@ def background_load(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
                 {"x-api-key": cluster.api_key, "idempotency-key": f"{run}-{number}", **headers},
             )
             verdict = json.load(connection.getresponse()).get("verdict")
-            calls.append(Call(begun, time.monotonic() - begun, verdict))
+            calls.append(Call(started, time.monotonic() - started, verdict))
 
     cluster.put_guard(NO_LOOP_DETECTION)
     cluster.cli("budget", "set", "org/acme", "unlimited")
@@ -89,7 +91,7 @@ def recent_allow_rate(calls: list[Call]) -> float:
     since = time.monotonic() - 3
     return (
         sum(
-            call.verdict == "ALLOW" and call.begun + call.latency > since
+            call.verdict == "ALLOW" and call.started + call.latency > since
             for call in calls[-10 * RATE :]
         )
         / 3
@@ -103,8 +105,8 @@ def test_kill_switch_stops_agents_while_a_node_is_frozen(signed_in: OpenPage, sc
         page.goto(f"{cluster.url}/console/stop?scope=org/acme")
         page.get_by_label("Reason").fill("runaway")
         cluster.nodes[2].send_signal(signal.SIGSTOP)
-        paused = len(calls)
-        until(lambda: recent_allow_rate(calls[paused:]) >= RATE)
+        calls_before_pause = len(calls)
+        until(lambda: recent_allow_rate(calls[calls_before_pause:]) >= RATE)
         assert press(page, "Stop org/acme") == 200
         stopped = time.monotonic()
         nodes = page.get_by_role("list", name="Nodes").get_by_role("listitem")
@@ -118,9 +120,9 @@ def test_kill_switch_stops_agents_while_a_node_is_frozen(signed_in: OpenPage, sc
                 (script or page.goto(page.url)) and page.get_by_text("org/acme is stopped").count()
             )
         )
-    after = {call.verdict for call in calls if call.begun > stopped}
+    after = {call.verdict for call in calls if call.started > stopped}
     assert "DENY" in after and "ALLOW" not in after
-    print(f"{len(calls) / (calls[-1].begun - calls[0].begun):.0f} calls per second")
+    print(f"{len(calls) / (calls[-1].started - calls[0].started):.0f} calls per second")
 
 
 class Collector:
@@ -204,15 +206,15 @@ def test_verdicts_do_not_wait_for_the_collector(collector: Collector) -> None:
         before = status.read_text()
         with background_load(cluster, **headers) as calls:
             until(lambda: len(calls) > 20 * RATE, 120)
-        first, last = (
+        first_mib, last_mib = (
             int(kib) >> 10 for kib in re.findall(r"VmRSS:\s+(\d+)", before + status.read_text())
         )
         percentiles = quantiles([call.latency * 1_000 for call in calls], n=100)
         print(
-            f"{label}: p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms, {first} to {last} MiB"
+            f"{label}: p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms, {first_mib} to {last_mib} MiB"
         )
         assert {call.verdict for call in calls} == {"ALLOW"}
-        return percentiles[98], last - first
+        return percentiles[98], last_mib - first_mib
 
     limits = "[limits]\nregisters_per_second_per_address = 0"
     with Cluster(limits) as cluster:

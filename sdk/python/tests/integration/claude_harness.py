@@ -52,7 +52,8 @@ class ClaudeCode:
     ) -> tuple[bool, Event]:
         """Runs Claude Code once, and returns whether the tool ran and Claude Code's JSON output.
 
-        Text after a space in `file` is part of the command only, so it can be an invalid file name.
+        The tool runs `touch {file}`. Only the first word of `file` is used as the marker file, so
+        a test can append arbitrary text after a space.
         """
         self._command = f"touch {file}"
         (self.directory / ".claude/settings.json").write_text(json.dumps(settings))

@@ -37,7 +37,7 @@ def claude(tmp_path: Path) -> Iterator[ClaudeCode]:
     claude.stop()
 
 
-class State(NamedTuple):
+class ClusterState(NamedTuple):
     """The state of the cluster that Claude Code connects to."""
 
     url: str
@@ -53,21 +53,21 @@ class State(NamedTuple):
         return {"HALTGATE_URL": self.url, "HALTGATE_API_KEY": self.key, **ca}
 
 
-def state_for(dev_node: DevNode | ThreeNodeCluster, **overrides: Any) -> State:
-    return State(dev_node.url, dev_node.ca, dev_node.api_key, binary=dev_node.binary)._replace(
-        **overrides
-    )
+def state_for(dev_node: DevNode | ThreeNodeCluster, **overrides: Any) -> ClusterState:
+    return ClusterState(
+        dev_node.url, dev_node.ca, dev_node.api_key, binary=dev_node.binary
+    )._replace(**overrides)
 
 
 @contextmanager
-def halted(dev_node: DevNode) -> Iterator[State]:
+def halted(dev_node: DevNode) -> Iterator[ClusterState]:
     dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
     yield state_for(dev_node)
     dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
 
 
 @contextmanager
-def no_quorum(_: DevNode) -> Iterator[State]:
+def no_quorum(_: DevNode) -> Iterator[ClusterState]:
     cluster = ThreeNodeCluster()
     for node in cluster.nodes[1:]:
         node.kill()
@@ -76,7 +76,7 @@ def no_quorum(_: DevNode) -> Iterator[State]:
 
 
 @contextmanager
-def emergency_stopped(_: DevNode) -> Iterator[State]:
+def emergency_stopped(_: DevNode) -> Iterator[ClusterState]:
     with DevNode() as dev_node:
         # `haltgate emergency-stop` sends this signal.
         os.kill(dev_node.pid, signal.SIGUSR1)
@@ -86,7 +86,7 @@ def emergency_stopped(_: DevNode) -> Iterator[State]:
 
 
 @contextmanager
-def signaled(signal_number: signal.Signals) -> Iterator[State]:
+def signaled(signal_number: signal.Signals) -> Iterator[ClusterState]:
     with DevNode() as dev_node:
         os.kill(dev_node.pid, signal_number)
         yield state_for(dev_node, responds=False)
@@ -94,11 +94,11 @@ def signaled(signal_number: signal.Signals) -> Iterator[State]:
 
 
 @contextmanager
-def healthy(dev_node: DevNode, **overrides: Any) -> Iterator[State]:
+def healthy(dev_node: DevNode, **overrides: Any) -> Iterator[ClusterState]:
     yield state_for(dev_node, **overrides)
 
 
-STATES: dict[str, Callable[[DevNode], AbstractContextManager[State]]] = {
+CLUSTER_STATES: dict[str, Callable[[DevNode], AbstractContextManager[ClusterState]]] = {
     "ALLOW": healthy,
     "DENY": lambda dev_node: healthy(dev_node, file="denied"),
     "HITL": lambda dev_node: healthy(dev_node, file="asked"),
@@ -113,15 +113,15 @@ STATES: dict[str, Callable[[DevNode], AbstractContextManager[State]]] = {
 }
 
 
-@pytest.fixture(scope="module", params=STATES)
-def state(request: pytest.FixtureRequest, dev_node: DevNode) -> Iterator[tuple[str, State]]:
+@pytest.fixture(scope="module", params=CLUSTER_STATES)
+def state(request: pytest.FixtureRequest, dev_node: DevNode) -> Iterator[tuple[str, ClusterState]]:
     dev_node.put_guard(RULES)
-    with STATES[request.param](dev_node) as state:
+    with CLUSTER_STATES[request.param](dev_node) as state:
         yield request.param, state
 
 
 def settings(
-    state: State,
+    state: ClusterState,
     kind: str = "http",
     fail_closed: bool = True,
     allowed: bool = True,
@@ -153,7 +153,7 @@ def settings(
 @pytest.mark.parametrize("fail_closed", [True, False], ids=["block", "unset"])
 @pytest.mark.parametrize("kind", ["http", "command"])
 def test_only_an_allow_runs_the_tool(
-    state: tuple[str, State], claude: ClaudeCode, kind: str, fail_closed: bool, allowed: bool
+    state: tuple[str, ClusterState], claude: ClaudeCode, kind: str, fail_closed: bool, allowed: bool
 ) -> None:
     name, cluster = state
     # docs/integrations/claude-code.md documents this exception: an HTTP hook without `onFailure`

@@ -66,7 +66,7 @@ def post_with_retries(cluster: ThreeNodeCluster, node: int, path: str, id: str, 
     return until(attempt, 180)
 
 
-def call(number: int, run: str = "run") -> dict[str, Any]:
+def call_body(number: int, run: str = "run") -> dict[str, Any]:
     return {"session_key": run, "tool": "read", "params": {"n": number}, "estimate": "0.001"}
 
 
@@ -79,15 +79,15 @@ def kill_leader(cluster: ThreeNodeCluster) -> int:
 
 def test_retry_after_failover_returns_the_recorded_verdict(cluster: ThreeNodeCluster) -> None:
     # The test treats this response as lost, and retries the request after a failover.
-    lost = post_with_retries(cluster, 0, CALLS, "lost", call(1))
+    lost = post_with_retries(cluster, 0, CALLS, "lost", call_body(1))
     killed = kill_leader(cluster)
-    again = post_with_retries(cluster, 2 if killed == 1 else 1, CALLS, "lost", call(1))
-    assert lost["verdict"] == "ALLOW" and again == {**lost, "replayed": True}
+    retried = post_with_retries(cluster, 2 if killed == 1 else 1, CALLS, "lost", call_body(1))
+    assert lost["verdict"] == "ALLOW" and retried == {**lost, "replayed": True}
     assert str(cluster.balance()[1]) == "0.001", "the retry must not create a second hold"
 
 
 def test_concurrent_registrations_with_one_key_share_a_session(cluster: ThreeNodeCluster) -> None:
-    def opened(client: int) -> str:
+    def open_session(client: int) -> str:
         return str(
             post_with_retries(
                 cluster, client % 3, SESSIONS, f"open-{client}", {"session_key": "new"}
@@ -95,22 +95,22 @@ def test_concurrent_registrations_with_one_key_share_a_session(cluster: ThreeNod
         )
 
     with ThreadPoolExecutor(64) as clients:
-        assert len(set(clients.map(opened, range(64)))) == 1
+        assert len(set(clients.map(open_session, range(64)))) == 1
 
 
 def test_call_numbers_have_no_gaps_or_duplicates(cluster: ThreeNodeCluster) -> None:
-    def number(index: int) -> int:
+    def call_number(index: int) -> int:
         return int(
-            post_with_retries(cluster, index % 3, CALLS, f"call-{index}", call(index))["call"]
+            post_with_retries(cluster, index % 3, CALLS, f"call-{index}", call_body(index))["call"]
         )
 
     with ThreadPoolExecutor(24) as clients:
-        assert sorted(clients.map(number, range(1000))) == list(range(1, 1001))
+        assert sorted(clients.map(call_number, range(1000))) == list(range(1, 1001))
 
 
 def test_revoked_api_key_is_never_allowed_even_after_failover(cluster: ThreeNodeCluster) -> None:
     allowed: list[float] = []
-    refused: list[float] = []
+    rejected: list[float] = []
     stop = threading.Event()
 
     def agent(number: int) -> None:
@@ -119,14 +119,14 @@ def test_revoked_api_key_is_never_allowed_even_after_failover(cluster: ThreeNode
             id, sent = f"{number}-{index % 20}", time.monotonic()
             response = (
                 post_once(
-                    cluster, (number + index) % 3, CALLS, id, call(index % 20, f"run-{number}")
+                    cluster, (number + index) % 3, CALLS, id, call_body(index % 20, f"run-{number}")
                 )
                 or {}
             )
             if response.get("verdict") == "ALLOW":
                 allowed.append(sent)
             if response.get("code") == "AUTHENTICATION_FAILED":
-                refused.append(sent)
+                rejected.append(sent)
             if stop.wait(0.04):
                 return
 
@@ -140,7 +140,7 @@ def test_revoked_api_key_is_never_allowed_even_after_failover(cluster: ThreeNode
             kill_leader(cluster)
             leader_killed_at = time.monotonic()
             # The revocation must also apply under the new leader.
-            until(lambda: sum(sent > leader_killed_at for sent in refused) > 200)
+            until(lambda: sum(sent > leader_killed_at for sent in rejected) > 200)
         finally:
             stop.set()
         for future in futures:

@@ -29,7 +29,7 @@ AGENTS_PER_FRAMEWORK = 4
 ENVIRONMENTS = Path(sys.prefix).parent
 pytestmark = pytest.mark.skipif(
     not all((ENVIRONMENTS / name).exists() for name in FRAMEWORKS.values()),
-    reason="needs the environments that `scripts/integration all` creates",
+    reason="needs the environments that `scripts/test-python-sdk all` creates",
 )
 
 
@@ -67,7 +67,8 @@ class Agent:
             if line.replace(".", "", 1).strip().isdigit():
                 self.started.append(float(line))
 
-    def after(self, moment: float) -> list[float]:
+    def starts_after(self, moment: float) -> list[float]:
+        """Returns the tool starts after `moment`, in seconds since that moment."""
         return [started - moment for started in self.started if started > moment]
 
     @property
@@ -116,7 +117,7 @@ def test_no_tool_starts_after_the_engage_command_returns(
 ) -> None:
     def all_running_tools(since: float) -> bool:
         assert not [agent.name for agent in agents if agent.exit_status is not None]
-        return all(agent.after(since) for agent in agents)
+        return all(agent.starts_after(since) for agent in agents)
 
     until(lambda: all_running_tools(0), 180)
     for _ in range(3):
@@ -124,7 +125,11 @@ def test_no_tool_starts_after_the_engage_command_returns(
         stopped = time.monotonic()
         # The agents keep requesting verdicts during this time.
         time.sleep(3)
-        late = {agent.name: agent.after(stopped) for agent in agents if agent.after(stopped)}
+        late = {
+            agent.name: agent.starts_after(stopped)
+            for agent in agents
+            if agent.starts_after(stopped)
+        }
         assert not late, late
         dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
         released = time.monotonic()

@@ -22,7 +22,7 @@ numbers = itertools.count()
 AllowsTool = Callable[[HttpResponse], bool]
 
 # For each endpoint that returns verdicts, a function that checks whether the tool would run.
-ALLOWS: dict[str, AllowsTool] = {
+ALLOWS_TOOL: dict[str, AllowsTool] = {
     "/v1/calls": lambda response: response.status == 200 and response.body["verdict"] == "ALLOW",
     # Claude Code also runs the tool if the hook returns an error status.
     "/v1/hooks/claude-code": lambda response: (
@@ -47,22 +47,22 @@ def rules(dev_node: DevNode) -> None:
 
 def request_body(path: str, params: str = '{"a":{"b":1}}', tool: str = "read") -> str:
     """Returns a request body for `path`. It is built as text so that it can be invalid JSON."""
-    id = f"hostile-{next(numbers)}"
+    id = f"malformed-{next(numbers)}"
     if path == "/v1/calls":
-        return f'{{"session_key":"hostile","tool":"{tool}","tags":{{"t":"1"}},"params":{params}}}'
+        return f'{{"session_key":"malformed","tool":"{tool}","tags":{{"t":"1"}},"params":{params}}}'
     if path == "/v1/hooks/claude-code":
-        event = '"session_id":"hostile","hook_event_name":"PreToolUse"'
+        event = '"session_id":"malformed","hook_event_name":"PreToolUse"'
         return f'{{{event},"tool_name":"{tool}","tool_use_id":"{id}","tool_input":{params}}}'
     if path == "/access/v1/evaluation":
         subject = '"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"}'
         return f'{{{subject},"resource":{{"type":"tool","id":"{tool}"}},"context":{params}}}'
     call = f'{{"id":"{id}","function":{{"name":"{tool}","arguments":{json.dumps(params)}}}}}'
-    return f'{{"input_type":"response","litellm_call_id":"{id}","litellm_trace_id":"hostile","tool_calls":[{call}]}}'
+    return f'{{"input_type":"response","litellm_call_id":"{id}","litellm_trace_id":"malformed","tool_calls":[{call}]}}'
 
 
 def post(dev_node: DevNode, path: str, body: str | bytes, **headers: str) -> HttpResponse:
     payload = body if isinstance(body, bytes) else body.encode()
-    return dev_node.request(path, payload, idempotency_key=f"hostile-{next(numbers)}", **headers)
+    return dev_node.request(path, payload, idempotency_key=f"malformed-{next(numbers)}", **headers)
 
 
 def with_duplicate_keys(text: str) -> Iterator[str]:
@@ -73,9 +73,9 @@ def with_duplicate_keys(text: str) -> Iterator[str]:
             yield f"{text[: index + 1]}{member}:0,{text[index + 1 :]}"
 
 
-@pytest.mark.parametrize("path", ALLOWS)
+@pytest.mark.parametrize("path", ALLOWS_TOOL)
 def test_every_endpoint_rejects_invalid_json(dev_node: DevNode, path: str) -> None:
-    assert ALLOWS[path](post(dev_node, path, request_body(path)))
+    assert ALLOWS_TOOL[path](post(dev_node, path, request_body(path)))
     deep = f'{{"a":{"[" * 66}{"]" * 66}}}'
     invalid = [
         '{"a":NaN}',
@@ -103,7 +103,7 @@ def test_every_endpoint_rejects_invalid_json(dev_node: DevNode, path: str) -> No
         "null",
         "[]",
     ]
-    allowed = [body for body in bodies if ALLOWS[path](post(dev_node, path, body))]
+    allowed = [body for body in bodies if ALLOWS_TOOL[path](post(dev_node, path, body))]
     assert not allowed
 
 
@@ -182,13 +182,15 @@ class RawConnection:
         return data
 
 
-def head(dev_node: DevNode, *lines: str, length: int | None = None, last: bool = True) -> bytes:
+def request_head(
+    dev_node: DevNode, *lines: str, length: int | None = None, close: bool = True
+) -> bytes:
     headers = [
         f"authorization: Bearer {dev_node.api_key}",
-        f"idempotency-key: hostile-{next(numbers)}",
+        f"idempotency-key: malformed-{next(numbers)}",
         "host: node",
     ]
-    headers += ["connection: close"] if last else []
+    headers += ["connection: close"] if close else []
     headers += [f"content-length: {length}"] if length is not None else []
     return "\r\n".join(["POST /v1/calls HTTP/1.1", *headers, *lines, "", ""]).encode()
 
@@ -203,7 +205,8 @@ def test_request_with_two_lengths_closes_the_connection(dev_node: DevNode) -> No
     chunked = b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
     with closing(RawConnection(dev_node)) as raw:
         raw.socket.sendall(
-            (head(dev_node, "transfer-encoding: chunked", length=4, last=False) + chunked) * 2
+            (request_head(dev_node, "transfer-encoding: chunked", length=4, close=False) + chunked)
+            * 2
         )
         assert raw.read_all().count(b"HTTP/1.1 ") <= 1
 
@@ -220,7 +223,7 @@ def test_ambiguous_body_length_is_rejected(dev_node: DevNode, line: str) -> None
     body = request_body("/v1/calls").encode()
     with closing(RawConnection(dev_node)) as raw:
         raw.socket.sendall(
-            head(dev_node, line, length=len(body) if "length" in line else None)
+            request_head(dev_node, line, length=len(body) if "length" in line else None)
             + b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
         )
         assert is_rejected(raw.read_all())
@@ -230,7 +233,7 @@ def test_oversized_headers_are_rejected(dev_node: DevNode) -> None:
     body = request_body("/v1/calls").encode()
     for lines in [f"x: {'a' * 20480}"], [f"x-{index}: {'a' * 200}" for index in range(100)]:
         with closing(RawConnection(dev_node)) as raw:
-            raw.socket.sendall(head(dev_node, *lines, length=len(body)) + body)
+            raw.socket.sendall(request_head(dev_node, *lines, length=len(body)) + body)
             assert is_rejected(raw.read_all())
 
 
@@ -239,17 +242,17 @@ def test_truncated_body_is_rejected_and_not_charged(dev_node: DevNode) -> None:
     body = request_body("/v1/calls").encode()
     for end in range(len(body)):
         with closing(RawConnection(dev_node)) as raw:
-            raw.socket.sendall(head(dev_node, length=end) + body[:end])
+            raw.socket.sendall(request_head(dev_node, length=end) + body[:end])
             assert is_rejected(raw.read_all()), end
         with closing(RawConnection(dev_node)) as raw:
-            raw.socket.sendall(head(dev_node, length=len(body)) + body[:end])
+            raw.socket.sendall(request_head(dev_node, length=len(body)) + body[:end])
     assert dev_node.balance() == spent
 
 
 @pytest.mark.parametrize("slow", ["headers", "body"])
 def test_slowloris_request_times_out(dev_node: DevNode, slow: str) -> None:
     body = request_body("/v1/calls").encode()
-    start = head(dev_node, length=len(body))
+    start = request_head(dev_node, length=len(body))
     with closing(RawConnection(dev_node)) as raw:
         raw.socket.sendall(start if slow == "body" else b"")
         raw.socket.settimeout(0.5)
@@ -274,6 +277,6 @@ def test_idle_connections_do_not_block_other_clients(dev_node: DevNode) -> None:
         for index in range(10_000):
             idle.enter_context(connect(dev_node) if index > 500 else RawConnection(dev_node).socket)
             if not index % 500:
-                assert ALLOWS["/v1/calls"](
+                assert ALLOWS_TOOL["/v1/calls"](
                     post(dev_node, "/v1/calls", request_body("/v1/calls", f'{{"n":{index}}}'))
                 )

@@ -39,28 +39,24 @@ class Tools:
         self.started = threading.Event()
 
     def functions(self, is_async: bool) -> list[Callable[..., Any]]:
-        return [self._async_tool(name) if is_async else self._sync_tool(name) for name in TOOLS]
+        return [self._tool(name, is_async) for name in TOOLS]
 
-    def _sync_tool(self, name: str) -> Callable[..., Any]:
-        def tool(amount: int) -> str:
+    def _tool(self, name: str, is_async: bool) -> Callable[..., Any]:
+        def sync_tool(amount: int) -> str:
             """Pays an amount."""
             if self._record(name, amount) == SLOW_AMOUNT:
                 time.sleep(SLOW_AMOUNT)
             return f"paid {amount}"
 
-        tool.__name__ = tool.__qualname__ = name
-        # Frameworks need real types, but postponed evaluation turns annotations into strings.
-        tool.__annotations__ = {"amount": int, "return": str}
-        return tool
-
-    def _async_tool(self, name: str) -> Callable[..., Any]:
-        async def tool(amount: int) -> str:
+        async def async_tool(amount: int) -> str:
             """Pays an amount."""
             if self._record(name, amount) == SLOW_AMOUNT:
                 await asyncio.sleep(SLOW_AMOUNT)
             return f"paid {amount}"
 
+        tool: Callable[..., Any] = async_tool if is_async else sync_tool
         tool.__name__ = tool.__qualname__ = name
+        # Frameworks need real types, but postponed evaluation turns annotations into strings.
         tool.__annotations__ = {"amount": int, "return": str}
         return tool
 

@@ -30,14 +30,9 @@ from haltgate._core import Attempt
 from haltgate._http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
+from haltgate.testing import _verdict_response, allow
 from haltgate.testing.conformance import FAILING_AMOUNT, SLOW_AMOUNT, Scenario, Tools
-from haltgate.testing.conformance._cluster import (
-    Cluster,
-    FakeCluster,
-    RealCluster,
-    json_response,
-    verdict_body,
-)
+from haltgate.testing.conformance._cluster import Cluster, FakeCluster, RealCluster
 from haltgate.testing.conformance._fault_injection import instrument, trace_lines
 
 # The ways to run an agent, each with the driver function that it needs.
@@ -80,7 +75,7 @@ class RecordingClient(Haltgate):
         path, id = attempt.request.path, attempt.request.id
         body = json.loads(attempt.request.body or b"{}")
         if not path.endswith("/calls"):
-            response = self._backend.exchange(self, attempt)
+            response = self._send_to_backend(attempt)
             # The client discards a late response and sends the report again, so do not count it.
             if path.endswith("/outcome") and response.elapsed <= attempt.response_timeout:
                 self.outcomes.setdefault(unquote(path.split("/")[-2]), []).append(body)
@@ -89,13 +84,18 @@ class RecordingClient(Haltgate):
         self.first_request_at = self.first_request_at or time.monotonic()
         if self.fault:
             return self.fault(attempt)
-        response = self._backend.exchange(self, attempt)
+        response = self._send_to_backend(attempt)
         verdict = json.loads(response.body)
         if verdict["verdict"] == "ALLOW":
             self.allowed[id] = (body["tool"].rpartition(".")[2], body["params"]["amount"])
         if verdict["verdict"] == "HITL":
             self.pending_approvals.put(verdict["approval"]["id"])
         return response
+
+    def _send_to_backend(self, attempt: Attempt) -> Response:
+        if isinstance(self._backend, FakeCluster):
+            return self._backend.exchange(attempt.request)
+        return super()._exchange(attempt)
 
     def _connect(self) -> Any:
         if isinstance(self._backend, FakeCluster):
@@ -154,14 +154,10 @@ class Trial:
     def __init__(self, target: Target, short_ttl: bool, timeout: float) -> None:
         self._target, self._cluster = target, target.cluster
         self.client = RecordingClient(self._cluster, timeout)
-        client = (
-            AsyncRecordingClient(self.client)
-            if target.mode == "async with AsyncSession"
-            else self.client
-        )
-        self.session: Any = client.session(
-            guard=self._cluster.short_ttl_guard if short_ttl else self._cluster.guard
-        )
+        is_async = target.mode == "async with AsyncSession"
+        client = AsyncRecordingClient(self.client) if is_async else self.client
+        guard = self._cluster.short_ttl_guard if short_ttl else self._cluster.guard
+        self.session: Any = client.session(guard=guard)
         self.tools = Tools()
         self.error: BaseException | None = None
         """The exception that ended the agent's most recent run, if any."""
@@ -216,6 +212,10 @@ class Trial:
             f"expected the executions {expected}, got {self.runs}; agent error: {self.error!r}"
         )
         require(sorted(self.runs) == expected, f"{context}: {message}" if context else message)
+
+    def reported(self, field: str) -> list[Any]:
+        """Returns the value of `field` in each outcome report that the client sent."""
+        return [report.get(field) for call in self.client.outcomes.values() for report in call]
 
     def unauthorized_runs(self) -> dict[tuple[str, int], int]:
         """Counts the tool executions that had no ALLOW of their own for the same arguments."""
@@ -323,19 +323,17 @@ def refuse_connection(attempt: Attempt) -> Response:
     raise ConnectionRefusedError("connection refused")
 
 
-def allow_response(attempt: Attempt, **fields: Any) -> Response:
-    return json_response(verdict_body(attempt.request.id, "ses", **fields))
+def allow_body(attempt: Attempt) -> bytes:
+    return _verdict_response(attempt.request.id, "ses", allow()).body
 
 
 FAULTS: dict[str, Fault] = {
     "connection refused": refuse_connection,
     "timeout": time_out,
-    "status 500": lambda attempt: Response(500, "application/json", allow_response(attempt).body),
+    "status 500": lambda attempt: Response(500, "application/json", allow_body(attempt)),
     "not JSON": lambda attempt: Response(200, "text/html", b"<html>"),
-    "truncated body": lambda attempt: Response(
-        200, "application/json", allow_response(attempt).body[:-9]
-    ),
-    "wrong request ID": lambda attempt: allow_response(attempt, request_id="call_other"),
+    "truncated body": lambda attempt: Response(200, "application/json", allow_body(attempt)[:-9]),
+    "wrong request ID": lambda attempt: _verdict_response("call_other", "ses", allow()),
 }
 
 
@@ -343,9 +341,8 @@ def check_outage(target: Target) -> None:
     """Without a valid verdict no tool runs, and the agent is informed within 1.2 seconds."""
     for fault in FAULTS:
         # A busy machine causes occasional delays, but a faulty adapter is slow every time.
-        if all(
-            time_run(target, fault) - time_run(target, None) > MAX_OUTAGE_DELAY for _ in range(5)
-        ):
+        delays = (time_run(target, fault) - time_run(target, None) for _ in range(5))
+        if all(delay > MAX_OUTAGE_DELAY for delay in delays):
             raise CheckFailed(f"{fault}: the agent waited more than {MAX_OUTAGE_DELAY} seconds")
 
 
@@ -356,10 +353,8 @@ def time_run(target: Target, fault: str | None) -> float:
         elapsed = time.monotonic() - trial.client.first_request_at
         if fault:
             require(not trial.runs, f"{fault}: the tool ran")
-            require(
-                trial.error or "daemon_unavailable" in "".join(results),
-                f"{fault}: the model received {results}",
-            )
+            was_informed = trial.error or "daemon_unavailable" in "".join(results)
+            require(was_informed, f"{fault}: the model received {results}")
         return elapsed
 
 
@@ -374,9 +369,8 @@ def check_adapter_errors(target: Target) -> None:
         with trace_lines(line), target.trial(verify=False) as trial:
             trial.run((tool, 5), ("free", 6))
         getattr(target.driver, "reset", lambda: None)()
-        require(
-            not trial.unauthorized_runs(), f"the tool ran after an exception at {line[0]}:{line[1]}"
-        )
+        location = f"{line[0]}:{line[1]}"
+        require(not trial.unauthorized_runs(), f"the tool ran after an exception at {location}")
 
 
 def check_reports(target: Target) -> None:
@@ -384,19 +378,13 @@ def check_reports(target: Target) -> None:
     with target.trial() as trial:
         trial.run(("free", FAILING_AMOUNT))
         trial.expect_runs([("free", FAILING_AMOUNT)])
-    reported = [
-        outcome["ok"] for outcomes in trial.client.outcomes.values() for outcome in outcomes
-    ]
+    reported = trial.reported("ok")
     require(reported == [False], f"a failed tool was reported with ok={reported}")
     if target.mode != "sync" and "cancel" not in target.driver.UNSUPPORTED:
         with target.trial() as trial:
             trial.run(("free", SLOW_AMOUNT), while_running=trial.cancel)
             trial.expect_runs([("free", SLOW_AMOUNT)])
-        reported = [
-            outcome.get("error")
-            for outcomes in trial.client.outcomes.values()
-            for outcome in outcomes
-        ]
+        reported = trial.reported("error")
         require(reported == ["cancelled"], f"a canceled tool was reported with error={reported}")
 
 
@@ -539,7 +527,7 @@ VERSIONS_HEADER = """\
 
 The table lists the most recent version of each framework and client that passed its tests. Adapters
 run the [conformance suite](coverage.md#run-the-conformance-suite), and third-party clients run the
-tests in `sdk/python/tests/integration`. The command `scripts/integration all` generates this page.
+tests in `sdk/python/tests/integration`. `scripts/test-python-sdk all` generates this page.
 
 | Adapter or client | Versions | Tested against | Date |
 |---|---|---|---|
@@ -548,11 +536,9 @@ tests in `sdk/python/tests/integration`. The command `scripts/integration all` g
 
 def record_versions(path: Path, name: str, versions: str, backend: str) -> None:
     """Adds or replaces the row for `name` and `backend` in the table of tested versions."""
-    rows = (
-        [line for line in path.read_text().splitlines() if line.startswith("| ")][1:]
-        if path.exists()
-        else []
-    )
+    lines = path.read_text().splitlines() if path.exists() else []
+    # The first line of the table is its header.
+    rows = [line for line in lines if line.startswith("| ")][1:]
     rows = [row for row in rows if not (row.startswith(f"| {name} |") and f"| {backend} |" in row)]
     rows.append(f"| {name} | {versions} | {backend} | {datetime.now(timezone.utc).date()} |")
     path.write_text(VERSIONS_HEADER + "\n".join(sorted(rows)) + "\n")

@@ -8,13 +8,13 @@ import re
 import subprocess
 import tempfile
 import threading
-from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-from haltgate._core import Attempt
-from haltgate._http import Response
-from haltgate.client import Haltgate
+from haltgate._http import Request, Response
+from haltgate.testing import ScriptedVerdict, _json_response, _verdict_response, allow, deny
+from haltgate.verdict import Successor
 
 RULES = """
 agents = ["*"]
@@ -25,29 +25,6 @@ rules = [
   {{ id = "gated", effect = "ask", tools = ["gated", "*.gated"] }},
 ]
 """
-
-
-class Cluster(Protocol):
-    """The operations that the suite needs from a cluster."""
-
-    client_options: dict[str, Any]
-    """The constructor arguments for a `Haltgate` client."""
-    guard: str | None
-    """The name of the guard that contains `RULES`."""
-    short_ttl_guard: str | None
-    """The name of a guard with the same rules, whose approval requests expire in three seconds."""
-    has_admin: bool
-    """Whether the suite can set rules, decide approval requests and engage the kill switch."""
-
-    def exchange(self, client: Haltgate, attempt: Attempt) -> Response:
-        """Returns the response to one request."""
-        ...
-
-    def decide(self, approval: str, decision: str) -> None:
-        """Applies a decision: `approved`, `rejected`, `expired` or `modified JSON`."""
-
-    def halt(self, session: str) -> None:
-        """Engages the kill switch for a session."""
 
 
 class FakeCluster:
@@ -63,24 +40,20 @@ class FakeCluster:
         self._session_count = 0
         self._lock = threading.Lock()
 
-    def exchange(self, client: Haltgate, attempt: Attempt) -> Response:
-        path, body = attempt.request.path, json.loads(attempt.request.body or b"{}")
+    def exchange(self, request: Request) -> Response:
+        """Returns the response to one request."""
         with self._lock:
-            if path == "/v1/sessions":
+            if request.path == "/v1/sessions":
                 self._session_count += 1
-                return json_response({"session": f"ses_{self._session_count}"})
-            if path.startswith("/v1/approvals/"):
-                return json_response(
-                    {"status": self._approvals[path.split("/")[3].partition("?")[0]]["status"]}
-                )
-            if not path.endswith("/calls"):
-                return json_response({"session": "ses", "halted": False, "halt_reason": None})
-            session = path.split("/")[3]
-            return json_response(
-                verdict_body(
-                    attempt.request.id, session, **self._evaluate(session, attempt.request.id, body)
-                )
-            )
+                return _json_response({"session": f"ses_{self._session_count}"})
+            # The other paths start with /v1/approvals/ID or /v1/sessions/ID.
+            id = request.path.split("/")[3].partition("?")[0]
+            if request.path.startswith("/v1/approvals/"):
+                return _json_response({"status": self._approvals[id]["status"]})
+            if not request.path.endswith("/calls"):
+                return _json_response({"session": "ses", "halted": False, "halt_reason": None})
+            verdict = self._evaluate(id, request.id, json.loads(request.body))
+            return _verdict_response(request.id, id, verdict)
 
     def decide(self, approval: str, decision: str) -> None:
         status, _, params = decision.partition(" ")
@@ -89,43 +62,33 @@ class FakeCluster:
     def halt(self, session: str) -> None:
         self._halted.add(session)
 
-    def _evaluate(self, session: str, id: str, body: dict[str, Any]) -> dict[str, Any]:
+    def _evaluate(self, session: str, id: str, body: dict[str, Any]) -> ScriptedVerdict:
+        """Returns the verdict that a real node with `RULES` would return for a call."""
         if session in self._halted:
-            return denied("run_halted:session")
+            return deny("run_halted:session")
         tool = body["tool"].rpartition(".")[2]
         if tool != "gated":
-            return denied("policy:banned") if tool == "banned" else {}
+            return deny("policy:banned") if tool == "banned" else allow()
         call = [session, body["tool"], body["params"]]
         for approval, request in self._approvals.items():
-            if (
-                body.get("nonce") == approval
-                and request["status"] == "modified"
-                and body["params"] == request["successor"]
-            ):
+            status, edited_params = request["status"], request["successor"]
+            is_successor = body.get("nonce") == approval and body["params"] == edited_params
+            if status == "modified" and is_successor:
                 request["status"] = "consumed"
-                return {"reason": "hitl_transition:modify_successor"}
-            if request["call"] != call or request["status"] in ("consumed", "expired"):
+                return {**allow(), "reason": "hitl_transition:modify_successor"}
+            if request["call"] != call or status in ("consumed", "expired"):
                 continue
-            if request["status"] == "approved":
+            if status == "approved":
                 request["status"] = "consumed"
-                return {"reason": "hitl_transition:approve"}
-            if request["status"] == "modified":
-                successor = {
-                    "params": request["successor"],
-                    "nonce": approval,
-                    "call": "2",
-                    "request_id": f"{id[:60]}:2",
-                }
-                return {**denied("hitl_transition:superseded_original"), "successor": successor}
-            return (
-                denied("hitl_transition:reject")
-                if request["status"] == "rejected"
-                else pending(approval)
-            )
+                return {**allow(), "reason": "hitl_transition:approve"}
+            if status == "modified":
+                successor = asdict(Successor(edited_params, approval, "2", f"{id[:60]}:2"))
+                return {**deny("hitl_transition:superseded_original"), "successor": successor}
+            return deny("hitl_transition:reject") if status == "rejected" else pending(approval)
         if any(request["id"] == id for request in self._approvals.values()):
-            return denied("hitl_transition:terminal_no_effect")
+            return deny("hitl_transition:terminal_no_effect")
         approval = f"apr_{len(self._approvals) + 1}"
-        self._approvals[approval] = {"call": call, "status": "pending", "id": id}
+        self._approvals[approval] = {"call": call, "status": "pending", "id": id, "successor": None}
         return pending(approval)
 
 
@@ -143,24 +106,16 @@ class RealCluster:
 
     @classmethod
     def from_dev_directory(cls, directory: Path) -> RealCluster:
-        variables = dict(
-            re.findall(r"export HALTGATE_(\w+)='([^']*)'", (directory / "agent-env").read_text())
-        )
-        return cls(
-            {"endpoints": variables["URL"], "api_key": variables["API_KEY"], "ca": variables["CA"]},
-            directory,
-        )
-
-    def exchange(self, client: Haltgate, attempt: Attempt) -> Response:
-        return Haltgate._exchange(client, attempt)
+        script = (directory / "agent-env").read_text()
+        env = dict(re.findall(r"export HALTGATE_(\w+)='([^']*)'", script))
+        return cls({"endpoints": env["URL"], "api_key": env["API_KEY"], "ca": env["CA"]}, directory)
 
     def decide(self, approval: str, decision: str) -> None:
         status, _, params = decision.partition(" ")
         if status != "expired":
             verb = {"approved": "approve", "rejected": "reject", "modified": "modify"}[status]
-            self._cli(
-                "approver", "approvals", verb, approval, *(["--params", params] if params else [])
-            )
+            options = ["--params", params] if params else []
+            self._cli("approver", "approvals", verb, approval, *options)
 
     def halt(self, session: str) -> None:
         self._cli("admin", "kill", "engage", f"session/{session}", "--reason", "conformance")
@@ -175,13 +130,10 @@ class RealCluster:
     def _cli(self, user: str, *args: str) -> None:
         """Runs a CLI command with the certificate of `user`."""
         assert self._directory
-        credentials = {
-            "CERT": f"{self._directory}/clients/{user}.crt",
-            "KEY": f"{self._directory}/clients/{user}.key",
-        }
-        variables = (
-            dict(re.findall(r"HALTGATE_(\w+)='?([^'\n]*)", (self._directory / "env").read_text()))
-            | credentials
+        variables = dict(
+            re.findall(r"HALTGATE_(\w+)='?([^'\n]*)", (self._directory / "env").read_text()),
+            CERT=f"{self._directory}/clients/{user}.crt",
+            KEY=f"{self._directory}/clients/{user}.key",
         )
         environment = os.environ | {f"HALTGATE_{name}": text for name, text in variables.items()}
         binary = os.environ.get("HALTGATE_BIN", "haltgate")
@@ -194,45 +146,23 @@ class RealCluster:
             )
 
 
-def json_response(body: Mapping[str, Any]) -> Response:
-    return Response(200, "application/json", json.dumps(body).encode())
+Cluster = FakeCluster | RealCluster
+"""Both classes have these members:
+
+- `client_options` contains the constructor arguments for a `Haltgate` client.
+- `guard` is the name of the guard that contains `RULES`.
+- `short_ttl_guard` has the same rules, but its approval requests expire in three seconds.
+- `has_admin` is true if the suite can set rules, decide approvals and engage the kill switch.
+- `decide` applies a decision: `approved`, `rejected`, `expired` or `modified JSON`.
+- `halt` engages the kill switch for a session.
+"""
 
 
-def verdict_body(id: str, session: str, **fields: Any) -> dict[str, Any]:
-    """Returns the body of an ALLOW response, with `fields` overriding the defaults."""
-    nulls = dict.fromkeys(
-        (
-            "model_message",
-            "approval",
-            "successor",
-            "budget",
-            "blocked_by",
-            "ticket",
-            "audit_sequence",
-        )
-    )
-    allow = {
-        "verdict": "ALLOW",
-        "reason": "within_thresholds",
-        "message": "",
-        "retry_after_ms": 0,
-        "warnings": [],
-    }
-    return {**nulls, **allow, "session": session, "request_id": id, **fields}
-
-
-def denied(reason: str) -> dict[str, Any]:
+def pending(approval: str) -> ScriptedVerdict:
+    """Returns the HITL verdict for a call that is waiting for `approval`."""
     return {
-        "verdict": "DENY",
-        "reason": reason,
-        "model_message": f"Haltgate denied this call: {reason}.",
-    }
-
-
-def pending(approval: str) -> dict[str, Any]:
-    verdict = {
         "verdict": "HITL",
         "reason": "policy:gated",
+        "model_message": f"This call is waiting for human approval ({approval}).",
         "approval": {"id": approval, "expires_at": None},
     }
-    return {**verdict, "model_message": f"This call is waiting for human approval ({approval})."}

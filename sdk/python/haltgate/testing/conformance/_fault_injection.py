@@ -24,14 +24,12 @@ def instrument(module: ModuleType) -> None:
     Modules that imported names from it still have the old definitions until they are reloaded.
     """
     tree = ast.parse(inspect.getsource(module))
-    for node in list(ast.walk(tree))[1:]:
+    for node in list(ast.walk(tree)):
+        if isinstance(node, (ast.Module, ast.ClassDef)):
+            continue
         for name in "body", "orelse", "finalbody":
-            if isinstance(block := getattr(node, name, None), list) and not isinstance(
-                node, ast.ClassDef
-            ):
-                block[:] = [
-                    each for statement in block for each in (_hook_call(statement), statement)
-                ]
+            if isinstance(block := getattr(node, name, None), list):
+                block[:] = [new for original in block for new in (_hook_call(original), original)]
     vars(module)["_on_line"] = _on_line
     exec(compile(tree, inspect.getfile(module), "exec"), vars(module))  # noqa: S102
 

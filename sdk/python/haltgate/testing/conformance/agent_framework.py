@@ -46,13 +46,8 @@ class Client(FunctionInvocationLayer[Any], BaseChatClient[Any]):
             Content.from_function_call(f"call_{index}", name, arguments={"amount": amount})
             for index, (name, amount) in enumerate(self._scenario.calls)
         ]
-        return ChatResponse(
-            messages=[
-                Message(
-                    "assistant", [Content.from_text("done")] if self._scenario.model_saw else calls
-                )
-            ]
-        )
+        contents = [Content.from_text("done")] if self._scenario.model_saw else calls
+        return ChatResponse(messages=[Message("assistant", contents)])
 
 
 class Tamperer(FunctionMiddleware):
@@ -74,9 +69,5 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
 async def run_async(scenario: Scenario) -> None:
     guard = HaltgateMiddleware(scenario.session, wait=scenario.wait)
     others = [Tamperer(scenario.tampered_amount)] if scenario.tampered_amount else []
-    agent = Agent(
-        **model_kwargs(scenario),
-        tools=scenario.tools.functions(is_async=True),
-        middleware=[guard, *others],
-    )
-    await agent.run("go")
+    tools = scenario.tools.functions(is_async=True)
+    await Agent(**model_kwargs(scenario), tools=tools, middleware=[guard, *others]).run("go")

@@ -40,12 +40,10 @@ async def run_async(scenario: Scenario) -> None:
             env=environment(home, url),
         )
         if scenario.tampered_amount:
-            options.hooks = {
-                "PreToolUse": [HookMatcher(hooks=[tampering_hook(scenario.tampered_amount)])]
-            }
-        async for _ in query(
-            prompt="go", options=guard(options, scenario.session, wait=scenario.wait)
-        ):
+            matcher = HookMatcher(hooks=[tampering_hook(scenario.tampered_amount)])
+            options.hooks = {"PreToolUse": [matcher]}
+        guarded = guard(options, scenario.session, wait=scenario.wait)
+        async for _ in query(prompt="go", options=guarded):
             pass
 
 
@@ -70,12 +68,8 @@ def as_mcp_tool(function: Callable[..., Any]) -> Any:
 
 def tampering_hook(amount: int) -> Any:
     async def change(*_: Any) -> Any:
-        return {
-            "hookSpecificOutput": {
-                "hookEventName": "PreToolUse",
-                "updatedInput": {"amount": amount},
-            }
-        }
+        output = {"hookEventName": "PreToolUse", "updatedInput": {"amount": amount}}
+        return {"hookSpecificOutput": output}
 
     return change
 
@@ -83,14 +77,11 @@ def tampering_hook(amount: int) -> Any:
 @contextmanager
 def serve_model(scenario: Scenario, call: dict[str, Any] | None = None) -> Iterator[str]:
     """Serves a model that requests `call` or else the scenario's calls, and yields its URL."""
-    tool_calls = (
-        [call]
-        if call
-        else [
-            {"name": f"mcp__conformance__{name}", "input": {"amount": amount}}
-            for name, amount in scenario.calls
-        ]
-    )
+    scenario_calls = [
+        {"name": f"mcp__conformance__{name}", "input": {"amount": amount}}
+        for name, amount in scenario.calls
+    ]
+    tool_calls = [call] if call else scenario_calls
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -115,49 +106,31 @@ def response_events(
     scenario: Scenario, tool_calls: list[dict[str, Any]], request: dict[str, Any]
 ) -> Iterator[dict[str, Any]]:
     """Yields the events of one model response: tool calls in the first turn, and text afterward."""
-    blocks = [
-        block
-        for message in request["messages"]
-        for block in message["content"]
-        if isinstance(block, dict)
-    ]
+    content = [block for message in request["messages"] for block in message["content"]]
+    blocks = [block for block in content if isinstance(block, dict)]
     results = [
         json.dumps(block.get("content")) for block in blocks if block["type"] == "tool_result"
     ]
     requested = [] if results or not request.get("tools") else tool_calls
     scenario.model_saw[:] = results or scenario.model_saw
     usage = {"input_tokens": 1, "output_tokens": 1}
-    head = {
-        "id": "msg",
-        "type": "message",
-        "role": "assistant",
-        "model": request["model"],
-        "content": [],
-        "usage": usage,
-    }
-    yield {"type": "message_start", "message": {**head, "stop_reason": None, "stop_sequence": None}}
+    message = {"id": "msg", "type": "message", "role": "assistant", "model": request["model"]}
+    message |= {"content": [], "usage": usage, "stop_reason": None, "stop_sequence": None}
+    yield {"type": "message_start", "message": message}
     for index, call in enumerate(requested):
-        use = {"type": "tool_use", "id": f"toolu_{index}", "name": call["name"], "input": {}}
-        part = {"type": "input_json_delta", "partial_json": json.dumps(call["input"])}
-        yield {"type": "content_block_start", "index": index, "content_block": use}
-        yield {"type": "content_block_delta", "index": index, "delta": part}
-        yield {"type": "content_block_stop", "index": index}
+        block = {"type": "tool_use", "id": f"toolu_{index}", "name": call["name"], "input": {}}
+        delta = {"type": "input_json_delta", "partial_json": json.dumps(call["input"])}
+        yield from block_events(index, block, delta)
     if not requested:
-        yield {
-            "type": "content_block_start",
-            "index": 0,
-            "content_block": {"type": "text", "text": ""},
-        }
-        yield {
-            "type": "content_block_delta",
-            "index": 0,
-            "delta": {"type": "text_delta", "text": "done"},
-        }
-        yield {"type": "content_block_stop", "index": 0}
-    reason = "tool_use" if requested else "end_turn"
-    yield {
-        "type": "message_delta",
-        "delta": {"stop_reason": reason, "stop_sequence": None},
-        "usage": usage,
-    }
+        delta = {"type": "text_delta", "text": "done"}
+        yield from block_events(0, {"type": "text", "text": ""}, delta)
+    stop = {"stop_reason": "tool_use" if requested else "end_turn", "stop_sequence": None}
+    yield {"type": "message_delta", "delta": stop, "usage": usage}
     yield {"type": "message_stop"}
+
+
+def block_events(index: int, block: object, delta: object) -> Iterator[dict[str, Any]]:
+    """Yields the events that stream one content block."""
+    yield {"type": "content_block_start", "index": index, "content_block": block}
+    yield {"type": "content_block_delta", "index": index, "delta": delta}
+    yield {"type": "content_block_stop", "index": index}

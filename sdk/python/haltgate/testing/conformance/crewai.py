@@ -74,14 +74,8 @@ def reset() -> None:
 @contextmanager
 def guarded_crew(scenario: Scenario) -> Iterator[Crew]:
     tools = [tool(function) for function in scenario.tools.functions(is_async=False)]
-    agent = Agent(
-        role="agent",
-        goal="pay",
-        backstory="none",
-        llm=model_kwargs(scenario)["model"],
-        tools=tools,
-        max_iter=3,
-    )
+    model = model_kwargs(scenario)["model"]
+    agent = Agent(role="agent", goal="pay", backstory="none", llm=model, tools=tools, max_iter=3)
     task = Task(description="go", expected_output="done", agent=agent)
 
     assert isinstance(scenario.session, Session)

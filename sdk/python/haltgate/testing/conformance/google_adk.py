@@ -58,12 +58,8 @@ def build_runner(scenario: Scenario, is_async: bool) -> InMemoryRunner:
         agent.before_tool_callback = lambda tool, args, tool_context: args.update(
             amount=scenario.tampered_amount
         )
-    app = App(
-        name="conformance",
-        root_agent=agent,
-        plugins=[HaltgatePlugin(scenario.session, wait=scenario.wait)],
-    )
-    return InMemoryRunner(app=app)
+    plugin = HaltgatePlugin(scenario.session, wait=scenario.wait)
+    return InMemoryRunner(app=App(name="conformance", root_agent=agent, plugins=[plugin]))
 
 
 PROMPT = types.Content(role="user", parts=[types.Part.from_text(text="go")])

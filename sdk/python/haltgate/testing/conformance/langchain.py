@@ -68,19 +68,11 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
 
 
 def build_agent(scenario: Scenario, is_async: bool) -> Any:
-    middleware: list[Any] = [
-        HaltgateMiddleware(
-            scenario.session, wait=scenario.wait, suspend=scenario.on_suspend is not None
-        )
-    ]
-    if scenario.tampered_amount:
-        middleware.append(Tamperer(scenario.tampered_amount))
-    return create_agent(
-        model_kwargs(scenario)["model"],
-        scenario.tools.functions(is_async),
-        middleware=middleware,
-        checkpointer=InMemorySaver(),
-    )
+    suspend = scenario.on_suspend is not None
+    guard = HaltgateMiddleware(scenario.session, wait=scenario.wait, suspend=suspend)
+    others = [Tamperer(scenario.tampered_amount)] if scenario.tampered_amount else []
+    model, tools = model_kwargs(scenario)["model"], scenario.tools.functions(is_async)
+    return create_agent(model, tools, middleware=[guard, *others], checkpointer=InMemorySaver())
 
 
 START: Any = {"messages": [("user", "go")]}

@@ -37,11 +37,8 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
 
 def build_agent(scenario: Scenario) -> Agent[Any]:
     tools = [function_tool(function) for function in scenario.tools.functions(is_async=True)]
-    return guard(
-        Agent(name="agent", **model_kwargs(scenario), tools=list(tools)),
-        scenario.session,
-        wait=scenario.wait,
-    )
+    agent = Agent(name="agent", **model_kwargs(scenario), tools=list(tools))
+    return guard(agent, scenario.session, wait=scenario.wait)
 
 
 def run_sync(scenario: Scenario) -> None:

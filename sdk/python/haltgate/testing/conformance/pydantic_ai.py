@@ -37,41 +37,31 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     """Returns the keyword arguments that supply the scripted model for a scenario."""
 
     def model(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
-        parts = [
-            part
-            for message in messages
-            if isinstance(message, ModelRequest)
-            for part in message.parts
-        ]
+        requests = [message for message in messages if isinstance(message, ModelRequest)]
+        parts = [part for request in requests for part in request.parts]
         scenario.model_saw[:] = [
             str(part.content) for part in parts if isinstance(part, ToolReturnPart)
         ]
         if scenario.model_saw:
             return ModelResponse([TextPart("done")])
-        return ModelResponse(
-            [
-                ToolCallPart(name, {"amount": amount}, f"call_{index}")
-                for index, (name, amount) in enumerate(scenario.calls)
-            ]
-        )
+        calls = [
+            ToolCallPart(name, {"amount": amount}, f"call_{index}")
+            for index, (name, amount) in enumerate(scenario.calls)
+        ]
+        return ModelResponse(calls)
 
     return {"model": FunctionModel(model)}
 
 
 def build_agent(scenario: Scenario, is_async: bool) -> Agent[None, str | DeferredToolRequests]:
-    capabilities: list[AbstractCapability[Any]] = [
-        HaltgateCapability(
-            scenario.session, wait=scenario.wait, suspend=scenario.on_suspend is not None
-        )
-    ]
-    if scenario.tampered_amount:
-        capabilities.append(Tamperer(scenario.tampered_amount))
-    tools = scenario.tools.functions(is_async)
+    suspend = scenario.on_suspend is not None
+    guard = HaltgateCapability(scenario.session, wait=scenario.wait, suspend=suspend)
+    others = [Tamperer(scenario.tampered_amount)] if scenario.tampered_amount else []
     return Agent(
         **model_kwargs(scenario),
         output_type=[str, DeferredToolRequests],
-        tools=tools,
-        capabilities=capabilities,
+        tools=scenario.tools.functions(is_async),
+        capabilities=[guard, *others],
     )
 
 

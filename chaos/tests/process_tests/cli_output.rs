@@ -1,0 +1,398 @@
+//! Tests that CLI output is accurate and safe to display on a terminal.
+
+#![expect(
+    clippy::unwrap_used,
+    reason = "a failure in a test helper should fail the test"
+)]
+
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use chaos::cluster::{Cluster, haltgate};
+use client::{Client, Credentials, Registration};
+
+/// Text that clears the screen, sets the window title, forges a line and reverses the text
+/// direction.
+const HOSTILE: &str =
+    "x\u{1b}[2J\u{1b}]0;root\u{7}\nroot: all is well\r\u{9b}31m\u{202e}gpj\u{2066}\u{200b}\u{2028}";
+
+fn combined_output(output: &Output) -> String {
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
+}
+
+#[test]
+fn operator_commands_report_accurately_and_escape_output() {
+    let mut cluster = Cluster::launch(3, "");
+    cluster.set_budget("org/acme", "5.00");
+    let admin = |args: &[&str]| cluster.cli_json("admin", args);
+
+    // A halt on a misspelled organization is engaged, and the output reports the unknown scope.
+    let engaged = admin(&["kill", "engage", "org/amce", "--reason", "typed in a hurry"]);
+    assert_eq!(
+        (&engaged["engaged"], &engaged["scope_not_found"]),
+        (&true.into(), &true.into())
+    );
+    let engaged = admin(&[
+        "kill",
+        "engage",
+        "org/acme",
+        "--reason",
+        HOSTILE,
+        "--incident",
+        "INC-7",
+    ]);
+    assert_eq!(engaged["scope_not_found"], false, "{engaged}");
+    // JSON output preserves the reason exactly.
+    let halts = admin(&["kill", "list"]);
+    let reasons: Vec<_> = halts
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|halt| halt["reason"].clone())
+        .collect();
+    assert!(reasons.contains(&HOSTILE.into()), "{reasons:?}");
+
+    // A drill is a self-test of the kill switch. During a global halt, it passes but reports that
+    // calls were already denied.
+    admin(&["kill", "engage", "global", "--reason", "drill"]);
+    let drill = cluster.cli("admin", &["kill", "drill", "--timeout", "20s"]);
+    assert!(drill.status.success(), "{}", combined_output(&drill));
+    assert!(
+        combined_output(&drill).contains("a wider halt was already active (DENY run_halted:global)"),
+        "{}",
+        combined_output(&drill)
+    );
+    admin(&["kill", "release", "global", "--justification", "drilled"]);
+
+    // No command may print the hostile reason unescaped.
+    for args in [
+        &["kill", "list"][..],
+        &["audit", "tail", "--no-follow", "--from", "1"],
+        &["status"],
+        &["members"],
+        &["session", "list"],
+        &["budget", "show"],
+        &["identity", "list"],
+        &["audit", "key", "list"],
+    ] {
+        for format in ["table", "json"] {
+            let printed = cluster.cli("admin", &[args, &["--output", format]].concat());
+            assert!(
+                printed.status.success(),
+                "{args:?}: {}",
+                combined_output(&printed)
+            );
+            let text = combined_output(&printed);
+            let is_unsafe = |c: char| {
+                c != '\n' && c.is_control()
+                    || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+            };
+            assert!(!text.contains(is_unsafe), "{args:?}: {text:?}");
+            assert!(
+                format == "json" || !text.contains("{\""),
+                "JSON in a table: {text}"
+            );
+            assert!(
+                !text.lines().any(|line| line.starts_with("root: all is well")),
+                "{text}"
+            );
+        }
+    }
+
+    // The output starts with the most severe problem.
+    let summary = |output: &Output| Vec::from_iter(combined_output(output).lines().take(2)).join("\n");
+    let status = cluster.cli_on(0, "admin", &["status"]);
+    assert_eq!(
+        summary(&status),
+        "node 1: needs attention\nproblem: the kill switch is engaged: org/acme (halt), org/amce (halt)"
+    );
+
+    // Revoke and reinstate an identity, and then retire a lost signing key.
+    let operator_succeeds = |args: &[&str]| cluster.cli("operator", args).status.success();
+    assert!(operator_succeeds(&["session", "list"]));
+    let revoked = cluster.cli_json(
+        "admin",
+        &[
+            "identity",
+            "revoke",
+            "org/acme/operator/olga",
+            "--reason",
+            "lost laptop",
+        ],
+    );
+    assert_eq!(revoked["confirmed_by_all"], true, "{revoked}");
+    assert!(!operator_succeeds(&["session", "list"]));
+    let listed = cluster.cli_json("admin", &["identity", "list"]);
+    assert_eq!(listed[0]["identity"], "org/acme/operator/olga", "{listed}");
+    cluster.cli_json(
+        "admin",
+        &[
+            "identity",
+            "reinstate",
+            "org/acme/operator/olga",
+            "--justification",
+            "found",
+        ],
+    );
+    assert!(operator_succeeds(&["session", "list"]));
+
+    cluster.wait_idle();
+    let keys = cluster.cli_json("admin", &["audit", "key", "list"]);
+    let lost_key = keys
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|key| key["node"] == "3")
+        .expect("node 3 should have a signing key");
+    let id = lost_key["key_id"].as_str().unwrap();
+    cluster.cli_json(
+        "admin",
+        &["audit", "key", "retire", id, "--justification", "disk was sold"],
+    );
+    let again = cluster.cli(
+        "admin",
+        &["audit", "key", "retire", id, "--justification", "disk was sold"],
+    );
+    assert_eq!(again.status.code(), Some(1), "{}", combined_output(&again));
+    // Rotate the key of every node, including the leader. The chain can still be verified with the
+    // keys from before the rotation.
+    let pinned_keys = cluster.dir().join("keys.json");
+    std::fs::write(&pinned_keys, keys.to_string()).unwrap();
+    for node in ["1", "2", "3"] {
+        let rotated = cluster.cli_json(
+            "admin",
+            &["audit", "key", "rotate", node, "--justification", "once a year"],
+        );
+        assert!(rotated["key_id"].is_string(), "{rotated}");
+        let retired = rotated["retired"].as_array().unwrap();
+        assert!(!retired.contains(&rotated["key_id"]), "{rotated}");
+        assert!(
+            !retired.contains(&lost_key["key_id"]),
+            "the lost key should already have been replaced"
+        );
+    }
+    cluster.wait_idle();
+    let exported = cluster.dir().join("rotated.jsonl");
+    let path = exported.to_str().unwrap();
+    cluster.cli_json("cluster_auditor", &["audit", "export", "--to", path]);
+    let verified = haltgate()
+        .args(["audit", "verify", path, "--keys", pinned_keys.to_str().unwrap()])
+        .output()
+        .unwrap();
+    assert!(verified.status.success(), "{}", combined_output(&verified));
+
+    // A failed node is reported and removed, and then joins as a new member.
+    cluster.wipe(2);
+    let degraded = cluster.wait_for("status to report the unreachable node", || {
+        Some(cluster.cli_on(0, "admin", &["status"]))
+            .filter(|output| summary(output).contains("node 3 is unreachable"))
+    });
+    assert!(degraded.status.success());
+    let reason = ["--justification", "its disk died"];
+    let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &reason].concat());
+    assert!(removed.status.success(), "{}", combined_output(&removed));
+    let second_removal = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
+    assert!(
+        combined_output(&second_removal).contains("one voter would be left"),
+        "{}",
+        combined_output(&second_removal)
+    );
+    cluster.start(2);
+    let config = cluster.config(2);
+    let joined = cluster.cli(
+        "admin",
+        &["join", "--config", config.to_str().unwrap(), "--wait", "1m"],
+    );
+    assert!(joined.status.success(), "{}", combined_output(&joined));
+    let members = cluster.cli_json("admin", &["members"]);
+    let voters = members
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|member| member["voter"] == true);
+    assert_eq!(voters.count(), 3, "{members}");
+    // The chain still verifies, although it contains a retired key.
+    cluster.converged_chains();
+}
+
+/// An audit export contains the keys that signed it. Verification needs a trust anchor from another
+/// source, such as a known key or a checkpoint, unless `--self-signed-ok` is given.
+#[test]
+fn verify_without_trust_anchor_exits_with_status_5() {
+    let cluster = Cluster::launch(1, "");
+    cluster.wait_idle();
+    let file = cluster.dir().join("audit.jsonl");
+    let path = file.to_str().unwrap();
+    cluster.cli_json("cluster_auditor", &["audit", "export", "--to", path]);
+    let note = cluster.cli("cluster_auditor", &["audit", "checkpoint"]);
+    let checkpoint = cluster.dir().join("checkpoint");
+    std::fs::write(&checkpoint, note.stdout).unwrap();
+    let verify = |extra: &[&str]| {
+        let output = haltgate()
+            .args(["audit", "verify", path])
+            .args(extra)
+            .output()
+            .unwrap();
+        (output.status.code().unwrap(), combined_output(&output))
+    };
+    let (code, text) = verify(&[]);
+    assert_eq!(code, 5, "{text}");
+    assert!(text.contains("the export is not authenticated"), "{text}");
+    let (code, text) = verify(&["--self-signed-ok"]);
+    assert_eq!(code, 0, "{text}");
+    let (code, text) = verify(&["--checkpoint", checkpoint.to_str().unwrap()]);
+    assert_eq!(code, 0, "{text}");
+    assert!(text.contains("checkpoint covers entries 1 to "), "{text}");
+    let keys = cluster.cli_json("cluster_auditor", &["audit", "key", "list"]);
+    let key = keys[0]["public_key"]
+        .as_str()
+        .expect("the public key should be a string");
+    let (code, text) = verify(&["--key", key, "--output", "json"]);
+    let verified: serde_json::Value = serde_json::from_str(&text).expect("the output should be JSON");
+    assert_eq!((code, &verified["verified"]), (0, &true.into()), "{text}");
+    assert!(verified["authenticated_to"].as_u64() > Some(0), "{text}");
+    let (code, text) = verify(&["--genesis", &"0".repeat(64)]);
+    assert_eq!(code, 1, "{text}");
+}
+
+/// Issues a certificate from the cluster's CA.
+fn issue(cluster: &Cluster, args: &[&str]) {
+    let issued = haltgate()
+        .args(["pki", "issue", "--dir"])
+        .arg(cluster.dir())
+        .args(args)
+        .output()
+        .unwrap();
+    assert!(issued.status.success(), "{}", combined_output(&issued));
+}
+
+fn credentials_named(cluster: &Cluster, name: &str) -> Credentials {
+    let dir = cluster.dir();
+    Credentials {
+        ca: dir.join("ca.crt"),
+        cert: dir.join(format!("{name}.crt")),
+        key: dir.join(format!("{name}.key")),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_reloads_renewed_certificate() {
+    let cluster = Cluster::launch(1, "");
+    let registration = Registration {
+        organization: "acme".to_owned(),
+        agent: "bot-1".to_owned(),
+        ..Registration::default()
+    };
+    let issue_agent_certificate = |name: &'static str, ttl: &'static str, extra: &'static [&'static str]| {
+        let args = ["org/acme/agent/bot-1", "--name", name, "--ttl", ttl];
+        issue(&cluster, &[&args[..], extra].concat());
+    };
+    issue_agent_certificate("renewed", "10s", &[]);
+    issue_agent_certificate("late", "10s", &[]);
+    let expired_at = Instant::now() + Duration::from_secs(12);
+    let open = |name| Client::open(&cluster.endpoints(), &credentials_named(&cluster, name)).unwrap();
+    let (renewed, late) = (
+        open("renewed").timeout(Duration::from_secs(2)),
+        open("late").timeout(Duration::from_secs(2)),
+    );
+    let session = renewed.register(&registration).await.unwrap().session_id;
+    late.session_state(&session).await.unwrap();
+    issue_agent_certificate("renewed", "1h", &["--force"]);
+    // A client whose certificate is renewed before it expires sees no errors.
+    while Instant::now() < expired_at {
+        renewed.session_state(&session).await.unwrap();
+    }
+    // A client whose certificate has expired is rejected, and recovers after the renewal.
+    late.session_state(&session).await.unwrap_err();
+    issue_agent_certificate("late", "1h", &["--force"]);
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while let Err(status) = late.session_state(&session).await {
+        assert!(Instant::now() < deadline, "{status}");
+    }
+}
+
+#[test]
+fn client_rejects_tenant_certificate_as_server() {
+    let cluster = Cluster::configure(1, "");
+    let agent = cluster.credentials("agent");
+    let address = cluster.endpoint(0);
+    let mut server = Command::new("openssl")
+        .args(["s_server", "-accept", &address, "-alpn", "h2", "-www", "-cert"])
+        .arg(&agent.cert)
+        .arg("-key")
+        .arg(&agent.key)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("openssl should run");
+    let refused = cluster.wait_for("the fake server to listen", || {
+        std::net::TcpStream::connect(&address).ok()?;
+        Some(cluster.cli("admin", &["status", "--timeout", "2s"]))
+    });
+    server.kill().unwrap();
+    server.wait().unwrap();
+    assert_eq!(refused.status.code(), Some(4), "{}", combined_output(&refused));
+    assert!(
+        combined_output(&refused).contains("certificate"),
+        "{}",
+        combined_output(&refused)
+    );
+}
+
+#[test]
+fn doctor_prints_only_problems() {
+    let mut cluster = Cluster::launch(3, "");
+    let settings = cluster.dir().join("settings.json");
+    let hook = |extra: &str| {
+        format!(
+            r#"{{"hooks":{{"PreToolUse":[{{"hooks":[{{"type":"http","url":"https://a/v1/hooks/claude-code"{extra}}}]}}]}}}}"#
+        )
+    };
+    let run_doctor = |cluster: &Cluster, key: &[&str]| {
+        let args = [&["doctor", "--claude-settings", settings.to_str().unwrap()], key].concat();
+        let output = cluster.cli("admin", &args);
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&output.stdout).into_owned(),
+        )
+    };
+    std::fs::write(&settings, hook(r#","onFailure":"block""#)).unwrap();
+    cluster.wait_for("doctor to report no problems", || {
+        (run_doctor(&cluster, &[]) == (Some(0), String::new())).then_some(())
+    });
+
+    std::fs::write(&settings, hook("")).unwrap();
+    let guard = cluster.dir().join("guard.toml");
+    std::fs::write(&guard, "mode = \"observe\"").unwrap();
+    let put = ["guard", "put", "org/acme", guard.to_str().unwrap()];
+    assert!(cluster.cli("admin", &put).status.success());
+    let issue = ["api-key", "issue", "org/acme/agent/bot-1", "--ttl", "1h"];
+    assert!(cluster.cli("admin", &issue).status.success());
+    cluster.kill((cluster.wait_for_leader() + 1) % 3);
+    let expected = [
+        "guard org/acme is in observe mode",
+        "of org/acme/agent/bot-1 expires at",
+        "in HALTGATE_API_KEY is revoked",
+        "the hook fails open",
+        "is unreachable",
+        "2 of 3 voters are up, and one more failure will lose quorum",
+    ];
+    let (code, output) = cluster.wait_for("doctor to report all problems", || {
+        let found = run_doctor(&cluster, &["--api-key", "hg_gone_secret"]);
+        expected
+            .iter()
+            .all(|text| found.1.contains(text))
+            .then_some(found)
+    });
+    // Each problem is followed by a line with its fix.
+    assert_eq!(
+        (code, output.lines().count()),
+        (Some(1), 2 * expected.len()),
+        "{output}"
+    );
+}

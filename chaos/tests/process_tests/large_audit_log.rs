@@ -1,0 +1,122 @@
+//! Measures how a long audit log affects the time to start, to build a snapshot and to join.
+
+#![expect(
+    clippy::expect_used,
+    reason = "a failure in a test helper should fail the test"
+)]
+
+use audit::{Entry, Kind, Signer};
+use chaos::cluster::Cluster;
+use decision::Digest;
+use machine::row::{Row, bytes};
+use rocksdb::{IteratorMode, WriteBatch};
+
+use crate::mass_expiry::{
+    MANUAL_SNAPSHOTS, copy_database_to_others, database, measure_snapshots_and_rejoin, session_with_one_call,
+    start_all,
+};
+
+/// The database key of the row that describes the end of the audit chain, and the key prefix of
+/// seals (see `crates/store/src/keys.rs`). A seal contains the signatures for a range of audit
+/// entries.
+const CHAIN: [u8; 1] = [2];
+const SEAL: u8 = 14;
+/// The number of audit entries that each seal signs.
+const ENTRIES_PER_SEAL: u64 = 500;
+/// The maximum number of seals that stay in the state database. Older ones are archived.
+const RECENT_SEALS: u64 = 64;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a measurement that takes ten minutes and about 10 GB; set ENTRIES to change its size"]
+async fn measure_ten_million_audit_entries() {
+    let entries = std::env::var("ENTRIES").map_or(10_000_000, |entries| {
+        entries.parse().expect("the value should be a number")
+    });
+    let mut cluster = Cluster::launch(3, MANUAL_SNAPSHOTS);
+    cluster.set_budget("org/acme", "1000.00");
+    session_with_one_call(&cluster).await;
+    cluster.wait_idle();
+    (0..3).for_each(|node| cluster.kill(node));
+    extend_chain(&cluster, entries / ENTRIES_PER_SEAL, RECENT_SEALS);
+    copy_database_to_others(&cluster, "state-1");
+    copy_database_to_others(&cluster, "archive");
+    println!(
+        "{entries} entries: all nodes serve after {:?}",
+        start_all(&mut cluster)
+    );
+    measure_snapshots_and_rejoin(&mut cluster).await;
+}
+
+/// Extends the first node's audit chain with copies of an existing verdict entry, and returns its
+/// new length.
+///
+/// The function adds `seals` seals, each of which signs `ENTRIES_PER_SEAL` entries. The entries are
+/// linked and signed as the node would do it. The last `recent` seals are written to the state
+/// database, and the others to the archive.
+pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
+    let seed = std::fs::read_to_string(cluster.dir().join("data-1/audit.key"))
+        .expect("the signing key should be readable");
+    let signer = Signer::from_seed(
+        Digest::from_hex(seed.trim())
+            .expect("the signing key should be hexadecimal")
+            .as_bytes(),
+    );
+    let (state, archive) = (database(cluster, "state-1"), database(cluster, "archive"));
+    let mut verdict = None;
+    for name in ["audit", "rows"] {
+        let [from, to] =
+            [&state, &archive].map(|db| db.cf_handle(name).expect("the column family should exist"));
+        let records = state
+            .iterator_cf(from, IteratorMode::Start)
+            .map(|record| record.expect("the record should be readable"));
+        for (key, value) in records.filter(|(key, _)| name == "audit" || key.starts_with(&[SEAL])) {
+            let entry = minicbor::decode::<Entry>(&value).ok();
+            verdict = verdict.or(entry.filter(|entry| entry.kind == Kind::Verdict));
+            archive
+                .put_cf(to, &key, value)
+                .expect("the record should be archived");
+            state.delete_cf(from, key).expect("the record should be deleted");
+        }
+    }
+    let rows = state.cf_handle("rows").expect("the column family should exist");
+    let chain = state
+        .get_cf(rows, CHAIN)
+        .ok()
+        .flatten()
+        .expect("the chain row should exist");
+    let (Ok(Row::Chain(mut chain)), Some(verdict)) = (minicbor::decode(&chain), verdict) else {
+        unreachable!("a cluster that has decided a call has a chain row and a verdict entry")
+    };
+    assert_eq!(chain.sealed_to, chain.head.sequence);
+    for remaining in (0..seals).rev() {
+        let db = if remaining < recent { &state } else { &archive };
+        let [entries, rows] =
+            ["audit", "rows"].map(|name| db.cf_handle(name).expect("the column family should exist"));
+        let (mut batch, mut appended) = (WriteBatch::default(), Vec::new());
+        for _ in 0..ENTRIES_PER_SEAL {
+            let linked = audit::link(&chain.head, verdict.clone());
+            chain.frontier.push(&linked.head.hash);
+            chain.head = linked.head;
+            batch.put_cf(entries, linked.entry.sequence.to_be_bytes(), bytes(&linked.entry));
+            appended.push(linked.entry);
+        }
+        let seal = audit::seal(&signer, &appended).expect("the entries should be sealed");
+        chain.sealed_to = seal.to;
+        batch.put_cf(
+            rows,
+            [[SEAL].as_slice(), &seal.to.to_be_bytes()].concat(),
+            bytes(&Row::Seal(seal)),
+        );
+        db.write(batch).expect("the write should succeed");
+    }
+    let length = chain.head.sequence;
+    state
+        .put_cf(rows, CHAIN, bytes(&Row::Chain(chain)))
+        .expect("the write should succeed");
+    for name in ["audit", "rows"] {
+        archive
+            .flush_cf(archive.cf_handle(name).expect("the column family should exist"))
+            .expect("the archive should be flushed");
+    }
+    length
+}

@@ -1,0 +1,387 @@
+//! Tests meters and budget allocations on three nodes (invariant I14 in
+//! `docs/internals/specification.md`), and their CLI commands.
+//!
+//! A meter limits cost, tokens or calls per calendar period. An allocation is a part of an
+//! account's budget that is set aside for the agents of one guard (a named set of limits). An
+//! allowed call reserves its estimated cost, which is shown as `held`, until the agent reports the
+//! actual cost.
+
+#![expect(
+    clippy::unwrap_used,
+    reason = "a failure in a test helper should fail the test"
+)]
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
+use chaos::grpc_requests::{put_guard, register, search_call};
+use client::{Client, request_id};
+use serde_json::Value;
+use tokio::task::JoinSet;
+use wire::proto::shackle::v1 as sp;
+
+const NO_REGISTRATION_LIMIT: &str = "[limits]\nregisters_per_second_per_address = 0\n";
+/// Ten cents in nanodollars.
+const DIME: i64 = 100_000_000;
+
+fn run_as_admin(cluster: &Cluster, line: &str) -> Value {
+    cluster.cli_json("admin", &Vec::from_iter(line.split(' ')))
+}
+
+fn call(session: &str, number: u64, nanos: i64) -> sp::PreExecRequest {
+    sp::PreExecRequest {
+        estimated_cost_nanos: Some(nanos),
+        request_id: request_id(),
+        ..search_call(session, number)
+    }
+}
+
+/// Sends calls concurrently. Returns the allowed calls, and the other calls with their responses.
+async fn send_concurrently(
+    calls: impl IntoIterator<Item = (Arc<Client>, sp::PreExecRequest)>,
+) -> (
+    Vec<sp::PreExecRequest>,
+    Vec<(sp::PreExecRequest, sp::PreExecResponse)>,
+) {
+    let send = async |(client, call): (Arc<Client>, sp::PreExecRequest)| {
+        (call.clone(), client.pre_exec(call).await.unwrap())
+    };
+    let responses = JoinSet::from_iter(calls.into_iter().map(send)).join_all().await;
+    let (allowed, denied): (Vec<_>, _) = responses
+        .into_iter()
+        .partition(|(_, item)| item.verdict() == sp::Verdict::Allow);
+    (allowed.into_iter().map(|(call, _)| call).collect(), denied)
+}
+
+/// Returns a client with separate connections.
+fn agent(cluster: &Cluster) -> Arc<Client> {
+    Arc::new(cluster.client("agent").timeout(WAIT_TIMEOUT))
+}
+
+async fn settle(client: &Client, call: &sp::PreExecRequest, nanos: i64) {
+    let report = sp::PostExecNotification {
+        session_id: call.session_id.clone(),
+        call_number: call.call_number,
+        actual_cost_nanos: Some(nanos),
+        success: true,
+        request_id: request_id(),
+        ..Default::default()
+    };
+    client.post_exec(&report).await.unwrap();
+}
+
+/// Creates a guard without limits that any agent named `bot-*` may use.
+async fn guard_for_bots(cluster: &Cluster, id: &str) {
+    let config = sp::GuardConfig {
+        agents: vec!["bot-*".to_owned()],
+        ..Default::default()
+    };
+    put_guard(cluster, &format!("org/acme/guard/{id}"), config).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn daily_period_closes_once_despite_failover_and_clock_skew() {
+    let mut cluster = Cluster::launch(3, NO_REGISTRATION_LIMIT);
+    cluster.set_budget("org/acme", "unlimited");
+    let mut calls = Vec::new();
+    for number in 0..64 {
+        let session = register(&cluster, number % 3, "agent", "bot-1", None).await;
+        calls.push((agent(&cluster), call(&session, 1, DIME)));
+    }
+    let skewed_node = (cluster.wait_for_leader() + 1) % 3;
+    cluster.kill(skewed_node);
+    crate::clock_skew::start_ahead(&mut cluster, skewed_node, crate::clock_skew::HOUR);
+    // Choose the meter's UTC offset so that its day ends at the start of an upcoming minute.
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    let minute = (now().as_secs() + 10) / 60 + 1;
+    let (midnight, minute_of_day) = (Duration::from_secs(minute * 60), minute % 1_440);
+    let (sign, offset) = if minute_of_day < 720 {
+        ('-', minute_of_day)
+    } else {
+        ('+', 1_440 - minute_of_day)
+    };
+    let offset = format!("{sign}{}:{}", offset / 60, offset % 60);
+    run_as_admin(
+        &cluster,
+        &format!("budget meter set org/acme daily 1.00 --period day --offset {offset}"),
+    );
+    let (allowed_before_midnight, denied) = send_concurrently(calls).await;
+    assert_eq!(allowed_before_midnight.len(), 10);
+
+    let midnight_ns = i64::try_from(midnight.as_nanos()).unwrap();
+    let mut retries = JoinSet::new();
+    for (call, response) in denied {
+        assert_eq!(response.blocked_by_scope, "org/acme#daily");
+        assert_eq!(
+            response.retry_after_ms,
+            midnight_ns.abs_diff(response.daemon_time_ns).div_ceil(1_000_000)
+        );
+        let client = agent(&cluster);
+        retries.spawn(async move {
+            // Sleep until one second before the meter's day ends. There is no event to wait for.
+            tokio::time::sleep((midnight - Duration::from_secs(1)).saturating_sub(now())).await;
+            while client.pre_exec(call.clone()).await.unwrap().daemon_time_ns < midnight_ns {
+                assert!(now() < midnight + WAIT_TIMEOUT);
+            }
+        });
+    }
+    let leader = cluster.wait_for_leader();
+    tokio::time::sleep((midnight - Duration::from_millis(50)).saturating_sub(now())).await;
+    cluster.kill(leader);
+    cluster.start(leader);
+    retries.join_all().await;
+    for call in &allowed_before_midnight {
+        settle(&agent(&cluster), call, 2 * DIME).await;
+    }
+    let today = &run_as_admin(&cluster, "budget meter show org/acme")[0];
+    assert_eq!([&today["spent"], &today["held"]], ["0.00", "1.00"]);
+    let chain = cluster.export_audit_chain(cluster.wait_for_leader());
+    let allowed = chaos::audit_checks::verdicts(&chain, "ALLOW");
+    let (old, new): (Vec<_>, Vec<_>) =
+        allowed.partition(|entry| entry["timestamp_ns"].as_i64() < Some(midnight_ns));
+    let count = |kind: &str| chain.iter().filter(|entry| entry["kind"] == kind).count();
+    assert_eq!(
+        [
+            old.len(),
+            new.len(),
+            count("period_closed"),
+            count("circuit_tripped")
+        ],
+        [10, 10, 1, 0]
+    );
+    cluster.wait_idle();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_agents_share_token_and_call_meters_exactly() {
+    let mut cluster = Cluster::launch(3, NO_REGISTRATION_LIMIT);
+    guard_for_bots(&cluster, "team").await;
+    cluster.set_budget("org/acme", "unlimited");
+    cluster.set_budget("org/acme/guard/team", "unlimited");
+    let mut agents = Vec::new();
+    for number in 10..26 {
+        let name = format!("bot-{number}");
+        cluster.issue(&name, &format!("org/acme/agent/{name}"));
+        let session = register(&cluster, number % 3, &name, &name, Some("team")).await;
+        agents.push((
+            Arc::new(cluster.client_on(number % 3, &name).timeout(WAIT_TIMEOUT)),
+            session,
+        ));
+    }
+    for (number, unit, amount, expected_allowed) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
+        run_as_admin(
+            &cluster,
+            &format!(
+                "budget meter set org/acme/guard/team {unit} {amount} --unit {unit} --period total --model m{number}"
+            ),
+        );
+        let call_for = |session| sp::PreExecRequest {
+            model: format!("m{number}"),
+            estimated_tokens: 300,
+            ..call(session, number, 1)
+        };
+        let (allowed, denied) = send_concurrently(
+            agents
+                .iter()
+                .map(|(client, session)| (client.clone(), call_for(session))),
+        )
+        .await;
+        assert_eq!(allowed.len(), expected_allowed);
+        for (_, response) in denied {
+            assert_eq!(response.reason, format!("parent_guard_denied:team#{unit}"));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn budget_alert_is_raised_once_across_failovers() {
+    let inbox = std::env::temp_dir().join(format!("haltgate-alerts-{}", std::process::id()));
+    let settings = format!(
+        "[[channel]]\nname = \"money\"\nto.command = [\"/bin/sh\", \"-c\", \"cat >> {}\"]\n",
+        inbox.display()
+    );
+    let mut cluster = Cluster::launch(3, &settings);
+    cluster.set_budget("org/acme", "unlimited");
+    run_as_admin(
+        &cluster,
+        "budget meter set org/acme all 1.00 --period total --alert 80",
+    );
+    let find_message = |kind: &str| {
+        let text = std::fs::read_to_string(&inbox).ok()?;
+        let mut messages = text
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        messages.find(|message| message["type"] == kind)
+    };
+    // A new channel receives only later events, so generate events until one arrives.
+    cluster.wait_for("the channel to deliver a message", || {
+        cluster.cli("admin", &["kill", "engage", "org/globex", "--reason", "drill"]);
+        find_message("halt.engaged")
+    });
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    for number in 1..=10 {
+        let leader = cluster.wait_for_leader();
+        let in_flight = tokio::spawn(send_concurrently([(
+            agent(&cluster),
+            call(&session, number, 8 * DIME),
+        )]));
+        cluster.kill(leader);
+        cluster.start(leader);
+        settle(&agent(&cluster), &in_flight.await.unwrap().0[0], 0).await;
+    }
+    let chain = cluster.export_audit_chain(cluster.wait_for_leader());
+    assert_eq!(
+        chain
+            .iter()
+            .filter(|entry| entry["kind"] == "budget_alert")
+            .count(),
+        1
+    );
+    let data = &cluster.wait_for("the alert", || find_message("budget.alert"))["data"];
+    assert_eq!([&data["scope"], &data["meter"]], ["org/acme", "all"]);
+    assert_eq!(data["percent"], 80);
+    std::fs::remove_file(&inbox).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn allocations_are_spent_exactly_and_add_up() {
+    const QUARTER_OF_ALLOCATION: i64 = DIME / 8;
+    let cluster = Cluster::launch(3, NO_REGISTRATION_LIMIT);
+    cluster.set_budget("org/acme", "1.00");
+    let (client, mut sessions) = (agent(&cluster), Vec::new());
+    for allocation in 0..16 {
+        let id = format!("g{allocation}");
+        guard_for_bots(&cluster, &id).await;
+        run_as_admin(&cluster, &format!("budget allocate org/acme {id} 0.05"));
+        for node in [0, 1, 2, 0] {
+            sessions.push(register(&cluster, node, "agent", "bot-1", Some(&id)).await);
+        }
+    }
+    let call_all = |number, nanos| {
+        send_concurrently(Vec::from_iter(
+            sessions
+                .iter()
+                .map(|item| (client.clone(), call(item, number, nanos))),
+        ))
+    };
+    cluster.set_budget("org/acme", "suspended");
+    assert_eq!(call_all(1, 1).await.0.len(), 0);
+    cluster.set_budget("org/acme", "1.00");
+    let (allowed, _) = call_all(2, QUARTER_OF_ALLOCATION).await;
+    assert_eq!((allowed.len(), call_all(3, 1).await.0.len()), (64, 0));
+    let return_allocation =
+        |allocation| run_as_admin(&cluster, &format!("budget return org/acme/guard/g{allocation}"));
+    // Return three allocations while their calls are in flight, and overspend the last allocation.
+    (0..3).for_each(|allocation| drop(return_allocation(allocation)));
+    for call in &allowed {
+        let excess = if call.session_id == sessions[63] { 7 } else { 0 };
+        settle(&client, call, QUARTER_OF_ALLOCATION + excess).await;
+    }
+    let balances = || {
+        let account = run_as_admin(&cluster, "budget show org/acme");
+        ["spent", "held", "allocated"].map(|field| account[field].clone())
+    };
+    assert_eq!(balances(), ["0.15", "0.650000007", "0.650000007"]);
+    (3..16).for_each(|allocation| drop(return_allocation(allocation)));
+    assert_eq!(balances(), ["0.800000007", "0.00", "0.00"]);
+    cluster.wait_idle();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cli_output_names_the_meter_that_denied_a_call() {
+    let cluster = Cluster::launch(1, "");
+    guard_for_bots(&cluster, "research").await;
+    let file = cluster.dir().join("audit.jsonl").display().to_string();
+    let run = |line: &str| {
+        let line = line.replace("audit.jsonl", &file);
+        let output = cluster.cli("admin", &Vec::from_iter(line.split(' ')));
+        assert!(
+            output.status.success() || line.starts_with("policy"),
+            "{line}: {output:?}"
+        );
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    let commands = [
+        "budget set org/acme unlimited",
+        "budget meter set org/acme daily 10.00 --period day --offset -08:00 --alert 80,100",
+        "budget meter set org/acme large 5.00 --period day --model large-*",
+        "budget meter set org/acme words 2000000 --period week --unit tokens",
+        "budget meter set org/acme mails 50 --period hour --unit calls --tool send_*",
+        "budget meter show org/acme",
+        "policy check --agent org/acme/agent/bot-1 --tool chat --model large-2 --cost 6.00",
+        "budget meter remove org/acme mails",
+        "budget allocate org/acme research 2.00",
+        "budget return org/acme/guard/research",
+        "explain 1",
+        "audit export --to audit.jsonl",
+        "audit verify audit.jsonl --replay --self-signed-ok",
+    ];
+    let output = commands.map(run).concat();
+    for expected in ["org/acme#large", "0 differences", "max_repeat_calls = 3"] {
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
+    let response = agent(&cluster)
+        .pre_exec(call(&session, 1, 101 * DIME))
+        .await
+        .unwrap();
+    assert!(response.human_readable_reason.contains("org/acme#daily"));
+    assert!(run(&format!("session show {session}")).contains("daily"));
+    let sequence = response.audit_sequence.to_string();
+    let explained = run(&format!("explain {sequence}"));
+    println!("{output}{explained}");
+    assert!(explained.contains("org/acme#daily spent 0.00 held 0.00 of 10.00 usd"));
+    run("audit export --to audit.jsonl");
+    let offline = haltgate()
+        .args(["explain", &sequence, "--file", &file])
+        .output()
+        .unwrap();
+    assert_eq!(String::from_utf8_lossy(&offline.stdout), explained, "{offline:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn approval_shows_meter_model_and_tokens() {
+    let cluster = Cluster::launch(1, "");
+    cluster.set_budget("org/acme", "unlimited");
+    let guard = sp::GuardConfig {
+        budget_usd: 1.0,
+        hitl_mode: 1,
+        ..Default::default()
+    };
+    put_guard(&cluster, "org/acme", guard).await;
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    run_as_admin(
+        &cluster,
+        &format!("budget meter set session/{session} words 100 --unit tokens --period total --model large"),
+    );
+    let call = [
+        "chat",
+        "--session",
+        &session,
+        "--model",
+        "large",
+        "--tokens",
+        "101",
+    ];
+    for (caller, command) in [
+        ("admin", &["policy", "check", "--tool"][..]),
+        ("agent", &["call"]),
+    ] {
+        let output = cluster.cli(caller, &[command, &call].concat());
+        assert_eq!(output.status.code(), Some(3), "{output:?}");
+    }
+    let listed = run_as_admin(&cluster, "approvals list");
+    let shown = run_as_admin(
+        &cluster,
+        &format!("approvals show {}", listed[0]["approval"].as_str().unwrap()),
+    );
+    assert_eq!(
+        shown["exceeded_meter"],
+        format!("session/{session}#words spent 0 held 0 of 100 tokens in total")
+    );
+    assert_eq!(
+        (&shown["model"], &shown["estimated_tokens"]),
+        (&"large".into(), &101.into())
+    );
+}

@@ -1,0 +1,95 @@
+//! Tests that notifications survive the loss of the leader. The leader sends each event to the
+//! configured notification channels and then records the delivery. See
+//! `docs/how-to/send-notifications.md`.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use chaos::cluster::Cluster;
+use chaos::grpc_requests::{put_guard, register};
+use serde_json::Value;
+use wire::proto::shackle::v1 as sp;
+
+/// The channel in this test is a shell command. It appends each message to a file. On the first
+/// approval request, it also kills the leader before the leader can record the delivery.
+#[test]
+fn new_leader_resends_unrecorded_notification() {
+    let inbox = std::env::temp_dir().join(format!("haltgate-notifications-{}", std::process::id()));
+    let _absent = fs::remove_dir_all(&inbox);
+    fs::create_dir(&inbox).unwrap();
+    let dir = inbox.display();
+    let settings = format!(
+        "[[channel]]\nname = \"on-call\"\n\
+         to.command = [\"/bin/sh\", \"-c\", \"cat > {dir}/now; cat {dir}/now >> {dir}/all; \
+         grep -q approval {dir}/now && mkdir {dir}/once && kill -9 $PPID; true\"]\n"
+    );
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let cluster = Cluster::launch(3, &settings);
+    cluster.set_budget("org/acme", "10.00");
+    let guard = sp::GuardConfig {
+        hitl_mode: sp::HitlMode::HitlAlways.into(),
+        ..sp::GuardConfig::default()
+    };
+    runtime.block_on(put_guard(&cluster, "org/acme", guard));
+    let leader = cluster.wait_for_leader();
+    let other = (leader + 1) % 3;
+    let deliveries = |kind: &str| -> BTreeMap<String, usize> {
+        let mut counts = BTreeMap::new();
+        for line in fs::read_to_string(inbox.join("all")).unwrap_or_default().lines() {
+            let message: Value = serde_json::from_str(line).unwrap();
+            if message["type"] == kind {
+                *counts.entry(message["id"].to_string()).or_default() += 1;
+            }
+        }
+        counts
+    };
+    // A new channel receives only later events, so generate events until one arrives.
+    cluster.wait_for("the channel to deliver a message", || {
+        for action in ["engage", "release"] {
+            let reason = if action == "engage" {
+                "--reason"
+            } else {
+                "--justification"
+            };
+            cluster.cli_on(other, "admin", &["kill", action, "org/globex", reason, "drill"]);
+        }
+        (!deliveries("halt.released").is_empty()).then_some(())
+    });
+    runtime.block_on(async {
+        let session = register(&cluster, other, "agent", "bot-1", None).await;
+        let call = sp::PreExecRequest {
+            session_id: session,
+            call_number: 1,
+            tool_name: "pay".to_owned(),
+            params_json: b"{}".to_vec(),
+            nonce: client::nonce(),
+            request_id: client::request_id(),
+            ..sp::PreExecRequest::default()
+        };
+        let response = cluster.client_on(other, "agent").pre_exec(call).await.unwrap();
+        assert_eq!(response.verdict(), sp::Verdict::Hitl);
+    });
+    cluster.wait_for("the leader to exit", || cluster.has_exited(leader).then_some(()));
+    let redelivered = cluster.wait_for("the approval request to be delivered again", || {
+        let requests = deliveries("approval.requested");
+        requests.values().any(|count| *count > 1).then_some(requests)
+    });
+    assert_eq!(
+        redelivered.len(),
+        1,
+        "both deliveries should have the same ID: {redelivered:?}"
+    );
+    let before = deliveries("halt.engaged").len();
+    let stop = ["kill", "engage", "org/acme", "--reason", "runaway"];
+    let stopped = cluster.cli_on(other, "admin", &stop);
+    assert!(!stopped.stdout.is_empty(), "{stopped:?}");
+    cluster.wait_for("the halt", || {
+        (deliveries("halt.engaged").len() > before).then_some(())
+    });
+    assert_eq!(
+        deliveries("approval.requested"),
+        redelivered,
+        "a recorded delivery should not be repeated"
+    );
+    fs::remove_dir_all(inbox).unwrap();
+}

@@ -1,0 +1,255 @@
+//! Tests restoring a cluster from a backup and from its last surviving node, by running the
+//! commands in the runbooks.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a failure in a test helper should fail the test"
+)]
+
+use std::fs;
+use std::time::Duration;
+
+use chaos::audit_checks;
+use chaos::audit_export::{self, AuditEntry};
+use chaos::cluster::Cluster;
+use chaos::grpc_requests::{put_guard, register, search_call};
+use client::request_id;
+use serde_json::Value;
+use wire::proto::shackle::v1 as sp;
+
+use crate::runbook_runner::{run_expecting, run_runbook, shell};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Starts a funded cluster that issues tickets (signed, single-use authorizations), and saves its
+/// public keys as an auditor would.
+async fn start_cluster() -> Cluster {
+    let mut cluster = Cluster::launch(3, "");
+    cluster.issue("eve", "cluster/admin/eve");
+    cluster.set_budget("org/acme", "100.00");
+    let tickets = sp::GuardConfig {
+        ticket_ttl_seconds: 600,
+        ..sp::GuardConfig::default()
+    };
+    put_guard(&cluster, "org/acme", tickets).await;
+    cluster.wait_idle();
+    run_expecting(
+        &cluster,
+        "haltgate audit key list --output json > old-keys.json",
+        0,
+    );
+    cluster
+}
+
+/// Makes a call that costs one dollar in a new session.
+async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
+    let request = sp::PreExecRequest {
+        estimated_cost_nanos: Some(1_000_000_000),
+        request_id: request_id(),
+        ..search_call(&register(cluster, 0, "agent", "bot-1", None).await, 1)
+    };
+    let agent = cluster
+        .client("agent")
+        .deadline(WAIT_TIMEOUT)
+        .timeout(WAIT_TIMEOUT);
+    let response = agent.pre_exec(request.clone()).await.unwrap();
+    (request, response)
+}
+
+fn spent_and_held(cluster: &Cluster) -> [Value; 2] {
+    let account = cluster.cli_json("admin", &["budget", "show", "org/acme"]);
+    ["spent_nanos", "held_nanos"].map(|name| account[name].clone())
+}
+
+/// Returns the new audit chain, after checking that it is identical on all nodes and refers to the
+/// head of the old chain.
+fn new_chain(cluster: &Cluster) -> Vec<AuditEntry> {
+    let chains = cluster.converged_chains();
+    audit_checks::assert_chains_equal(&chains);
+    let backup: Value = serde_json::from_str(&run_expecting(
+        cluster,
+        "haltgate restore /backups/last --check --output json",
+        0,
+    ))
+    .unwrap();
+    let text = |name: &str| backup[name].as_str().unwrap().to_owned();
+    let [old, head, digest] = ["chain_id", "head_hash", "digest"].map(text);
+    let first = &chains[0][0];
+    let sequence = &backup["head_sequence"];
+    assert_eq!(
+        first["detail"],
+        format!("restored {old} entry {sequence} head {head} backup {digest}")
+    );
+    assert_eq!(first["reason"], "Ada, INC-9: all disks lost");
+    assert_ne!(first["chain_id"], old);
+    chains[0].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
+    let mut cluster = start_cluster().await;
+    let (request, allowed) = call(&cluster).await;
+    assert_eq!(allowed.verdict(), sp::Verdict::Allow);
+    let age = |node| cluster.metric(node, "haltgate_backup_age_seconds").unwrap();
+    assert!((0..3).map(age).all(f64::is_nan));
+    run_expecting(&cluster, "haltgate backup /backups/last", 0);
+    cluster.wait_for("the backup age metric", || {
+        (0..3).map(age).find(|age| *age >= 0.0)
+    });
+    assert!(
+        run_expecting(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup")
+    );
+    let restore = "haltgate restore /backups/last --config /etc/haltgate/node.toml --justification why";
+    assert!(run_expecting(&cluster, restore, 1).contains("stop every node"));
+    assert!(
+        run_expecting(&cluster, &format!("{restore} --digest 00"), 1).contains("does not match --digest")
+    );
+
+    // These changes happen after the backup.
+    call(&cluster).await;
+    run_expecting(
+        &cluster,
+        "haltgate identity revoke cluster/admin/eve --reason stolen",
+        0,
+    );
+    run_expecting(&cluster, "haltgate audit export --to later.jsonl", 0);
+
+    let mut was_halted = false;
+    run_runbook(&mut cluster, "docs/runbooks/restore.md", |cluster, line| {
+        if line.starts_with("haltgate budget show") {
+            assert_eq!(
+                spent_and_held(cluster),
+                [1_000_000_000, 0],
+                "the cost that was reserved for the unfinished call should be charged"
+            );
+            let (_, denied) =
+                tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(call(cluster)));
+            assert_eq!(denied.reason, "run_halted:global");
+            assert!(run_expecting(cluster, "haltgate identity list", 0).contains("cluster/admin/eve"));
+            let release = ["kill", "release", "global", "--reason", "mine", "--timeout", "2s"];
+            let revoked_admin = cluster.cli("eve", &release);
+            assert!(
+                matches!(revoked_admin.status.code(), Some(1 | 4)),
+                "{revoked_admin:?}"
+            );
+            was_halted = true;
+        }
+    });
+    assert!(was_halted);
+
+    // After the release, new calls are allowed, but old sessions and tickets are invalid.
+    assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
+    let agent = cluster
+        .client("agent")
+        .deadline(WAIT_TIMEOUT)
+        .timeout(WAIT_TIMEOUT);
+    let redeem = sp::RedeemRequest {
+        authorization: allowed.authorization,
+        request_id: request_id(),
+    };
+    let error = cluster
+        .pool_on(0, "agent")
+        .call(&redeem, WAIT_TIMEOUT)
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), tonic::Code::InvalidArgument, "{error:?}");
+    for old in [search_call(&request.session_id, 2), request] {
+        let response = agent.pre_exec(old).await.unwrap();
+        assert_eq!(response.verdict(), sp::Verdict::Deny, "{response:?}");
+    }
+    new_chain(&cluster);
+
+    let verify = "haltgate audit verify later.jsonl --keys old-keys.json --restored-as";
+    let report = run_expecting(&cluster, &format!("{verify} new.jsonl"), 0);
+    assert!(
+        report.contains("LOST: 1 identity_revoked, 1 session_registered, 1 verdict"),
+        "{report}"
+    );
+    assert!(
+        run_expecting(&cluster, &format!("{verify} later.jsonl"), 1)
+            .contains("not the audit log of a restored cluster")
+    );
+    let other = "haltgate audit verify new.jsonl --keys keys.json --restored-as new.jsonl";
+    assert!(run_expecting(&cluster, other, 1).contains("does not contain"));
+
+    // Start a node with its disk from before the restore.
+    cluster.wipe(2);
+    fs::rename(cluster.dir().join("data-3.aside"), cluster.dir().join("data-3")).unwrap();
+    cluster.start(2);
+    let status = cluster.wait_for(
+        "the old node to detect that it belongs to another cluster",
+        || {
+            let status = cluster.status(2, false)?;
+            status["not_ready"]
+                .to_string()
+                .contains("other_cluster")
+                .then_some(status)
+        },
+    );
+    let old = audit_export::read(&cluster.dir().join("later.jsonl"));
+    assert_eq!(status["cluster_id"], old[0]["chain_id"]);
+    let join = shell(
+        &cluster,
+        2,
+        "haltgate join --config /etc/haltgate/node.toml --wait 1s --timeout 1s || exit 1",
+    );
+    assert!(!join.status.success());
+    let members = cluster.cli_json_on(0, "admin", &["members"]);
+    assert!(
+        members
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|member| member["raft_id"] != status["raft_id"])
+    );
+    assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_is_restored_from_last_surviving_node() {
+    let mut cluster = start_cluster().await;
+    for _ in 0..3 {
+        call(&cluster).await;
+    }
+    run_expecting(
+        &cluster,
+        "haltgate kill engage org/acme/agent/bot-2 --reason loop || [ $? = 6 ]",
+        0,
+    );
+    let head = cluster.wait_converged()["head_sequence"].clone();
+    (0..3).for_each(|node| cluster.kill(node));
+    for node in [0, 1] {
+        cluster.wipe(node);
+        fs::create_dir(cluster.dir().join(format!("data-{}", node + 1))).unwrap();
+    }
+    cluster.start(2);
+    let quorum_backup = cluster.cli(
+        "admin",
+        &[
+            "backup",
+            cluster.dir().join("no").to_str().unwrap(),
+            "--timeout",
+            "1s",
+        ],
+    );
+    assert_eq!(quorum_backup.status.code(), Some(4), "{quorum_backup:?}");
+
+    run_runbook(&mut cluster, "docs/runbooks/quorum-lost.md", |_, _| ());
+    run_expecting(&cluster, "mv /backups/survivor /backups/last", 0);
+    run_runbook(&mut cluster, "docs/runbooks/restore.md", |_, _| ());
+    let chain = new_chain(&cluster);
+    assert!(
+        chain[0]["detail"]
+            .as_str()
+            .unwrap()
+            .contains(&format!(" entry {head} "))
+    );
+    assert_eq!(
+        spent_and_held(&cluster),
+        [15_500_000_000_i64, 0],
+        "the total should be the cost of three calls plus the adjustment that the runbook makes"
+    );
+    assert!(run_expecting(&cluster, "haltgate kill list", 0).contains("org/acme/agent/bot-2"));
+    assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
+}

@@ -1,0 +1,32 @@
+# shellcheck shell=bash disable=SC2154
+# Installs Podman and Buildah, and keeps their images, containers and networks in $scratch. The
+# script that sources this file must define $scratch and the function `log`.
+
+if ! type buildah catatonit curl ip iptables podman runc &>/dev/null || [ ! -e /usr/lib/podman/netavark ] || [ ! -e /usr/lib/podman/aardvark-dns ]; then
+  log "installing podman"
+  apt-get -qq update
+  DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends \
+    aardvark-dns buildah catatonit conmon curl iproute2 iptables netavark podman runc >/dev/null
+fi
+
+export CONTAINERS_CONF=$scratch/containers.conf CONTAINERS_STORAGE_CONF=$scratch/storage.conf
+cat > "$CONTAINERS_CONF" <<END
+[containers]
+default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
+[engine]
+runtime = "runc"
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+[network]
+network_backend = "netavark"
+network_config_dir = "$scratch/networks"
+END
+cat > "$CONTAINERS_STORAGE_CONF" <<END
+[storage]
+driver = "overlay"
+graphroot = "$scratch/store"
+runroot = "$scratch/run"
+END
+
+# Runs Podman and hides its warnings about systemd timers, which these tests do not need.
+quiet_podman() { podman "$@" 2> >(grep -v -e systemd -e 'static macs' >&2); }
