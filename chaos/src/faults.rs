@@ -15,14 +15,14 @@ mod process;
 use std::ops::{Range, RangeInclusive};
 use std::time::{Duration, Instant};
 
+use Resource::{AllNodes, Clock, Everything, Links, Node, Progress};
+use Target::{Any, Follower, Leader};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::load::CallRecord;
 use crate::simulated_hosts::host::Host;
 use crate::simulated_hosts::{Testbed, wait_until};
-use Resource::{AllNodes, Clock, Everything, Links, Node, Progress};
-use Target::{Any, Follower, Leader};
 
 /// A fault, and the constraints on scheduling it.
 #[derive(Debug)]

@@ -18,14 +18,14 @@ use std::sync::{Mutex, OnceLock};
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use clients::Clients;
+use plan::{Plan, Planned, Scenario};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use crate::faults::{Fault, Injection, Observations};
 use crate::load::CallRecord;
 use crate::simulated_hosts::{Testbed, WAIT_TIMEOUT, call};
-use clients::Clients;
-use plan::{Plan, Planned, Scenario};
 
 /// The prefix of the output line that contains the result of a run.
 pub const RESULT_PREFIX: &str = "result: ";

@@ -24,6 +24,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use client::{Client, Pool, Registration, request_id};
+use host::Host;
 use tokio::runtime::Runtime;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
@@ -31,7 +32,6 @@ use wire::proto::shackle::v1 as sp;
 use crate::cluster::Cluster;
 use crate::grpc_requests::search_call;
 use crate::load::CallRecord;
-use host::Host;
 
 /// The maximum time to wait for an expected condition. It allows for a heavily loaded machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);

@@ -81,9 +81,10 @@ pub fn is_chain_leading_to(entries: &[Entry], next: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use decision::value::time::Timestamp;
+
     use super::{ChainHead, follows, is_chain_leading_to, link};
     use crate::entry::{Entry, Kind};
-    use decision::value::time::Timestamp;
 
     #[test]
     fn linked_entry_follows_only_its_predecessor() {

@@ -15,7 +15,6 @@ decision::stored! {
     /// The state machine creates entries, so they are identical on every replica. Signatures are
     /// stored separately in a [`Seal`](crate::seal::Seal). Fields that do not apply to the entry's
     /// kind are empty or zero.
-    #[derive(Default)]
     pub struct Entry {
         /// The position in the chain, starting at 1. Set by [`link`](crate::chain::link).
         0 sequence: u64,
@@ -103,9 +102,37 @@ impl Entry {
     /// Returns an entry with all other fields empty, for use with struct update syntax.
     pub fn blank(kind: Kind, timestamp: Timestamp) -> Self {
         Self {
+            sequence: 0,
             kind,
+            entry_id: [0; 16],
             timestamp,
-            ..Self::default()
+            session_id: String::new(),
+            agent_id: String::new(),
+            organization_id: String::new(),
+            call_number: 0,
+            tool_name: String::new(),
+            tool_params_hash: Vec::new(),
+            verdict: None,
+            deny_reason: DenyReason::Unspecified,
+            budget_before: NanoUsd::ZERO,
+            budget_after: NanoUsd::ZERO,
+            operator_id: String::new(),
+            previous_hash: [0; 32],
+            reason: String::new(),
+            all_reasons: Vec::new(),
+            log_term: 0,
+            log_index: 0,
+            policy_digest: Vec::new(),
+            approval_id: String::new(),
+            info_digest: Vec::new(),
+            nonce: None,
+            request_id: String::new(),
+            chain_id: String::new(),
+            detail: String::new(),
+            authenticated_by_node: String::new(),
+            credential_id: String::new(),
+            facts: None,
+            signed_command: None,
         }
     }
 
@@ -156,12 +183,10 @@ pub fn truncate_to_bytes(mut entries: Vec<Entry>, mut remaining: usize) -> Vec<E
 decision::string_enum! {
     /// The kind of event that an entry records. The numbers are hashed and stored, so they must
     /// never be reused.
-    #[derive(Default)]
     pub enum Kind {
         /// The first entry of a chain.
         1 Genesis "genesis",
         /// A tool call received a verdict.
-        #[default]
         2 Verdict "verdict",
         /// The budget that was reserved for a call (its hold) was replaced with the actual cost.
         3 Settlement "settlement",
@@ -287,8 +312,9 @@ pub fn entry_id(timestamp: Timestamp, chain_id: &str, sequence: u64) -> [u8; 16]
 
 #[cfg(test)]
 mod tests {
-    use super::{Entry, Kind, entry_id};
     use decision::value::time::Timestamp;
+
+    use super::{Entry, Kind, entry_id};
 
     #[test]
     fn kind_numbers_names_and_encodings_are_consistent() {

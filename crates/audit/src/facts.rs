@@ -11,12 +11,12 @@ mod display;
 
 use decision::policy::Hits;
 use decision::{Decision, Digest, Facts, Keyword, Labels, Signals, Verdict, decide};
+use display::Describe as _;
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
 
 use crate::entry::{Entry, Kind};
-use display::Describe as _;
 
 /// The format version, which is the first byte.
 const VERSION: u8 = 1;

@@ -18,7 +18,6 @@ mod trust_store;
 use std::fmt;
 
 use decision::Timestamp;
-
 pub use proof::{CHAIN_BYTES_MAX, Proof, Signature, browser_key};
 pub use trust_store::{
     AUTHORITIES_BYTES_MAX, SIGNING_EXEMPT_MAX, SignatureError, TrustStore, TrustStoreError, revocation_keys,

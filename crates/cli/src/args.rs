@@ -28,13 +28,12 @@ mod session;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
-
 pub use access::*;
 pub use approvals::*;
 pub use audit::*;
 pub use budget::*;
 pub use call::*;
+use clap::{Args, Parser, Subcommand, ValueEnum};
 pub use cluster::*;
 pub use development::*;
 pub use guards::*;
@@ -136,7 +135,7 @@ pub enum Command {
         "haltgate kill list",
     ])]
     Kill(Kill),
-    /// Make the node on this machine deny every call.
+    /// Make the node on this machine refuse every call.
     ///
     /// This works through the node's data directory, so it needs no leader, network or certificate.
     /// It affects only this node, and stays in effect across restarts until you run it again with

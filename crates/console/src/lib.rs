@@ -22,6 +22,7 @@ mod pages;
 mod params_view;
 mod widgets;
 
+pub use auth::{AuthenticatedUser, Login, login_cookie, session_cookie, set_login_cookie};
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
@@ -29,15 +30,13 @@ use axum::middleware::from_fn;
 use axum::response::Redirect;
 use axum::routing::{get, post};
 use gateway::RpcClient;
-
-use crate::pages::{api_keys, approval_detail, approvals, audit, budgets, cluster};
-use crate::pages::{guards, kill_switch, sessions, sign_in};
-
-pub use auth::{AuthenticatedUser, Login, login_cookie, session_cookie, set_login_cookie};
 pub use layout::security_headers;
 pub use pages::sign_in::{
     OIDC_PATH, SIGN_IN_PATH, continue_sign_in, link_secret, reload_cross_site, sign_in_page,
 };
+
+use crate::pages::{api_keys, approval_detail, approvals, audit, budgets, cluster};
+use crate::pages::{guards, kill_switch, sessions, sign_in};
 
 /// The size limit of a form. It leaves space for edited arguments after percent-encoding.
 const FORM_BYTES_MAX: usize = 256 << 10;

@@ -362,8 +362,9 @@ fn node_id(text: &str) -> Result<u32, IdentityError> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Identity, IdentityError, Name, parse_uri};
     use decision::{AgentId, OrganizationId};
+
+    use super::{Identity, IdentityError, Name, parse_uri};
 
     #[test]
     fn identity_paths_round_trip() {

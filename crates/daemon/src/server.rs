@@ -11,6 +11,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use cluster::{Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
+use machine::command::Principal;
+use opentelemetry_sdk::trace::SdkTracerProvider;
+use rustix::fs::Mode;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
+use store::Store;
+use tokio::net::{TcpListener, UnixListener};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tonic::service::{InterceptorLayer, Routes, RoutesBuilder};
+use tonic::{Request, Status};
+use tower::Layer as _;
+
 use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::service::cluster::bootstrap_config;
 use crate::grpc::{dispatch, middleware};
@@ -27,21 +43,6 @@ use crate::tasks::{metrics_collector, readiness};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::{logging, otlp};
 use crate::tls::{Tls, TlsConnector, TlsError};
-use axum::Router;
-use cluster::{Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
-use machine::command::Principal;
-use opentelemetry_sdk::trace::SdkTracerProvider;
-use rustix::fs::Mode;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
-use store::Store;
-use tokio::net::{TcpListener, UnixListener};
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use tonic::service::{InterceptorLayer, Routes, RoutesBuilder};
-use tonic::{Request, Status};
-use tower::Layer as _;
 
 /// The number of listeners to which `limits.connections` applies: gRPC, HTTPS, the Unix socket and
 /// the peer port.

@@ -267,7 +267,6 @@ pub struct Decision {
 }
 
 /// Collects the matching rules in order of precedence.
-#[derive(Default)]
 struct DecisionBuilder {
     mode: Mode,
     /// The rules whose denials become approval requests.
@@ -292,7 +291,10 @@ impl DecisionBuilder {
         DecisionBuilder {
             mode: facts.mode,
             approvable_rules,
-            ..Self::default()
+            first: None,
+            also: Vec::new(),
+            approvable: Vec::new(),
+            observed: Vec::new(),
         }
     }
 

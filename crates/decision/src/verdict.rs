@@ -28,10 +28,8 @@ crate::string_enum! {
 
 crate::numbers! {
     /// The coarse category of a denial. The numbers are part of the wire protocol.
-    #[derive(Default)]
     pub enum DenyReason {
         /// The verdict is not a denial, or the denial has no category.
-        #[default]
         0 Unspecified,
         /// The budget is exhausted.
         1 BudgetExhausted,

@@ -18,14 +18,13 @@ mod problem;
 mod routes;
 mod rpc_client;
 
+pub use adapters::fail_closed;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
 use axum::routing::get;
-
-pub use adapters::fail_closed;
 pub use json_types::time;
 pub use openapi::openapi_document;
 pub use problem::{Problem, status};

@@ -15,15 +15,14 @@ use decision::{
     AgentId, ApprovalId, CredentialId, Digest, DurationNs, GuardId, Keyword, MeterName, NanoUsd, Number,
     OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
 };
+pub use decision::{HaltMode, Limit};
 use minicbor::bytes::ByteArray;
 
+pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 use crate::row::Guard;
+pub use crate::row::Successor;
 use crate::row::meter::Meter;
 use crate::scope::{AccountId, GuardScope, Scope};
-
-pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
-pub use crate::row::Successor;
-pub use decision::{HaltMode, Limit};
 
 decision::stored! {
     /// The payload of one Raft log entry: a list of commands, stamped by the leader.

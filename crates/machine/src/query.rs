@@ -12,6 +12,8 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::str::FromStr;
 
+pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
+pub use credentials::{CredentialCursor, credential, credentials};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
 
 use crate::active_halts::{ActiveHalts, full_scope};
@@ -25,9 +27,6 @@ use crate::row::{
     Session, SessionKeyIndex, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
-
-pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
-pub use credentials::{CredentialCursor, credential, credentials};
 
 /// The maximum number of rows that are examined for one page. It bounds the cost of a request, so a
 /// page may be short even though more items follow.
@@ -674,6 +673,10 @@ fn scan<R: Rows>(
     last: &Key,
     mut visit: impl FnMut(Key, Row) -> Result<ControlFlow<()>, Fault>,
 ) -> Result<(), Fault> {
+    // A forged cursor can put the start of the range after its end.
+    if first >= *last {
+        return Ok(());
+    }
     let mut from = first;
     let mut last_visited = None;
     loop {

@@ -28,15 +28,10 @@ pub mod ticket;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use audit::signed_command::TrustStore;
-use audit::{KeyRing, Seal};
-use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey};
-
-use crate::scope::{AccountId, GuardScope, Scope};
-
-pub use crate::encoding::bytes;
 pub use account::Account;
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
+use audit::signed_command::TrustStore;
+use audit::{KeyRing, Seal};
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm};
@@ -44,6 +39,7 @@ pub use credential::{
     API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
     CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential,
 };
+use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey};
 pub use decision::{HaltMode, Limit};
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, SharedGuard, ToolLimit, TripPolicy, Unsettled, Window,
@@ -60,6 +56,9 @@ pub use session::{
     SessionKeyIndex, SessionStatus, Trip, WINDOW_TOOLS_MAX,
 };
 pub use ticket::{Authorization, Ticket};
+
+pub use crate::encoding::bytes;
+use crate::scope::{AccountId, GuardScope, Scope};
 
 decision::stored! {
     /// The value of one row, tagged with its table.

@@ -7,13 +7,12 @@ mod verify;
 
 use audit::signed_command::{AdminCommand, CommandKind};
 use decision::{DurationNs, hex};
+pub(crate) use verify::from_entry;
+pub use verify::{SignedCommandError, SignedCommandVerifier};
 
 use crate::command::{ApprovalDecision, Command, Decide, MeterChange, Request, SessionAction};
 use crate::row::Guard;
 use crate::scope::GuardScope;
-
-pub(crate) use verify::from_entry;
-pub use verify::{SignedCommandError, SignedCommandVerifier};
 
 /// Returns the text to sign for a command. It is `None` for commands that are never signed: those
 /// of agents and nodes, and those that only stop something.

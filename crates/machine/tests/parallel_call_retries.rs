@@ -15,6 +15,7 @@ mod log;
 use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
+use log::{batch, run};
 use machine::command::{
     AgentPattern, ApprovalDecision, Decide, Init, Params, PreExec, Principal, Register, Request,
 };
@@ -22,8 +23,6 @@ use machine::reply::Reply;
 use machine::row::{ApprovalStatus, Key, Row};
 use machine::{Command, Guard, ToolLimit};
 use proptest::prelude::*;
-
-use log::{batch, run};
 
 const CALLS: u64 = 8;
 /// The numbers of the calls that require approval.

@@ -580,3 +580,11 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
         0
     );
 }
+
+#[test]
+fn cursor_after_the_tenants_rows_gives_an_empty_page() {
+    let cursor = (org("globex"), ApprovalId::parse("apr_1").unwrap());
+    let acme = principal(Some("acme"));
+    let listed = approvals(&sample_rows(), &acme, true, page(10, Some(cursor))).unwrap();
+    assert_eq!((listed.items.len(), listed.next), (0, None));
+}

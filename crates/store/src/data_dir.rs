@@ -13,14 +13,14 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
+pub(crate) use fs::FsDataDir;
+
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::error::StoreError;
 use crate::kv::KvStore;
 use crate::pending_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
-
-pub(crate) use fs::FsDataDir;
 
 /// The operations on a data directory that span more than one database.
 pub(crate) trait DataDir: fmt::Debug + Send + Sync {

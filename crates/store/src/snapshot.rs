@@ -22,6 +22,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
+pub use build::SnapshotBuilder;
+pub(crate) use build::build;
+#[cfg(feature = "testing")]
+pub use install::InstallStage;
+pub(crate) use install::{install, load, records};
+pub use manager::{SnapshotReceiver, Snapshots};
 use minicbor::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempPath;
@@ -30,13 +36,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::error::{SnapshotError, StoreError};
 use crate::raft::codec::{self, LogIdRecord, StoredMembershipRecord};
 use crate::raft::type_config::{LogId, Raft, SnapshotMeta, StoredMembership};
-
-pub use build::SnapshotBuilder;
-pub(crate) use build::build;
-#[cfg(feature = "testing")]
-pub use install::InstallStage;
-pub(crate) use install::{install, load, records};
-pub use manager::{SnapshotReceiver, Snapshots};
 
 /// A snapshot and its Raft metadata, as openraft handles them.
 pub type Snapshot = openraft::alias::SnapshotOf<Raft, SnapshotData>;

@@ -231,7 +231,9 @@ pub fn set_meter(
             MeterChange::Put(meter::read(input).map_err(|error| error.nested_in("meter"))?)
         }
         Some(NewLimit::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
-        _ => return Ok(None),
+        Some(NewLimit::AmountNanos(_) | NewLimit::Unlimited(()) | NewLimit::Suspended(())) | None => {
+            return Ok(None);
+        }
     };
     let (account, fingerprint) = account_request("set_meter", &message.scope, &message.justification)?;
     let fingerprint = fingerprint.bytes(&machine::row::bytes(&change));
@@ -386,8 +388,11 @@ pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFil
         "" => None,
         text => Some(parse_scope(text)?),
     };
-    if !matches!(scope, None | Some(Scope::Organization(_) | Scope::Agent(..))) {
-        return reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty");
+    match &scope {
+        None | Some(Scope::Organization(_) | Scope::Agent(..)) => {}
+        Some(Scope::Global | Scope::Session(_) | Scope::Guard(..)) => {
+            return reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty");
+        }
     }
     let statuses = message.statuses.iter();
     let statuses = statuses.map(|status| read_session_status("statuses", *status));

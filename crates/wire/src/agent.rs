@@ -166,7 +166,12 @@ pub fn pre_exec(
         message.estimated_cost_nanos,
     )?;
     bounded_pairs("tags", &message.tags)?;
-    let inspected = inspect(&message.tool_params_hash, &message.params_json)?;
+    let Inspected {
+        digest,
+        params,
+        numbers,
+        value,
+    } = inspect(&message.tool_params_hash, &message.params_json)?;
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
     let request = optional_request(&message.request_id, || {
@@ -179,9 +184,9 @@ pub fn pre_exec(
             .pairs(&message.tags)
             .flag(message.dry_run)
             .number(message.estimated_tokens)
-            .flag(inspected.params == Params::HashOnly)
+            .flag(params == Params::HashOnly)
             .optional_text("model", &message.model);
-        match &inspected.digest {
+        match &digest {
             Some(digest) => fingerprint.bytes(digest.as_bytes()),
             // Malformed parameters have no canonical digest, so their raw bytes distinguish one
             // such call from another.
@@ -195,14 +200,14 @@ pub fn pre_exec(
         session,
         call_number: message.call_number,
         tool,
-        digest: inspected.digest,
-        params: inspected.params,
+        digest,
+        params,
         estimate,
         nonce: message.nonce,
         request,
         parent_guard,
         approval,
-        numbers: inspected.numbers,
+        numbers,
         rules: None,
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,
@@ -213,7 +218,7 @@ pub fn pre_exec(
         dry_run: message.dry_run,
         rule_input: RuleInput {
             tags: &message.tags,
-            params: inspected.value,
+            params: value,
         },
     })
 }

@@ -4,11 +4,10 @@
 //! `haltgate.error.v1.Error` in its trailing metadata. [`RpcError`] is the decoded form, which both
 //! servers and clients use.
 
+use machine::Refusal;
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
-
-use machine::Refusal;
 
 use crate::proto::haltgate::error::v1 as proto;
 use crate::validate::ValidationError;
@@ -266,11 +265,12 @@ impl From<RpcError> for Status {
 
 #[cfg(test)]
 mod tests {
-    use super::{Code, Leader, RpcError};
-    use crate::validate::ValidationError;
     use machine::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError};
     use machine::{Refusal, Scope};
     use tonic::{Code as Grpc, Status};
+
+    use super::{Code, Leader, RpcError};
+    use crate::validate::ValidationError;
 
     #[test]
     fn codes_match_specification() {

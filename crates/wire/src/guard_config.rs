@@ -21,11 +21,11 @@ use machine::row::guard::LIST_MAX;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
+use setting::Setting;
 
 use crate::proto::DESCRIPTORS;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, max_items};
-use setting::Setting;
 
 /// Returns the built-in default guard, which supplies the keys that a guard file omits.
 pub fn default_config() -> proto::GuardConfig {

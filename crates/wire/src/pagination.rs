@@ -3,10 +3,9 @@
 use std::str::FromStr;
 
 use decision::{IdError, OrganizationId};
+pub use machine::query::Page;
 
 use crate::validate::{ValidationError, reject};
-
-pub use machine::query::Page;
 
 /// The page size that is used if a request specifies 0.
 const PAGE_DEFAULT: u32 = 100;

@@ -25,7 +25,21 @@ INTRODUCTION = """\
 
 This page describes the public API of the `haltgate` package, which requires Python 3.10 or later.
 To get started, see the [quick start](../quick-start.md). For agent frameworks, see
-[Integration coverage](../integrations/coverage.md)."""
+[Integration coverage](../integrations/coverage.md).
+
+An agent opens a [session](../concepts/verdicts-and-sessions.md#sessions) for each run. Before each
+tool call, it asks the Haltgate cluster for a
+[verdict](../concepts/verdicts-and-sessions.md#verdicts): ALLOW, DENY or HITL (a person must approve
+the call). After an allowed call, it sends a *report* with the outcome and the cost. This page also
+uses the following terms:
+
+- A [guard](../concepts/guards.md) is the set of limits and policy rules that the cluster applies.
+  The functions named `guard` on this page do not define one. They make a tool request a verdict.
+- A [halt](../concepts/kill-switch.md) is an engaged kill switch, which stops agents.
+- A [meter](../concepts/budgets.md#meters) limits cost, tokens or calls per calendar period.
+- A [label](../concepts/guards.md#labels) records that a session has read a kind of data.
+- A *successor* is the replacement call that an [approver](../concepts/approvals.md) creates by
+  editing the parameters of a call."""
 
 # Each section has a title, the module from which users import its names, and its source file.
 SECTIONS = [

@@ -3,9 +3,8 @@
 mod proof;
 
 use minicbor::{Decode, Encode};
-use sha2::{Digest as _, Sha256};
-
 pub use proof::{Prover, extends, includes};
+use sha2::{Digest as _, Sha256};
 
 /// The right edge of a Merkle tree, which is all that is needed to append leaves and compute the
 /// root.
@@ -88,8 +87,9 @@ pub fn node_hash(left: &[u8; 32], right: &[u8; 32]) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
-    use super::{Frontier, leaf_hash, node_hash};
     use decision::hex;
+
+    use super::{Frontier, leaf_hash, node_hash};
 
     /// The leaves of the Certificate Transparency test vectors.
     pub const LEAVES: [&[u8]; 8] = [

@@ -63,7 +63,7 @@ pub struct DecideApproval {
     /// you reviewed. Without it, the decision applies to the request as it is now.
     #[arg(long, value_name = "HEX")]
     pub info_digest: Option<String>,
-    /// Approve the call even though no node has its parameters, only their digest.
+    /// Allow approving a call whose parameters no node has. Rejecting never needs this flag.
     #[arg(long)]
     pub without_params: bool,
 }

@@ -18,7 +18,7 @@ pub enum Guard {
     Show {
         #[command(flatten)]
         remote: RemoteArgs,
-        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+        /// `default`, `ceiling`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
         #[arg(default_value = "default")]
         scope: String,
     },
@@ -46,7 +46,7 @@ pub enum Guard {
 pub struct PutGuard {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+    /// `default`, `ceiling`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
     pub scope: String,
     /// Guard file (TOML).
     pub file: PathBuf,

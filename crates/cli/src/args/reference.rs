@@ -19,6 +19,13 @@ This page describes every `haltgate` command. `haltgate COMMAND --help` prints t
 Results go to standard output. Most commands accept `--output json` for use in scripts. Errors,
 hints, warnings and notes go to standard error. In the examples, words in capitals such as `SESSION`
 stand for values that other commands print.
+
+The descriptions use terms that the concept pages explain:
+[verdicts and sessions](../concepts/verdicts-and-sessions.md), [guards](../concepts/guards.md),
+[budgets, holds and meters](../concepts/budgets.md), [approvals](../concepts/approvals.md),
+[circuit breakers](../concepts/circuit-breakers.md), [halts](../concepts/kill-switch.md),
+[identities and roles](../concepts/identities-and-roles.md) and the
+[audit log](../concepts/audit-log.md).
 ";
 
 const CONNECTION_INTRODUCTION: &str = "

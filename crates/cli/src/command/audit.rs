@@ -68,15 +68,21 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
 }
 
 async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
-    if args.scope.as_ref().is_some_and(|scope| scope.contains("/guard/")) {
+    let TailAudit {
+        remote,
+        from,
+        scope,
+        no_follow,
+    } = args;
+    if scope.as_ref().is_some_and(|scope| scope.contains("/guard/")) {
         return Err(CliError::usage("the audit log cannot be filtered by guard")
             .with_hint("pass the scope of an organization, an agent or a session"));
     }
-    let (remote, follow) = (args.remote.connect()?, !args.no_follow);
-    let filter = args.scope.map(|scope| scope.parse::<Scope>());
+    let (remote, follow) = (remote.connect()?, !no_follow);
+    let filter = scope.map(|scope| scope.parse::<Scope>());
     let filter = filter.transpose().map_err(CliError::usage)?;
     let log_size = async || Ok::<_, CliError>(checkpoint::fetch(&remote, 0).await?.size);
-    let from_sequence = match (args.from, &filter) {
+    let from_sequence = match (from, &filter) {
         (Some(from), _) => from.max(1),
         (None, Some(_)) => log_size().await?.saturating_sub(TAIL_SEARCH_ENTRIES) + 1,
         (None, None) => log_size().await?.saturating_sub(TAIL_ENTRIES) + 1,
@@ -303,10 +309,11 @@ fn or_dash(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::row;
-    use crate::output::tests::{HOSTILE, assert_sanitized};
     use audit::{Entry, Kind};
     use decision::Timestamp;
+
+    use super::row;
+    use crate::output::tests::{HOSTILE, assert_sanitized};
 
     #[test]
     fn row_escapes_hostile_names() {

@@ -9,7 +9,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
-use crate::args::{Budget, Meter, Output, SetMeter};
+use crate::args::{AdjustBudget, AllocateBudget, Budget, Meter, Output, SetMeter};
 use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
 use crate::output;
@@ -49,13 +49,19 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             account.remote.connect()?.call(request).await?.account
         }
         Budget::Adjust(args) => {
+            let AdjustBudget {
+                remote,
+                scope,
+                amount,
+                justification,
+            } = args;
             let request = admin::BudgetsAdjustRequest {
                 request_id: request_id(),
-                scope: args.scope,
-                amount_nanos: parse_adjustment(&args.amount)?.nanos(),
-                justification: args.justification,
+                scope,
+                amount_nanos: parse_adjustment(&amount)?.nanos(),
+                justification,
             };
-            args.remote.connect()?.call(request).await?.account
+            remote.connect()?.call(request).await?.account
         }
         Budget::Show { remote, scope } => {
             let remote = remote.connect()?;
@@ -68,12 +74,16 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
         }
         Budget::Meter(command) => return meter(command, output).await,
         Budget::Allocate(args) => {
-            let account = args.account;
+            let AllocateBudget {
+                account,
+                guard,
+                amount,
+            } = args;
             let request = admin::BudgetsAllocateRequest {
                 request_id: request_id(),
                 scope: account.scope,
-                guard_id: args.guard,
-                amount_nanos: dollars_to_nanos(&args.amount)?,
+                guard_id: guard,
+                amount_nanos: dollars_to_nanos(&amount)?,
                 justification: account.justification,
             };
             account.remote.connect()?.call(request).await?.allocation

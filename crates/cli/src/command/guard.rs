@@ -50,8 +50,15 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
 }
 
 async fn put(args: PutGuard, output: Output) -> Result<(), CliError> {
-    let (scope, config) = (args.scope, files::read(&args.file)?);
-    let remote = args.remote.connect()?;
+    let PutGuard {
+        remote,
+        scope,
+        file,
+        justification,
+        signature,
+    } = args;
+    let config = files::read(&file)?;
+    let remote = remote.connect()?;
     let warnings = match replaced_guard(&remote, &scope).await? {
         Some(mut before) => {
             // A rule is not removed if the new guard inherits it from its parent.
@@ -68,8 +75,8 @@ async fn put(args: PutGuard, output: Output) -> Result<(), CliError> {
         request_id: request_id(),
         scope: scope.clone(),
         config: Some(config),
-        justification: args.justification,
-        signature: bundle::parse_signature(&args.signature)?,
+        justification,
+        signature: bundle::parse_signature(&signature)?,
     };
     let response = remote.call(request).await?;
     warnings.iter().for_each(|warning| output::warning(warning));
@@ -133,6 +140,10 @@ fn removals(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
     if before.allowed_tools.is_some() && after.allowed_tools.is_none() {
         removed.push("the new guard removes allowed_tools, so every tool is allowed".to_owned());
     }
+    let parent = &before.parent_guard_id;
+    if !parent.is_empty() && *parent != after.parent_guard_id {
+        removed.push(format!("the new guard no longer has the parent {parent}"));
+    }
     removed
 }
 
@@ -170,9 +181,10 @@ pub fn display_error(error: impl std::fmt::Display) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use super::{as_file, removals};
     use wire::proto::haltgate::admin::v1 as admin;
     use wire::proto::shackle::v1::GuardConfig;
+
+    use super::{as_file, removals};
 
     #[test]
     fn removed_restrictions_are_reported() {
@@ -195,6 +207,13 @@ mod tests {
         );
         assert!(removals(&before, &before).is_empty());
         assert!(removals(&after, &before).is_empty());
+
+        let child = file(r#"parent_guard_id = "team""#);
+        assert_eq!(
+            removals(&child, &file("")),
+            ["the new guard no longer has the parent team"]
+        );
+        assert!(removals(&file(""), &child).is_empty());
     }
 
     #[test]

@@ -33,8 +33,17 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
 }
 
 async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
-    let (remote, scope) = (args.remote.connect()?, args.scope);
-    let requested = match args.mode {
+    let EngageKill {
+        remote,
+        scope,
+        reason,
+        incident,
+        mode,
+        ttl,
+        two_person,
+    } = args;
+    let remote = remote.connect()?;
+    let requested = match mode {
         KillMode::Halt => HaltMode::Halt,
         KillMode::Pause => HaltMode::Pause,
         KillMode::Drain => HaltMode::Drain,
@@ -43,10 +52,10 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         request_id: request_id(),
         scope: scope.clone(),
         mode: requested.into(),
-        reason: args.reason,
-        incident_id: args.incident,
-        ttl_seconds: u32::try_from(args.ttl.unwrap_or_default().as_secs()).unwrap_or(u32::MAX),
-        two_person: args.two_person,
+        reason,
+        incident_id: incident,
+        ttl_seconds: u32::try_from(ttl.unwrap_or_default().as_secs()).unwrap_or(u32::MAX),
+        two_person,
     };
     let response = remote.pool.call(&request, remote.timeout).await;
     let response = response.map_err(engage_error)?;
@@ -93,14 +102,19 @@ fn engage_error(status: Status) -> CliError {
 }
 
 async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
-    let scope = args.scope;
+    let ReleaseKill {
+        remote,
+        scope,
+        justification,
+        incident,
+    } = args;
     let request = admin::HaltsReleaseRequest {
         request_id: request_id(),
         scope: scope.clone(),
-        justification: args.justification,
-        incident_id: args.incident,
+        justification,
+        incident_id: incident,
     };
-    let response = args.remote.connect()?.call(request).await?;
+    let response = remote.connect()?.call(request).await?;
     let needs_second_approver = response.needs_second_approver;
     let change = Change {
         scope: &scope,

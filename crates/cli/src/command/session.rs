@@ -7,7 +7,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1 as sp;
 
-use crate::args::{Output, ResetCircuit, Session, SessionLabels};
+use crate::args::{Output, RegisterSession, ResetCircuit, Session, SessionLabels};
 use crate::command::budget;
 use crate::connection::Remote;
 use crate::error::CliError;
@@ -36,13 +36,19 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
     }
     match command {
         Session::Register(args) => {
+            let RegisterSession {
+                remote,
+                org,
+                agent,
+                guard,
+            } = args;
             let registration = Registration {
-                organization: args.org,
-                agent: args.agent,
-                guard: args.guard,
+                organization: org,
+                agent,
+                guard,
                 ..Registration::default()
             };
-            let response = args.remote.agent_client()?.register(&registration).await?;
+            let response = remote.agent_client()?.register(&registration).await?;
             output.summary(json!({ "session": response.session_id }), &response.session_id);
         }
         Session::List { remote, scope } => list(&remote.connect()?, &scope, output).await?,

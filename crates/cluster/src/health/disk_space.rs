@@ -3,8 +3,7 @@
 //! Each node measures its own disk and derives a pressure level from the free space. The level
 //! determines which writes the node accepts: all writes (`Normal`), all except agent calls
 //! (`RefuseCalls`), or only admin commands (`AdminOnly`). Nodes report their levels to each other
-//! in
-//! the `Hello` status RPC.
+//! in the `Hello` status RPC.
 //!
 //! A write is admitted if both this node and a majority of the voters have space for it. One full
 //! node therefore does not stop the others, and the disks that a quorum needs never fill up. A

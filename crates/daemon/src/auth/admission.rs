@@ -89,7 +89,9 @@ impl RequestContext {
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.credential {
             PresentedCredential::ApiKey(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
-            _ => None,
+            PresentedCredential::Certificate { .. }
+            | PresentedCredential::Oidc
+            | PresentedCredential::Absent => None,
         };
         Principal {
             credential,

@@ -177,11 +177,12 @@ fn organization_target(organization: Option<&OrganizationId>) -> Target<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Target, permits};
-    use crate::identity::{Identity, Role};
     use audit::signed_command::CommandKind;
     use decision::OrganizationId;
     use wire::rpc::Rpc;
+
+    use super::{Target, permits};
+    use crate::identity::{Identity, Role};
 
     const CALLERS: [&str; 11] = [
         "org/acme/agent/bot-1",

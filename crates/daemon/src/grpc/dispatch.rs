@@ -140,9 +140,11 @@ pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use super::request_timeout;
     use std::time::Duration;
+
     use tonic::metadata::MetadataMap;
+
+    use super::request_timeout;
 
     #[test]
     fn client_timeout_is_capped_and_has_a_default() {

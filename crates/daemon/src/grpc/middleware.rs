@@ -204,9 +204,10 @@ const fn status_label(grpc: Grpc) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::{rpc_label, with_detail};
     use tonic::{Code as Grpc, Status};
     use wire::{Code, RpcError};
+
+    use super::{rpc_label, with_detail};
 
     #[test]
     fn tonic_errors_get_error_detail() {

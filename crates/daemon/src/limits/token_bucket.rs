@@ -181,8 +181,9 @@ fn refill_time(tokens: i64, rate: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use super::RateLimiter;
     use std::time::{Duration, Instant};
+
+    use super::RateLimiter;
 
     #[test]
     fn bucket_allows_one_second_of_tokens() {

@@ -253,8 +253,8 @@ impl ConnectionQuotas {
     fn permit(&self, identity: &Identity) -> Option<Permit> {
         let pool = match identity {
             Identity::Agent(..) | Identity::Sidecar { .. } => &self.agents,
-            _ if identity.organization().is_some() => &self.users,
-            _ => &self.cluster,
+            Identity::User { .. } if identity.organization().is_some() => &self.users,
+            Identity::User { .. } | Identity::Node(_) => &self.cluster,
         };
         pool.try_acquire(&quota_key::for_identity(identity), 1)
     }

@@ -73,7 +73,12 @@ impl ClusterAccess {
         let retry_after_ms = match unavailable {
             Unavailable::Overloaded | Unavailable::NoClock => 50,
             Unavailable::NoLeader | Unavailable::NoQuorum => self.election_min_ms,
-            _ => 0,
+            Unavailable::Deadline
+            | Unavailable::LeaderChanged
+            | Unavailable::TooLarge { .. }
+            | Unavailable::Storage(_)
+            | Unavailable::OutOfService(_)
+            | Unavailable::Stopped(_) => 0,
         };
         let code = match unavailable {
             Unavailable::TooLarge { .. } => Code::MessageTooLarge,

@@ -109,10 +109,12 @@ fn create(path: &Path) -> io::Result<[u8; 32]> {
 
 #[cfg(test)]
 mod tests {
-    use super::{KeyError, load_or_create, load_or_renew};
-    use audit::KeyRing;
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
+
+    use audit::KeyRing;
+
+    use super::{KeyError, load_or_create, load_or_renew};
 
     #[test]
     fn retired_key_is_replaced() {

@@ -3,6 +3,8 @@
 //! Label values come from fixed sets to bound the cardinality. They never include session, agent,
 //! tool or organization names.
 
+use std::fmt;
+
 use prometheus::{
     Counter, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
     Opts, Registry, TextEncoder,
@@ -36,7 +38,6 @@ const LATENCY_BUCKETS: [f64; 16] = [
 macro_rules! families {
     ($($field:ident: $kind:ident $name:literal $help:literal $([$($label:literal),*])?;)*) => {
         /// The metrics of a node and their registry.
-        #[derive(Debug)]
         pub struct Metrics {
             registry: Registry,
             $(pub $field: $kind,)*
@@ -173,6 +174,13 @@ impl gateway::AdapterMetrics for Metrics {
         self.adapter_verdicts_total
             .with_label_values(&[adapter, verdict])
             .inc();
+    }
+}
+
+/// Omits the metric families, whose output would be very long.
+impl fmt::Debug for Metrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Metrics").finish_non_exhaustive()
     }
 }
 

@@ -373,11 +373,11 @@ async fn malformed_requests_do_not_change_state() {
         ..Caller::default()
     };
     for body in rows {
-        let with_key = body.replacen("{\"tool\"", "{\"session_key\":\"x\",\"tool\"", 1);
+        // A well-formed body would be answered with 404, because the session does not exist.
         let path = "/v1/sessions/ses_none/calls";
         let (status, rejected) = send_json(&node, caller, "POST", path, body).await;
-        assert!((400..500).contains(&status), "{status} {rejected}: {body:.60}");
-        assert!(rejected["code"].is_string(), "{rejected}: {with_key:.60}");
+        assert_eq!(status, 400, "{rejected}: {body:.60}");
+        assert!(rejected["code"].is_string(), "{rejected}: {body:.60}");
     }
     let head = format!(
         "POST {CALLS} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {}\r\n",

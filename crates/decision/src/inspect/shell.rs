@@ -13,6 +13,9 @@ mod lex;
 mod programs;
 
 use base64ct::{Base64, Encoding as _};
+use expand::{Field, Scope};
+use lex::{Command, Part, Redirect, Terminator, Word};
+use programs::Arguments;
 
 use super::lookup::{in_word_list, is_allowlisted};
 use super::path::{NormalizedPath, PATH_BYTES_MAX};
@@ -21,9 +24,6 @@ use crate::catalog::Inspect;
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
-use expand::{Field, Scope};
-use lex::{Command, Part, Redirect, Terminator, Word};
-use programs::Arguments;
 
 /// The maximum number of simple commands that are analyzed in one value.
 const SHELL_COMMANDS_MAX: usize = 256;
@@ -101,7 +101,10 @@ impl Shell<'_> {
                     Signal::ShellForkBomb,
                     function_name.is_some() && function_name == words.first(),
                 ),
-                _ => {}
+                Terminator::OpenParen
+                | Terminator::CloseParen
+                | Terminator::Sequence
+                | Terminator::Condition => {}
             }
             let always_runs = previous_end == Terminator::Sequence
                 && command.end != Terminator::Pipe

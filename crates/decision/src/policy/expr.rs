@@ -9,10 +9,10 @@ mod parse;
 mod tree;
 
 pub use parse::ExprError;
+use tree::Node;
 
 use crate::fuel::Fuel;
 use crate::policy::input::{CallContext, CallInput};
-use tree::Node;
 
 crate::stored! {
     /// A parsed Boolean expression.

@@ -8,7 +8,7 @@ use crate::command::{ActivateVersion, Init, RecordMembership, SetAuthorities};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, InvalidError, PreconditionError, ProofError, Refusal};
 use crate::row::reply::Reply;
-use crate::row::{Chain, Record, Requester, SharedGuard};
+use crate::row::{Chain, Cluster, Record, Requester, SharedGuard};
 use crate::scope::GuardScope;
 use crate::version;
 
@@ -27,8 +27,18 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         ctx.save(Record::new((), trust_store.clone()));
     }
     ctx.initialized = true;
-    ctx.cluster.chain_id.clone_from(&init.chain_id);
-    ctx.cluster.allow_unbudgeted_organizations = init.allow_unbudgeted_organizations;
+    ctx.cluster = Cluster {
+        chain_id: init.chain_id.clone(),
+        now: ctx.now(),
+        halt_epoch: 0,
+        allow_unbudgeted_organizations: init.allow_unbudgeted_organizations,
+        version: ctx.version(),
+        leader_term: ctx.cluster.leader_term,
+        revoked: None,
+        node_revoked_at: None,
+        unrecorded_from: None,
+        entries_before: None,
+    };
     ctx.chain = Chain::empty(&init.chain_id);
     let mut guard = init.default_guard.clone();
     guard.version = 1;

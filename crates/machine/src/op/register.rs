@@ -54,9 +54,12 @@ fn discard_obsolete_reply(ctx: &mut ApplyContext<'_>, register: &Register) -> Ap
     if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)?
         && let StoredReply::Reply(reply) = recorded.row.reply_for(request)?
         && let Reply::Registered(registered) = *reply
-        && ctx.session(&registered.session).is_err()
     {
-        ctx.remove::<IdempotencyRecord>(&id);
+        match ctx.session(&registered.session) {
+            Ok(_) => {}
+            Err(ApplyError::Refused(_)) => ctx.remove::<IdempotencyRecord>(&id),
+            Err(fault @ ApplyError::Fault(_)) => return Err(fault),
+        }
     }
     Ok(())
 }

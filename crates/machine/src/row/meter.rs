@@ -5,8 +5,9 @@
 
 use std::fmt;
 
-use crate::refusal::MeterError;
 use decision::{MeterName, NanoUsd, Pattern, Period, Timestamp, ToolName};
+
+use crate::refusal::MeterError;
 
 /// The maximum number of meters that tenants can set on one account. Cluster operators can set the
 /// same number in addition.

@@ -41,7 +41,6 @@ pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> Na
 }
 
 /// The approval that applies to a call. Rule R4 checks that the call is the one that was approved.
-#[derive(Default)]
 pub(crate) struct CallApproval {
     pub approval: Option<Record<Approval>>,
     /// The approval's state in the form that `decide` uses. It is set if the approval has been
@@ -99,8 +98,11 @@ impl CallApproval {
         };
         let Some(id) = id else {
             return Ok(Self {
+                approval: None,
+                transition: None,
                 pending,
-                ..Self::default()
+                can_proceed: false,
+                replaces: None,
             });
         };
         let approval = ctx.find::<Approval>(&id)?;
@@ -113,8 +115,11 @@ impl CallApproval {
                 .is_some_and(|found| !is_approved_call(found, call))
         {
             return Ok(Self {
+                approval: None,
+                transition: None,
+                pending: None,
                 can_proceed: are_decided(ctx, session)?,
-                ..Self::default()
+                replaces: None,
             });
         }
         let transition = match &approval {
@@ -127,7 +132,8 @@ impl CallApproval {
             approval,
             transition,
             pending,
-            ..Self::default()
+            can_proceed: false,
+            replaces: None,
         })
     }
 
@@ -145,7 +151,8 @@ impl CallApproval {
             transition: (!approval.status.is_open()).then_some(rebound),
             replaces: (!approval.status.is_final()).then_some(approval.call_number),
             approval: Some(approval),
-            ..Self::default()
+            pending: None,
+            can_proceed: false,
         }
     }
 

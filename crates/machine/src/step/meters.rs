@@ -146,7 +146,9 @@ pub(crate) fn settle(
         Settlement::Final if reported == 0 || hold.at_least => held.max(reported),
         Settlement::FailedWithoutCost if hold.at_least => held.max(reported),
         Settlement::Expired if hold.unsettled == Unsettled::Charge => held.max(reported),
-        _ => reported,
+        Settlement::Partial | Settlement::Final | Settlement::FailedWithoutCost | Settlement::Expired => {
+            reported
+        }
     };
     metered.update_each(ctx, model, |id, MeterState { meter, usage, .. }, charge| {
         let charged = match meter.unit {

@@ -12,4 +12,5 @@ mod fixture;
 mod log;
 mod scopes;
 mod session_limits;
+mod storage_faults;
 mod trip_policies;

@@ -103,10 +103,13 @@ impl Identity {
 
     /// Replaces the `IDENTITY` file atomically and durably.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), StoreError> {
-        let text = format!(
-            "format={FORMAT}\ncluster_id={}\nraft_id={}\ncreated_at={}\n",
-            self.cluster_id, self.raft_id, self.created_at
-        );
+        let Self {
+            cluster_id,
+            raft_id,
+            created_at,
+        } = self;
+        let text =
+            format!("format={FORMAT}\ncluster_id={cluster_id}\nraft_id={raft_id}\ncreated_at={created_at}\n");
         write_file(dir, "IDENTITY", &text)
     }
 }

@@ -257,12 +257,13 @@ impl MembershipRecord {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
+    use openraft::EntryPayload;
+
     use super::{
         LogIdRecord, decode_entry, decode_membership, decode_vote, encode_entry, encode_membership,
         encode_vote,
     };
     use crate::raft::type_config::{Entry, Member, Membership, Payload, StoredMembership, Vote};
-    use openraft::EntryPayload;
 
     fn membership() -> Membership {
         let member = Member {

@@ -5,6 +5,7 @@
 //! only after it has been written.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::io;
 
 use openraft::EntryPayload;
@@ -12,7 +13,6 @@ use openraft::EntryPayload;
 use crate::raft::type_config::{Entry, LogId};
 
 /// The most recent log entries, and the bounds of the whole log.
-#[derive(Debug)]
 pub(crate) struct LogCache {
     entries: VecDeque<Entry>,
     /// The index of the first cached entry, or of the next entry if the cache is empty.
@@ -26,6 +26,15 @@ pub(crate) struct LogCache {
     begin: u64,
     /// The last entry of the log, whether it is cached or not.
     last: Option<LogId>,
+}
+
+/// Omits the cached entries, of which there can be many.
+impl fmt::Debug for LogCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogCache")
+            .field("last", &self.last)
+            .finish_non_exhaustive()
+    }
 }
 
 /// Describes how to read a range of entries.

@@ -5,6 +5,7 @@
 //! rows.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::Arc;
 
 use machine::Change;
@@ -21,7 +22,6 @@ use crate::state::timer_cache::TimerCache;
 ///
 /// INVARIANT: The caches are updated only after a write, so they never contain anything that is not
 /// in the database. A scan can therefore bypass them.
-#[derive(Debug)]
 pub(crate) struct StateDb {
     pub db: Arc<dyn KvStore>,
     pub timers: Mutex<TimerCache>,
@@ -30,6 +30,15 @@ pub(crate) struct StateDb {
     long_lived: Mutex<Generations>,
     /// Rows that belong to a single call, and that are read again at most once.
     transient: Mutex<Generations>,
+}
+
+/// Omits the caches, which are large and contain tenant data.
+impl fmt::Debug for StateDb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StateDb")
+            .field("db", &self.db)
+            .finish_non_exhaustive()
+    }
 }
 
 /// Transient rows get one eighth of the cache.

@@ -53,17 +53,21 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Res
         ValidationError::new("info_digest", "must be the 32-byte info_digest of the approval")
     })?;
     bounded("note", &message.note, 0, REASON_BYTES_MAX)?;
-    let mut fingerprint = Fingerprint::new("decide")
+    let fingerprint = Fingerprint::new("decide")
         .text(approval.as_str())
         .text(decision.as_str())
         .bytes(info_digest.as_bytes())
         .text(&message.note);
-    if let ApprovalDecision::Modify(successor) = &decision {
-        fingerprint = fingerprint
+    let fingerprint = match &decision {
+        ApprovalDecision::Modify(successor) => fingerprint
             .number(successor.call_number)
             .number(successor.nonce)
-            .bytes(successor.digest.as_bytes());
-    }
+            .bytes(successor.digest.as_bytes()),
+        ApprovalDecision::Approve
+        | ApprovalDecision::Reject
+        | ApprovalDecision::Defer
+        | ApprovalDecision::Escalate => fingerprint,
+    };
     Ok(Decide {
         by: caller,
         approval,

@@ -54,7 +54,9 @@ pub fn check(
                 agent,
                 guard,
             },
-            _ => return reject("agent", "must be org/ORG/agent/AGENT"),
+            Ok(Scope::Global | Scope::Organization(_) | Scope::Guard(..) | Scope::Session(_)) | Err(_) => {
+                return reject("agent", "must be org/ORG/agent/AGENT");
+            }
         },
         None => return reject("subject", "must be session_id or agent"),
     };
@@ -97,21 +99,27 @@ pub struct CheckResult {
 
 /// Builds the response to a `Guards.Check` request.
 pub fn check_response(result: &CheckResult) -> proto::GuardsCheckResponse {
-    let (reply, evaluation) = (&result.reply, &result.evaluation);
-    let guards = result.guard_path.guards().iter();
+    let CheckResult {
+        reply,
+        hold,
+        guard_path,
+        evaluation,
+        log_index,
+    } = result;
+    let guards = guard_path.guards().iter();
     let reasons = std::iter::once(&reply.reason).chain(&reply.also);
     proto::GuardsCheckResponse {
         verdict: verdict(reply.verdict).into(),
         reason: reply.reason.code().into_owned(),
         all_reasons: reasons.map(|reason| reason.code().into_owned()).collect(),
         blocked_by_scope: reply.blocked_by.clone().unwrap_or_default(),
-        hold_nanos: result.hold.nanos(),
+        hold_nanos: hold.nanos(),
         signals: evaluation.findings.signals.names(),
         labels: crate::agent::labels::counts(&evaluation.findings.labels),
         points: evaluation.points,
         level: evaluation.level,
         guards: guards.map(|(scope, _)| scope.to_string()).collect(),
-        effective: Some(guard_config(result.guard_path.effective())),
-        log_index: result.log_index,
+        effective: Some(guard_config(guard_path.effective())),
+        log_index: *log_index,
     }
 }

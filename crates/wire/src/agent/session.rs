@@ -24,15 +24,25 @@ pub enum DetailLevel {
 
 /// Converts a session to a message.
 pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
-    let (session, guard) = (&view.session, &view.guard);
-    let account = view.account.as_ref();
+    let SessionView {
+        id,
+        session,
+        account,
+        guard,
+        guard_path,
+        halted_by,
+        labels,
+        now,
+        log_index,
+    } = view;
+    let account = account.as_ref();
     let last_call = session.last_call.as_ref();
     let trip = session.trip.as_ref();
-    let windows = open_windows(session, guard, view.now);
+    let windows = open_windows(session, guard, *now);
     // Each tool has its own window, but SP/1.0 has only one field. Report the oldest open window.
     let oldest_window_start = windows.iter().map(|(_, usage)| usage.start).min();
     let mut state = proto::SessionState {
-        session_id: view.id.as_str().to_owned(),
+        session_id: id.as_str().to_owned(),
         agent_id: session.agent.as_str().to_owned(),
         organization_id: session.organization.as_str().to_owned(),
         status: enum_map::session_status(session.status).into(),
@@ -60,11 +70,13 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         budget_held_nanos: account.map_or(0, |account| account.held.nanos()),
         overdraft_nanos: account.map_or(0, |account| account.overdraft().nanos()),
         open_approvals: u32::try_from(session.waiting.len()).unwrap_or(u32::MAX),
-        guard_path: view.guard_path.iter().map(ToString::to_string).collect(),
-        labels: labels::counts(&view.labels),
-        log_index: view.log_index,
-        halted_by: text_or_empty(view.halted_by.as_ref()),
-        ..proto::SessionState::default()
+        guard_path: guard_path.iter().map(ToString::to_string).collect(),
+        labels: labels::counts(labels),
+        log_index: *log_index,
+        halted_by: text_or_empty(halted_by.as_ref()),
+        repeat_counts: HashMap::new(),
+        window_counts: HashMap::new(),
+        metadata: HashMap::new(),
     };
     if detail == DetailLevel::Full {
         state.repeat_counts = HashMap::from_iter(last_call.map(|call| (call.tool.to_string(), call.repeats)));

@@ -111,7 +111,18 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
                 .parse()
                 .map_err(|_| ValidationError::new("values", "must be a length, such as `100`"))?,
         ),
-        _ => return reject("values", "must have exactly one item for this operator"),
+        (
+            Op::Equals
+            | Op::NotEquals
+            | Op::LessThan
+            | Op::AtMost
+            | Op::GreaterThan
+            | Op::AtLeast
+            | Op::Matches
+            | Op::NotMatches
+            | Op::LongerThan,
+            _,
+        ) => return reject("values", "must have exactly one item for this operator"),
     };
     Ok(Predicate {
         path: predicate.path.clone(),

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use decision::value::time::Timestamp;
+
 use super::{checkpoint_for, key_a, key_b};
 use crate::canonical;
 use crate::chain::{ChainHead, link};
@@ -15,7 +17,6 @@ use crate::error::{ChainError, Error};
 use crate::seal::{Seal, seal};
 use crate::transparency::checkpoint::Checkpoint;
 use crate::verify::{Start, TrustAnchor, Unsealed, Verified, Verifier};
-use decision::value::time::Timestamp;
 
 const CHAIN_ID: &str = "chain-1";
 

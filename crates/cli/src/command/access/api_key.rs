@@ -4,7 +4,7 @@ use client::request_id;
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::{ApiKey, Output};
+use crate::args::{ApiKey, IssueApiKey, Output};
 use crate::error::CliError;
 use crate::output;
 
@@ -13,13 +13,19 @@ const COLUMNS: &str = "id identity agents issued_at issued_by expires_at";
 pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
     match command {
         ApiKey::Issue(args) => {
+            let IssueApiKey {
+                remote,
+                identity,
+                agents,
+                ttl,
+            } = args;
             let request = admin::CredentialsIssueRequest {
                 request_id: request_id(),
-                identity: args.identity,
-                agents: args.agents,
-                ttl_seconds: u32::try_from(args.ttl.as_secs()).unwrap_or(u32::MAX),
+                identity,
+                agents,
+                ttl_seconds: u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
             };
-            let issued = args.remote.connect()?.call(request).await?;
+            let issued = remote.connect()?.call(request).await?;
             let (id, expires_at) = (issued.key_id, output::utc(issued.expires_at_ns));
             let value = json!({ "id": id, "key": issued.key, "expires_at": expires_at });
             output.summary(value, &issued.key);

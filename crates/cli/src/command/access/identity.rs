@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use wire::admin::halt_text::not_confirmed;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::{Identity, Output};
+use crate::args::{Identity, Output, ReinstateIdentity, RevokeIdentity};
 use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Style};
 
@@ -14,30 +14,40 @@ const COLUMNS: &str = "identity revoked_at revoked_by reason two_person reinstat
 pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
     match command {
         Identity::Revoke(args) => {
+            let RevokeIdentity {
+                remote,
+                identity,
+                reason,
+                two_person,
+            } = args;
             // Also accept the full SPIFFE URI, which `pki inspect` prints.
-            let uri = args.identity.strip_prefix("spiffe://");
+            let uri = identity.strip_prefix("spiffe://");
             let identity = match uri.and_then(|uri| uri.split_once('/')) {
                 Some((_domain, path)) => path,
-                None => &args.identity,
+                None => identity.as_str(),
             };
             let request = admin::IdentitiesRevokeRequest {
                 request_id: request_id(),
                 identity: identity.to_owned(),
-                reason: args.reason,
-                two_person: args.two_person,
+                reason,
+                two_person,
             };
-            let response = args.remote.connect()?.call(request).await?;
+            let response = remote.connect()?.call(request).await?;
             let unconfirmed = not_confirmed(&response.nodes, response.halt_epoch);
             report(output, identity, true, &unconfirmed, response.log_index);
         }
         Identity::Reinstate(args) => {
-            let identity = args.identity;
+            let ReinstateIdentity {
+                remote,
+                identity,
+                justification,
+            } = args;
             let request = admin::IdentitiesReinstateRequest {
                 request_id: request_id(),
                 identity: identity.clone(),
-                justification: args.justification,
+                justification,
             };
-            let response = args.remote.connect()?.call(request).await?;
+            let response = remote.connect()?.call(request).await?;
             if response.needs_second_approver {
                 let message =
                     format!("{identity} is still revoked, because reinstating it requires a second user");

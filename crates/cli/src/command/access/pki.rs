@@ -291,6 +291,7 @@ pub fn write_private_file(path: &Path, text: &str) -> Result<(), CliError> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::path::Path;
+
     use time::Duration;
     use x509_parser::prelude::{FromDer as _, X509Certificate};
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1 as proto;
 
-use crate::args::{AuditKey, Output};
+use crate::args::{AuditKey, Output, RetireKey, RotateKey};
 use crate::connection::Remote;
 use crate::error::CliError;
 use crate::export::KeyLine;
@@ -28,15 +28,24 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
             output.list(&rows, columns);
         }
         AuditKey::Retire(args) => {
-            let key_id = args.key_id;
-            let log_index = retire(&args.remote.connect()?, &key_id, args.justification).await?;
+            let RetireKey {
+                remote,
+                key_id,
+                justification,
+            } = args;
+            let log_index = retire(&remote.connect()?, &key_id, justification).await?;
             let message = format!("signing key {key_id} retired (log index {log_index})");
             let value = json!({ "key_id": key_id, "retired": true, "log_index": log_index });
             output.summary(value, message);
         }
         AuditKey::Rotate(args) => {
-            let remote = args.remote.connect()?;
-            rotate(&remote, &args.node.to_string(), args.justification, output).await?;
+            let RotateKey {
+                remote,
+                node,
+                justification,
+            } = args;
+            let remote = remote.connect()?;
+            rotate(&remote, &node.to_string(), justification, output).await?;
         }
     }
     Ok(())

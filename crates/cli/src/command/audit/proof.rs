@@ -16,8 +16,13 @@ use crate::export::{EntryLine, Line};
 use crate::{input_file, output, trust_anchors};
 
 pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {
-    let checkpoint = trust_anchors::checkpoint(&args.checkpoint)?;
-    let (sequence, export, size) = (args.sequence, &args.file, checkpoint.size);
+    let ProveEntry {
+        sequence,
+        file: export,
+        checkpoint,
+    } = args;
+    let checkpoint = trust_anchors::checkpoint(checkpoint)?;
+    let (sequence, size) = (*sequence, checkpoint.size);
     if !(1..=size).contains(&sequence) {
         let message = format!("entry {sequence} is not in the checkpoint, which covers entries 1 to {size}");
         return Err(CliError::usage(message));
@@ -54,16 +59,21 @@ pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {
 }
 
 pub fn verify(args: &VerifyProof, output: Output) -> Result<(), CliError> {
-    let invalid = |reason| CliError::failure(format!("{}: {reason}", args.file.display()));
-    let text = input_file::read_text(&args.file)?;
+    let VerifyProof {
+        file,
+        keys,
+        witness_key,
+    } = args;
+    let invalid = |reason| CliError::failure(format!("{}: {reason}", file.display()));
+    let text = input_file::read_text(file)?;
     let proof = Inclusion::parse(&text).ok_or_else(|| invalid("not a valid tlog-proof file"))?;
     let line = serde_json::from_slice::<EntryLine>(&proof.extra).ok();
     let entry = line
         .and_then(|line| Entry::try_from(line).ok())
         .filter(|entry| proof.proves(entry));
     let entry = entry.ok_or_else(|| invalid("the entry is not included in the proof's checkpoint"))?;
-    let key_ids = proof.checkpoint.verify(&trust_anchors::keys(&args.keys)?)?;
-    let witnesses = trust_anchors::verify_cosignatures(&proof.checkpoint, &args.witness_key)?;
+    let key_ids = proof.checkpoint.verify(&trust_anchors::keys(keys)?)?;
+    let witnesses = trust_anchors::verify_cosignatures(&proof.checkpoint, witness_key)?;
     let (size, chain, signers) = (proof.checkpoint.size, &entry.chain_id, key_ids.join(", "));
     let value = json!({
         "verified": true, "entry": EntryLine::from(&entry), "size": size,

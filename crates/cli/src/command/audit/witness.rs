@@ -38,14 +38,18 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError>
 }
 
 async fn print_latest(args: LatestWitnessed, output: Output) -> Result<(), CliError> {
-    let (url, chain) = (args.url, args.chain);
+    let LatestWitnessed {
+        url,
+        chain,
+        witness_key,
+    } = args;
     let (status, note) = send_request(&url, &latest_checkpoint_path(&chain), None).await?;
     let parsed = Checkpoint::parse(&note).ok();
     let Some(checkpoint) = parsed.filter(|checkpoint| checkpoint.chain_id == chain) else {
         let message = format!("{url} returned no checkpoint for chain {chain} (HTTP status {status})");
         return Err(CliError::failure(message));
     };
-    let witnesses = trust_anchors::verify_cosignatures(&checkpoint, &[args.witness_key])?;
+    let witnesses = trust_anchors::verify_cosignatures(&checkpoint, &[witness_key])?;
     let value = json!({ "size": checkpoint.size, "note": note, "witnesses": witnesses });
     output.summary(value, note.trim_end());
     Ok(())

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use decision::Digest;
+use resource_usage::ResourceUsage;
 use serde_json::{Value, json};
+use sessions::Sessions;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 use tonic_health::pb::HealthCheckRequest;
@@ -25,9 +27,6 @@ use crate::args::{Bench, Output};
 use crate::command::development::process_cluster::ProcessCluster;
 use crate::error::CliError;
 use crate::output;
-
-use resource_usage::ResourceUsage;
-use sessions::Sessions;
 
 /// The maximum number of in-flight calls per connection in an open loop. Further calls are delayed,
 /// and the delay counts toward their latency.

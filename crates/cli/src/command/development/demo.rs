@@ -152,7 +152,8 @@ impl Demo {
             mode: admin::HaltMode::Halt.into(),
             reason: "runaway spend".to_owned(),
             incident_id: "INC-7".to_owned(),
-            ..Default::default()
+            ttl_seconds: 0,
+            two_person: false,
         };
         let engaged = self.operator.call(request).await?;
         step(&format!(

@@ -10,20 +10,26 @@ use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use super::files;
-use crate::args::{Bundle, Output};
+use crate::args::{self, Bundle, Output};
 use crate::error::{CliError, file_error};
 use crate::output;
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
     match command {
         Bundle::Put(args) => {
+            let args::PutBundle {
+                remote,
+                guards,
+                justification,
+                signature,
+            } = args;
             let request = admin::GuardsPutBundleRequest {
                 request_id: request_id(),
-                guards: read(args.guards)?,
-                justification: args.justification,
-                signature: parse_signature(&args.signature)?,
+                guards: read(guards)?,
+                justification,
+                signature: parse_signature(&signature)?,
             };
-            let response = args.remote.connect()?.call(request).await?;
+            let response = remote.connect()?.call(request).await?;
             print_lint_warnings(&response.lint_warnings);
             let rows = response.guards.into_iter().map(|guard| {
                 let version = guard.config.map(|config| config.version);

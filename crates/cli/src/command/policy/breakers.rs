@@ -75,13 +75,19 @@ const REPORTING_MODES: [(Reporting, &str); 4] = [
 type Corpus = (&'static str, Vec<Session>);
 
 pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError> {
-    let guard = match &args.guard {
+    let SimulateBreakers {
+        file,
+        guard,
+        each_setting,
+        sessions: each_session,
+    } = args;
+    let guard = match guard {
         Some(path) => read_guard(path)?,
         None => Guard::default(),
     };
-    let corpora = read(&args.file)?;
+    let corpora = read(file)?;
     let mut stopped = Vec::new();
-    if args.sessions {
+    if *each_session {
         let [(_, sessions), _] = &corpora;
         for session in sessions {
             stopped.extend(first_stop(session, &guard)?);
@@ -92,7 +98,7 @@ pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError>
         for (reporting, label) in REPORTING_MODES {
             rates.extend(rates_json(&corpora, &guard, reporting, "reported", label)?);
         }
-        if args.each_setting {
+        if *each_setting {
             for (name, varied) in variations(&guard) {
                 let rows = rates_json(&corpora, &varied, Reporting::AsRecorded, "setting", &name)?;
                 settings.extend(rows);
@@ -113,7 +119,7 @@ pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError>
             outln!("| {naming} | {label} | {} |", rates.cells());
         }
     }
-    if args.each_setting {
+    if *each_setting {
         outln!(
             "\n| Setting | Tools | Solved sessions stopped (tripped) | Never-repeating sessions stopped (tripped) | \
              All sessions stopped (tripped) | Real loops caught | Never-repeating sessions stopped without reports |"
@@ -123,7 +129,7 @@ pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError>
             outln!("{}", setting_rows(&corpora, &name, &varied)?.join("\n"));
         }
     }
-    if args.sessions {
+    if *each_session {
         outln!("");
         output::table(&stopped, "session solved stopped_at tool tripped by");
     }
@@ -195,8 +201,7 @@ fn read(path: &Path) -> Result<[Corpus; 2], CliError> {
 }
 
 /// Converts a line of the file. If `single_tool` is set, every call uses that tool, and the
-/// original
-/// tool name becomes part of the arguments.
+/// original tool name becomes part of the arguments.
 fn session(line: &Line, single_tool: Option<&ToolName>) -> Result<Session, decision::IdError> {
     let mut calls = Vec::new();
     for (name, arguments, success, result, _, error_flag) in &line.calls {
@@ -263,17 +268,24 @@ impl Rates {
     }
 
     fn cells(&self) -> String {
-        let loops = format!("{} of {}", self.caught, self.loops);
-        format!(
-            "{} | {} | {} | {loops}",
-            self.solved, self.non_repeating, self.all
-        )
+        let Self {
+            solved,
+            non_repeating,
+            all,
+            caught,
+            loops,
+        } = self;
+        format!("{solved} | {non_repeating} | {all} | {caught} of {loops}")
     }
 }
 
 impl fmt::Display for StopCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (stopped, tripped, all) = (self.stopped, self.tripped, self.all);
+        let Self {
+            stopped,
+            tripped,
+            all,
+        } = *self;
         let permille = (stopped * 1_000).checked_div(all).unwrap_or(0);
         let (whole, tenths) = (permille / 10, permille % 10);
         write!(f, "{stopped} of {all}, {whole}.{tenths} % ({tripped})")

@@ -233,11 +233,13 @@ impl AuditStream {
         let mut draining = self.state.health.draining.clone();
         let mut complete_since = None;
         loop {
-            if let StreamEnd::Never = self.end {
-                self.liveness.check()?;
-            } else if let Err(failure) = self.state.admission.authenticate(&self.caller) {
+            match self.end {
+                StreamEnd::Never => self.liveness.check()?,
                 // A finite export checks only the credential, so it also works without a leader.
-                return Err(self.state.cluster.status(failure));
+                StreamEnd::At(_) | StreamEnd::Head(_) => {
+                    let authenticated = self.state.admission.authenticate(&self.caller);
+                    authenticated.map_err(|failure| self.state.cluster.status(failure))?;
+                }
             }
             if self.send_chunk().await? {
                 continue;

@@ -85,7 +85,10 @@ pub async fn open_console(
     // The console session must not outlive the certificate that opened it.
     let until = match &ctx.caller.credential {
         PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
-        _ => None,
+        PresentedCredential::Absent
+        | PresentedCredential::Oidc
+        | PresentedCredential::ApiKey(_)
+        | PresentedCredential::Console(..) => None,
     };
     let token = match message.secret.as_str() {
         "" => ConsoleToken::generate(),

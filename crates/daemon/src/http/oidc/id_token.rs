@@ -144,9 +144,10 @@ impl JwtVerifier for RingVerifier {
 
 #[cfg(test)]
 mod tests {
-    use super::{RING_PROVIDER, verify};
     use jsonwebtoken::jwk::JwkSet;
     use serde::Deserialize;
+
+    use super::{RING_PROVIDER, verify};
 
     /// Tokens created with an independent library. The private keys were discarded.
     const TOKENS: &str = include_str!("../../../tests/id_tokens.json");

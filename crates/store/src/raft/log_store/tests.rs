@@ -1,6 +1,8 @@
 //! Tests for corrupt log entries, the log cache and chunked reads.
 
+use openraft::EntryPayload;
 use openraft::RaftLogReader;
+use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 
 use super::READ_BYTES_MAX;
@@ -12,8 +14,6 @@ use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::raft::type_config::{Entry, LogId, Payload};
 use crate::store::{Options, Store};
-use openraft::EntryPayload;
-use openraft::impls::leader_id_adv::LeaderId;
 
 fn entry(index: u64, byte: u8) -> Entry {
     let log_id = LogId {

@@ -70,7 +70,8 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
             max_sessions_per_organization: u32::MAX,
             ..guard
         }),
-        ..Default::default()
+        justification: String::new(),
+        signature: Vec::new(),
     };
     admin.call(put).await?;
     open_pool(cluster, Pool::Healthy, args.idle).await?;

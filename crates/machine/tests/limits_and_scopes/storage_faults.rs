@@ -1,0 +1,32 @@
+//! Tests that an unreadable row stops the node. A node that treated the row as missing would reach
+//! a different state than the other replicas.
+
+use machine::row::{Fault, Key, Row};
+use machine::{ApplyInput, Command, Guard, Overlay, Position, Reply, apply};
+
+use crate::fixture::{World, register, request};
+use crate::log::batch;
+
+#[test]
+fn retried_register_reports_an_unreadable_session() {
+    let mut world = World::with_guard(Guard::default());
+    let mut command = register();
+    if let Command::Register(register) = &mut command {
+        register.request = Some(request("first"));
+    }
+    let Reply::Registered(registered) = world.apply(command.clone()) else {
+        panic!("the session was not opened")
+    };
+    let key = Key::Session(registered.session);
+    world.rows.insert(key.clone(), Row::Empty);
+
+    let entries: &[audit::Entry] = &[];
+    let input = ApplyInput {
+        at: Position { term: 1, index: 10 },
+        members: &[],
+        entries: &entries,
+    };
+    let retry = batch(9, 1, vec![command]);
+    let result = apply(&mut Overlay::over(&world.rows), input, &retry);
+    assert_eq!(result.err(), Some(Fault::WrongRow(key)));
+}
