@@ -23,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct Cluster {
     dir: PathBuf,
+    /// The JSON output of `haltgate local-cluster`, which lists the addresses and files of the
+    /// nodes and the certificates of the callers.
     layout: Value,
     nodes: Nodes,
 }
@@ -243,7 +245,6 @@ impl Cluster {
     fn cli_json_with_endpoints(&self, caller: &str, endpoints: &str, args: &[&str]) -> Value {
         let mut with_output = args.to_vec();
         with_output.extend(["--output", "json"]);
-        // Exit status 6 means that the command was applied, but to a scope that does not exist yet.
         let output = self.cli_with_endpoints(caller, endpoints, &with_output);
         // Exit status 6 means that the command was applied, but to a scope that does not exist yet.
         assert!(
@@ -259,7 +260,8 @@ impl Cluster {
         self.cli_json("admin", &["budget", "set", scope, dollars]);
     }
 
-    /// Returns a node's local status, or `None` if the node does not respond.
+    /// Returns a node's local status, or `None` if the node does not respond. If `state_hash` is
+    /// set, the status includes a hash of the node's whole state.
     pub fn status(&self, node: usize, state_hash: bool) -> Option<Value> {
         let mut args = vec!["status", "--local", "--output", "json", "--timeout", "2s"];
         if state_hash {

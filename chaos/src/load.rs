@@ -182,6 +182,7 @@ async fn agent(client: Client, config: LoadConfig, stop: Arc<AtomicBool>) -> Vec
             };
             // Ignore errors. If the report is lost, the estimated cost is charged after a timeout.
             let _lost = client.post_exec(&report).await;
+            // Resend the call again, to test a retry that arrives after the outcome report.
             if config.repeat {
                 record.send(&client).await;
             }

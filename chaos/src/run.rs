@@ -49,6 +49,7 @@ pub struct Run {
 #[derive(Debug)]
 struct InjectedFault {
     fault: &'static Fault,
+    /// The period in which the fault was active.
     span: Range<Instant>,
     /// The time from the end of its round until every node returned a verdict again.
     recovery: Duration,
@@ -75,7 +76,9 @@ pub fn execute(run: Run) {
     );
     let (mut injected, mut baseline_periods, mut observations, mut samples) =
         (Vec::new(), Vec::new(), Observations::default(), Vec::new());
-    let (started, mut numbers) = (Instant::now(), 1..);
+    // Each round has a fault-free baseline period, the faults, and then a probe call to every node,
+    // which shows that the cluster has recovered.
+    let (started, mut probe_numbers) = (Instant::now(), 1..);
     while started.elapsed() < run.duration || baseline_periods.len() < run.rounds {
         let start = Instant::now();
         thread::sleep(BASELINE_PERIOD);
@@ -83,7 +86,7 @@ pub fn execute(run: Run) {
         let spans = inject_round(&testbed, &plan.round(), started, &mut observations);
         let faults_removed_at = Instant::now();
         testbed.wait_healthy();
-        for (node, number) in testbed.nodes().zip(&mut numbers) {
+        for (node, number) in testbed.nodes().zip(&mut probe_numbers) {
             let mut probe = CallRecord::new(call(&probe_session, number));
             testbed.send_until_verdict(node, &mut probe);
             observations.calls.push(probe);

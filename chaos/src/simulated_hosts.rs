@@ -51,6 +51,7 @@ pub struct Testbed {
     pub hosts: Vec<Host>,
     /// The cluster's files and clients. The node processes are owned by `hosts`.
     pub cluster: Cluster,
+    /// An admin connection to each node.
     admins: Vec<Pool>,
     /// The runtime for all clients.
     pub runtime: Runtime,
@@ -150,7 +151,8 @@ impl Testbed {
         });
     }
 
-    /// Returns a client for an agent of the organization `globex` that connects to one node.
+    /// Returns a client that connects to one node as an agent of the organization `globex`, whose
+    /// certificate is named `other`.
     pub fn globex_agent(&self, node: usize) -> Client {
         self.cluster.client_on(node, "other").timeout(RPC_TIMEOUT)
     }

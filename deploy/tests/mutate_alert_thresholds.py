@@ -14,17 +14,19 @@ import yaml
 
 DIRECTORY = Path(__file__).resolve().parents[1] / "prometheus"
 RULES = [rule for group in yaml.safe_load((DIRECTORY / "alerts.yaml").read_text())["groups"] for rule in group["rules"]]
-# Quote the series values, because YAML would parse `0x20` as a hexadecimal number.
-TEST_FILES = [yaml.safe_load(re.sub(r"values: (\w+)}", r'values: "\1"}', file.read_text())) for file in DIRECTORY.glob("tests/*.yaml")]
-TESTS = {test["name"]: {"evaluation_interval": file["evaluation_interval"], "tests": [test]} for file in TEST_FILES for test in file["tests"]}
+# Quote the series values. In promtool's notation, `0x20` is a repeated 0, but YAML would parse it
+# as a hexadecimal number.
+PARSED_TEST_FILES = [yaml.safe_load(re.sub(r"values: (\w+)}", r'values: "\1"}', file.read_text())) for file in DIRECTORY.glob("tests/*.yaml")]
+# A promtool test file for each alert, keyed by the alert's name.
+TESTS = {test["name"]: {"evaluation_interval": file["evaluation_interval"], "tests": [test]} for file in PARSED_TEST_FILES for test in file["tests"]}
 
 
 def unit_test_passes(alert: dict) -> bool:
-    recorded = [rule for rule in RULES if "record" in rule and rule["record"] in alert["expr"]]
+    recording_rules = [rule for rule in RULES if "record" in rule and rule["record"] in alert["expr"]]
     with tempfile.TemporaryDirectory() as workdir:
-        Path(workdir, "rules").write_text(json.dumps({"groups": [{"name": "changed", "rules": [*recorded, alert]}]}))
+        Path(workdir, "rules").write_text(json.dumps({"groups": [{"name": "changed", "rules": [*recording_rules, alert]}]}))
         Path(workdir, "test").write_text(json.dumps(TESTS[alert["alert"]] | {"rule_files": ["rules"]}))
-        return not subprocess.run(["promtool", "test", "rules", "test"], cwd=workdir, capture_output=True).returncode
+        return subprocess.run(["promtool", "test", "rules", "test"], cwd=workdir, capture_output=True).returncode == 0
 
 
 problems, count = [], 0
@@ -32,6 +34,7 @@ for alert in (rule for rule in RULES if "alert" in rule):
     name, text = alert["alert"], alert["expr"]
     if not unit_test_passes(alert):
         problems.append(f"{name}: the test fails with the unmodified alert")
+    # Find the number in comparisons such as `> 30`, `< -0.5` and `> 1 - 0.99`.
     for match in re.finditer(r"[<>] (?:1 - )?(-?[\d.]+)", text):
         number = float(match[1])
         for mutated in [number * 2, number / 2] if number else [1]:

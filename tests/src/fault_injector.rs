@@ -1,7 +1,7 @@
 //! Injects random faults into a simulated cluster.
 //!
-//! The seed selects a subset of the fault kinds for each test run, so that those kinds often occur
-//! together. Faults can overlap and can affect a majority of the nodes.
+//! Each test run uses only a few kinds of fault, selected by its seed, which makes combinations of
+//! them more likely. Faults can overlap and can affect a majority of the nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,17 +28,17 @@ pub const FAULTS: [(&str, Fault); 19] = [
     ("targeted-crash", FaultInjector::schedule_crash),
     ("power-loss", FaultInjector::power_loss),
     ("partition", FaultInjector::partition),
-    ("one-way", FaultInjector::one_way),
-    ("loss", FaultInjector::loss),
+    ("one-way", FaultInjector::partition_one_way),
+    ("loss", FaultInjector::drop_messages),
     ("latency", FaultInjector::latency),
     ("pause", FaultInjector::pause),
     ("slow-disk", FaultInjector::slow_disk),
     ("failing-disk", FaultInjector::failing_disk),
-    ("clock", FaultInjector::clock),
+    ("clock", FaultInjector::skew_clock),
     ("time-jump", FaultInjector::jump_all_clocks),
     ("leader-transfer", FaultInjector::transfer_leadership),
-    ("add", FaultInjector::add),
-    ("remove", FaultInjector::remove),
+    ("add", FaultInjector::add_voter),
+    ("remove", FaultInjector::remove_voter),
     ("wipe", FaultInjector::wipe),
     ("upgrade", FaultInjector::upgrade),
     ("flood", FaultInjector::flood),
@@ -53,11 +53,13 @@ const WIPED_RAFT_ID: u64 = 100;
 /// The fault injector for a cluster that has one spare node.
 pub struct FaultInjector {
     rng: StdRng,
+    /// The kinds of fault that this run uses.
     kinds: Vec<(&'static str, Fault)>,
     /// All nodes. The spare node is the last one.
     nodes: Vec<String>,
     /// When the next fault is injected.
     next_fault_at: Duration,
+    /// The repairs that have not run yet, each with the simulated time at which it is due.
     repairs: Vec<(Duration, Repair)>,
     /// The leader's term at the time when `schedule_crash` was called, if that crash is still
     /// pending.
@@ -73,6 +75,7 @@ impl FaultInjector {
         let always_selected = rng.random_range(0..FAULTS.len());
         let selected = (0..FAULTS.len()).filter(|index| *index == always_selected || rng.random_bool(0.35));
         let kinds: Vec<_> = selected.map(|index| FAULTS[index]).collect();
+        // An upgrade needs nodes that start with the previous binary.
         if kinds.iter().any(|(name, _)| *name == "upgrade") {
             sim.set_outdated("n2", true);
             sim.set_outdated("n3", rng.random());
@@ -135,11 +138,12 @@ impl FaultInjector {
     /// Returns the node to crash if the moment for the scheduled crash has come.
     fn scheduled_crash_target(&mut self, sim: &Sim) -> Option<String> {
         let term = self.scheduled_crash_term?;
-        // The random delay lets other nodes receive the first half of a membership change.
-        let delay_has_passed = self.rng.random_bool(0.1);
+        // During a membership change, crash the leader with a probability of 10% per step. This
+        // delay lets other nodes receive the first half of the change.
+        let is_chosen_step = self.rng.random_bool(0.1);
         let is_triggered = |node: &&String| {
             sim.status(node).is_some_and(|status| {
-                status.term > term || delay_has_passed && status.membership_changing && status.is_leader()
+                status.term > term || is_chosen_step && status.membership_changing && status.is_leader()
             })
         };
         self.nodes.iter().find(is_triggered).cloned()
@@ -147,6 +151,7 @@ impl FaultInjector {
 
     /// Crashes all nodes at once. They restart at different times.
     fn power_loss(&mut self, sim: &mut Sim, _: String) -> Option<()> {
+        // The fault applies only while there is a leader.
         sim.leader()?;
         self.nodes
             .clone()
@@ -171,7 +176,7 @@ impl FaultInjector {
     }
 
     /// Drops either all incoming or all outgoing peer messages of a node.
-    fn one_way(&mut self, sim: &mut Sim, node: String) -> Option<()> {
+    fn partition_one_way(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let drops_incoming = self.rng.random();
         let link = |other| {
             if drops_incoming {
@@ -192,7 +197,7 @@ impl FaultInjector {
 
     /// Drops the messages in flight. The simulated network does not retransmit, so an affected
     /// connection stays open but never delivers data again.
-    fn loss(&mut self, sim: &mut Sim, node: String) -> Option<()> {
+    fn drop_messages(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         for other in self.others(&node) {
             sim.turmoil.partition(&*node, &*other);
             sim.turmoil.repair(&*node, other);
@@ -231,6 +236,7 @@ impl FaultInjector {
     }
 
     fn failing_disk(&mut self, sim: &mut Sim, node: String) -> Option<()> {
+        // The fault applies only to a running node.
         sim.status(&node)?;
         sim.fail_sync(&node);
         self.schedule_repair(sim, move |sim| sim.restart(&node))
@@ -238,7 +244,7 @@ impl FaultInjector {
 
     /// Skews the clock of `n2`. The fault always uses the same node, because the cluster would
     /// adopt the wrong time if a majority of its clocks were skewed.
-    fn clock(&mut self, sim: &mut Sim, _: String) -> Option<()> {
+    fn skew_clock(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let max = [3_000, 120_000, 365 * 86_400_000][self.rng.random_range(0..3)];
         sim.set_clock("n2", self.rng.random_range(-max..=max));
         self.schedule_repair(sim, |sim| sim.set_clock("n2", 0))
@@ -262,7 +268,7 @@ impl FaultInjector {
     }
 
     /// Adds the spare node as a learner and promotes it to a voter.
-    fn add(&mut self, sim: &mut Sim, _: String) -> Option<()> {
+    fn add_voter(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let spare = self.nodes.last()?.clone();
         let id = sim.status(&spare).filter(|status| !status.is_voter())?.raft_id;
         if self.rng.random() {
@@ -277,9 +283,9 @@ impl FaultInjector {
         })
     }
 
-    /// Removes a voter, at most once. At least three remain, so the cluster still tolerates a wiped
-    /// node.
-    fn remove(&mut self, sim: &mut Sim, node: String) -> Option<()> {
+    /// Removes a voter, at most once, and only if the cluster started with more than three members.
+    /// At least three remain, so the cluster still tolerates a wiped node.
+    fn remove_voter(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let id = sim.status(&node).filter(|status| status.is_voter())?.raft_id;
         (sim.names.len() > 3 && !self.injected.contains_key("remove")).then_some(())?;
         run_on_leader(sim, async move |leader| {
@@ -320,6 +326,7 @@ impl FaultInjector {
         } else {
             activate(sim);
         }
+        // Try to activate the new version again later, when more nodes may have been upgraded.
         self.schedule_repair(sim, activate)
     }
 
@@ -362,7 +369,7 @@ impl FaultInjector {
     }
 
     /// Schedules a repair. The delay ranges from too short to notice to longer than several
-    /// elections.
+    /// elections. Always returns `Some`, so that a fault can end with this call.
     fn schedule_repair(&mut self, sim: &Sim, repair: impl FnOnce(&mut Sim) + 'static) -> Option<()> {
         let max = [200, 2_000, 7_000][self.rng.random_range(0..3)];
         let at = sim.now() + self.random_millis(2, max);
@@ -387,7 +394,8 @@ impl FaultInjector {
     }
 }
 
-/// Runs an admin operation on the leader. It may be rejected, or canceled partway by the timeout.
+/// Runs an admin operation on the leader, or returns `None` if there is no leader. The operation
+/// may be rejected, or canceled partway by the timeout.
 fn run_on_leader<Fut>(sim: &mut Sim, operation: impl FnOnce(Node) -> Fut + Send + 'static) -> Option<()>
 where
     Fut: Future<Output: std::fmt::Debug> + Send + 'static,

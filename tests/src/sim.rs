@@ -27,14 +27,17 @@ pub const MAX_LATENCY: Duration = Duration::from_millis(20);
 
 /// A simulated cluster, including the state that survives node crashes.
 pub struct Sim {
+    /// The `turmoil` simulator, which runs the hosts and provides their network and timers.
     pub turmoil: turmoil::Sim<'static>,
     /// The names of the initial members, which excludes the spare nodes.
     pub names: Vec<String>,
     pub shared: Arc<SharedState>,
     rng: StdRng,
+    /// The nodes that have crashed and have not been restarted.
     down: BTreeSet<String>,
     /// The nodes that will stop soon because a sync of their log is set to fail.
     failing: BTreeSet<String>,
+    /// The links that have been partitioned since the last call to `repair_all`.
     partitions: BTreeSet<(String, String)>,
 }
 

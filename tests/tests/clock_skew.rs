@@ -61,6 +61,7 @@ fn leader_with_clock_jump_steps_down_and_is_not_reelected() {
                 let leader = sim.leader().expect("a leader");
                 sim.crash(&leader);
                 next_crash_at += TRANSFER_TIMEOUT;
+            // Restart the crashed node halfway to the next crash, so that a quorum remains.
             } else if sim.now() + TRANSFER_TIMEOUT / 2 >= next_crash_at {
                 sim.heal();
             }
@@ -164,6 +165,7 @@ fn skewed_node_leads_as_last_resort() {
         .cloned()
         .collect();
     let (skewed, behind) = (&others[0], &others[1]);
+    // Isolate one follower, so that only the leader and the skewed node have the latest entries.
     sim.partition(&leader, behind, false);
     sim.partition(skewed, behind, false);
     sim.set_clock(skewed, HOUR_MS);

@@ -55,6 +55,7 @@ pub fn rotate_ca(ctx: &mut Injection<'_>) {
     };
     trust(read(&original_ca) + &read(&new_dir.join("ca.crt")));
     wait("the nodes to trust both CAs", &new_ca_client, true);
+    // Issue the nodes' certificates first from the new CA, and then from the original CA again.
     for (issuer, ca) in [
         (&*new_dir, new_dir.join("ca.crt")),
         (original_dir, original_ca.clone()),
@@ -81,6 +82,8 @@ pub fn rotate_ca(ctx: &mut Injection<'_>) {
 pub fn expire_during_stream(ctx: &mut Injection<'_>) {
     const CERTIFICATE_TTL: Duration = Duration::from_secs(3);
     let testbed = ctx.testbed;
+    // On a slow machine, the certificate can expire before any call is allowed. That would prove
+    // nothing, so the attempt is repeated.
     wait_until("an ALLOW on the stream", || {
         let session = testbed.register_session();
         let short_lived = issue(

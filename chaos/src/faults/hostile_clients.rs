@@ -188,17 +188,17 @@ pub fn cancel_calls(ctx: &mut Injection<'_>) {
         .collect();
     // Concurrent calls queue behind each other, so they are canceled at different stages.
     let delays = (0..250).rev().map(Duration::from_millis);
-    let pending = calls.iter_mut().zip(delays);
-    let pending =
-        pending.map(async |(record, delay)| tokio::time::timeout(delay, record.send(&client)).await.is_err());
+    let calls_with_delay = calls.iter_mut().zip(delays);
+    let was_canceled = calls_with_delay
+        .map(async |(record, delay)| tokio::time::timeout(delay, record.send(&client)).await.is_err());
     assert!(
-        testbed.runtime.block_on(join_all(pending)).contains(&true),
+        testbed.runtime.block_on(join_all(was_canceled)).contains(&true),
         "no call was canceled"
     );
     wait_until("a verdict for every call", || {
         let unanswered = calls.iter_mut().filter(|record| record.responses.is_empty());
-        let pending = join_all(unanswered.map(|record| record.send(&client)));
-        testbed.runtime.block_on(pending).iter().all(Option::is_some)
+        let retries = join_all(unanswered.map(|record| record.send(&client)));
+        testbed.runtime.block_on(retries).iter().all(Option::is_some)
     });
     ctx.observations.calls.append(&mut calls);
 }

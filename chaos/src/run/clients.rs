@@ -33,7 +33,9 @@ const REGISTER: &str = "org/register";
 /// The running clients.
 #[derive(Debug)]
 pub struct Clients {
+    /// The agents with a deadline of two seconds.
     long_deadline: Load,
+    /// The agents with the client library's default deadline.
     default_deadline: Load,
     stop: StopFlag,
     halt_task: JoinHandle<Vec<Range<Instant>>>,
@@ -192,6 +194,7 @@ async fn grant_budget(pool: Pool, stop: StopFlag) {
 /// Repeatedly writes a unique value to the register and then reads the register from two nodes.
 async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop: StopFlag) -> Vec<Operation> {
     let mut history = Vec::new();
+    // Client 0 writes 10, 20, 30 and so on, and client 1 writes 11, 21, 31, so no value repeats.
     let mut numbers =
         (10 + i64::try_from(client_index).expect("the client index should fit in i64")..).step_by(10);
     let mut nodes = nodes.iter().cycle().skip(client_index);

@@ -1,7 +1,9 @@
 //! The invariants that are checked at the end of a run. None of them depends on the speed of the
 //! machine.
 //!
-//! Section 19 of `docs/internals/specification.md` defines them.
+//! Labels such as I1 refer to section 19 of `docs/internals/specification.md`. Each check runs on a
+//! thread that is named after its invariant, because a failed run reports the name of the thread
+//! that panicked.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -34,12 +36,14 @@ const INVARIANTS: [(&str, Invariant); 8] = [
     ("I10", log_time_is_bounded),
 ];
 
+/// Everything that was recorded during a run.
 struct RunData<'r> {
     testbed: &'r Testbed,
     history: &'r ClientHistory,
     /// The calls made by agents, faults and recovery probes.
     calls: Vec<CallRecord>,
     observations: Observations,
+    /// The audit chain (the hash-chained audit log), which is the same on all nodes.
     chain: Vec<AuditEntry>,
 }
 
@@ -155,6 +159,7 @@ fn nodes_have_same_chain_and_state(testbed: &Testbed) -> Vec<AuditEntry> {
         chain.truncate(sealed);
         chain
     };
+    // Compare each chain with the first and then drop it, so that only two are in memory at a time.
     let mut chains = vec![chain_of(0)];
     for node in testbed.nodes().skip(1) {
         chains.push(chain_of(node));
@@ -179,6 +184,7 @@ fn budget_is_not_exceeded(data: &RunData<'_>) -> EventTimes {
 fn at_most_once(data: &RunData<'_>) -> EventTimes {
     audit_checks::assert_nonces_unique(&data.chain);
     audit_checks::assert_retries_consistent(&data.calls);
+    // The first response belongs to a retry only if the call also had a failed attempt.
     let retries = data
         .calls
         .iter()
@@ -186,7 +192,8 @@ fn at_most_once(data: &RunData<'_>) -> EventTimes {
     retries.map(|record| record.returned).collect()
 }
 
-/// Checks that the audit chain has no ALLOW between the entries that engage and release a halt.
+/// Checks that the audit chain has no ALLOW for `acme`, the only organization that is halted,
+/// between the entries that engage and release a halt.
 fn no_allow_while_halted_in_chain(data: &RunData<'_>) -> EventTimes {
     let mut is_halted = false;
     for entry in &data.chain {
@@ -212,7 +219,8 @@ fn no_allow_after_engage_response(data: &RunData<'_>) -> EventTimes {
         .collect()
 }
 
-/// Checks that no verdict was returned without a quorum, and that no node logged a panic.
+/// Checks that no verdict was returned without a quorum, and that no node logged a panic. Returns
+/// the times of the failed attempts.
 fn failures_allow_nothing(data: &RunData<'_>) -> EventTimes {
     for record in data.responses() {
         assert!(
@@ -245,20 +253,23 @@ fn is_during(record: &ResponseRecord, periods: &[std::ops::Range<Instant>]) -> b
 }
 
 /// Checks that the order of the audit chain is consistent with the order in which clients observed
-/// the verdicts, and that the register is linearizable.
+/// the verdicts, and that the register is linearizable. The register is a budget limit that several
+/// clients write and read concurrently, and its initial value is 1.
 fn operations_are_linearizable(data: &RunData<'_>) -> EventTimes {
     let mut events: Vec<_> = data
         .responses()
         .flat_map(|record| [(record.invoked, false, record), (record.returned, true, record)])
         .collect();
     events.sort_by_key(|(at, is_response, _)| (*at, *is_response));
-    let mut newest = 0;
+    // The highest audit sequence number that any client has received so far. A call that starts
+    // later must get a higher one, unless it is a retry that receives its stored verdict.
+    let mut highest_sequence = 0;
     for (_, is_response, ResponseRecord { response, .. }) in events {
         match is_response {
-            true => newest = newest.max(response.audit_sequence),
+            true => highest_sequence = highest_sequence.max(response.audit_sequence),
             false => assert!(
-                response.replayed || response.audit_sequence > newest,
-                "a call that started after sequence number {newest} was returned is ordered before it: {response:?}"
+                response.replayed || response.audit_sequence > highest_sequence,
+                "a call that started after sequence number {highest_sequence} was returned is ordered before it: {response:?}"
             ),
         }
     }

@@ -1,5 +1,10 @@
 //! Checks that a history of reads and writes on a single register is linearizable.
 //!
+//! A history is linearizable if every operation can be given an instant between its invocation and
+//! its response, such that each read returns the value of the latest write. The check goes through
+//! the invocations and responses in time order, and tracks every state that the register could be
+//! in. If no state remains, the history is not linearizable.
+//!
 //! This is the algorithm of Wing, Gong and Lowe, which Porcupine also uses. Only a few operations
 //! are in flight at a time, so one pass over the history is enough, without windows or a time
 //! limit.
@@ -33,12 +38,15 @@ pub fn find_violation(initial_value: i64, history: &[Operation]) -> Option<&Oper
             if !is_response {
                 in_flight.insert(index);
             }
+            // The state needs no further change after an invocation, or after the response of an
+            // operation that has already taken effect.
             if !is_response || !in_flight.contains(&index) {
                 possible_states.insert((value, in_flight));
                 continue;
             }
             // The returning operation must take effect now, possibly after other in-flight
-            // operations.
+            // operations. Try each of them next, and discard the orders in which a read would
+            // return the wrong value.
             for next in &in_flight {
                 let new_value = match history[*next].1 {
                     Access::Write(written) => written,
@@ -85,6 +93,7 @@ mod tests {
         ];
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
+        // Each operation above has an invocation time, a response time and an access.
         for (case, is_linearizable) in cases {
             let history: Vec<_> = case
                 .iter()

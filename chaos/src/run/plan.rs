@@ -82,6 +82,7 @@ pub struct Planned {
 }
 
 impl Planned {
+    /// Returns whether two faults may run in the same round. The first matching arm applies.
     fn may_overlap(&self, other: &Self) -> bool {
         match (self.fault.resource, other.fault.resource) {
             (Resource::Everything, _) | (_, Resource::Everything) => false,
@@ -131,6 +132,7 @@ impl Plan {
             round[0].start_delay = Duration::ZERO;
             return round;
         }
+        // Draw up to five more candidates, and keep those that fit into the round.
         for _ in 0..self.rng.random_range(0..=5) {
             let fault = faults
                 .choose(&mut self.rng)

@@ -106,6 +106,7 @@ impl Rules {
 impl Drop for Rules {
     fn drop(&mut self) {
         let chain = &self.chain;
+        // Remove the jump to the chain, remove the chain's rules, and then delete the chain.
         for change in ["-D FORWARD -j", "-F", "-X"] {
             self.iptables(&format!("{change} {chain}"));
         }

@@ -189,6 +189,7 @@ async fn unauthorized_callers_are_rejected_on_every_rpc() {
 
     for case in CASES {
         for caller in case.forbidden_callers {
+            // Spread the cases over nodes 0 and 1. The length of the name is an arbitrary choice.
             let channel = cluster
                 .pool_on(usize::from(case.rpc.len() % 3 == 0), caller)
                 .channel();

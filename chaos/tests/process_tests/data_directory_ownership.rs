@@ -1,5 +1,5 @@
 //! Tests that a node does not serve from a data directory that is in use or belongs to another
-//! cluster.
+//! cluster, and that only the owner can access its files.
 
 use std::process::Command;
 
@@ -10,13 +10,14 @@ fn locked_or_foreign_data_directory_is_not_served() {
     let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "5.00");
     cluster.wait_converged();
-    let second = haltgate()
+    // Start a second process on the data directory of node 0, which is named `data-1`.
+    let second_process = haltgate()
         .args(["server", "--config"])
         .arg(cluster.config(0))
         .output()
         .expect("haltgate should run");
-    assert!(!second.status.success());
-    let stderr = String::from_utf8_lossy(&second.stderr).into_owned();
+    assert!(!second_process.status.success());
+    let stderr = String::from_utf8_lossy(&second_process.stderr).into_owned();
     assert!(stderr.contains("is in use by process"), "{stderr}");
 
     // Only the owner can access the node's files.

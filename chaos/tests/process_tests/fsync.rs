@@ -94,6 +94,9 @@ fn is_traced(pid: u32) -> bool {
         .any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
 }
 
+/// Counts the completed syncs in strace's output. If another thread's system call interrupts a
+/// sync, strace prints it as an "unfinished" line and a "resumed" line, and only the second is
+/// counted.
 fn count_syncs(output_file: &Path) -> usize {
     let text = std::fs::read_to_string(output_file).unwrap_or_default();
     text.lines()
@@ -206,6 +209,7 @@ async fn verdict_survives_crash_of_all_nodes_before_state_write() {
     let status_before_write = cluster
         .status(leader, false)
         .expect("the node should return its status");
+    // The stored audit log has not grown, so the verdict did arrive before the state write.
     assert_eq!(
         status_before_write.get("head_sequence"),
         before.get("head_sequence")

@@ -12,12 +12,13 @@ use chaos::grpc_requests::{put_guard, register};
 use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
-const CENT: i64 = 10_000_000;
+const CENT_IN_NANOS: i64 = 10_000_000;
 
 fn guard(parent: &str) -> sp::GuardConfig {
     sp::GuardConfig {
         parent_guard_id: parent.to_owned(),
         agents: vec!["bot-*".to_owned()],
+        // The root has a budget of one dollar. For the others, 0 means no limit of their own.
         budget_usd: if parent.is_empty() { 1.0 } else { 0.0 },
         ..sp::GuardConfig::default()
     }
@@ -61,7 +62,7 @@ async fn guard_tree_shares_root_budget_and_halt() {
                     .await
                     .expect("the call should receive a verdict");
                 match response.verdict() {
-                    sp::Verdict::Allow => spent += CENT,
+                    sp::Verdict::Allow => spent += CENT_IN_NANOS,
                     _ => {
                         assert_eq!(response.reason, "parent_guard_denied:root");
                         assert_eq!(response.blocked_by_scope, "org/acme/guard/root");
@@ -73,7 +74,7 @@ async fn guard_tree_shares_root_budget_and_halt() {
         }
     });
     let spent: i64 = futures::future::join_all(spenders).await.into_iter().sum();
-    assert_eq!(spent, 100 * CENT, "the agents should spend exactly one dollar");
+    assert_eq!(spent, 100 * CENT_IN_NANOS, "the agents should spend exactly one dollar");
     let account = cluster.cli_json("operator", &["budget", "show", "org/acme/guard/root"]);
     assert_eq!(account["available"], "0.00", "{account}");
 
@@ -115,7 +116,7 @@ fn one_cent_call(session: &str, number: u64) -> sp::PreExecRequest {
         call_number: number,
         tool_name: "search".to_owned(),
         params_json: format!("{{\"page\":{number}}}").into_bytes(),
-        estimated_cost_nanos: Some(CENT),
+        estimated_cost_nanos: Some(CENT_IN_NANOS),
         nonce: nonce(),
         request_id: request_id(),
         ..sp::PreExecRequest::default()

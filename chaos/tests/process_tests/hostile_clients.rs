@@ -91,6 +91,7 @@ async fn long_certificate_chain_is_rejected() {
         let result = client
             .get_session_state(sp::GetSessionStateRequest::default())
             .await;
+        // The empty request always fails. An error detail shows that it got past the handshake.
         assert_eq!(client::error_detail(&result.unwrap_err()).is_some(), accepted);
         // The client library rejects the chain before it connects.
         assert_eq!(client::Pool::open(&cluster.endpoints(), &agent).is_ok(), accepted);
@@ -132,6 +133,7 @@ async fn engage_retries_rejected_handshakes_but_list_does_not() {
         let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (mut endpoints, node) = (proxy.local_addr().unwrap().to_string(), cluster.endpoint(0));
         if should_succeed {
+            // A second endpoint that never responds must not keep `kill engage` from retrying.
             endpoints = format!("{endpoints},{}", unresponsive.local_addr().unwrap());
         }
         let proxy_task = tokio::spawn(async move {
@@ -200,6 +202,7 @@ fn assert_output_is_escaped(cluster: &Cluster, caller: &str, args: &[&str]) -> S
     let output = cluster.cli(caller, args);
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8(text).expect("the output should be UTF-8");
+    // Exit status 6 means that the command was applied, but to a scope that does not exist yet.
     assert!(matches!(output.status.code(), Some(0 | 6)), "{args:?}: {text:?}");
     let unescaped = text.chars().find(|c| *c != '\n' && !is_visible(*c));
     assert_eq!(unescaped, None, "{args:?}: {text:?}");
@@ -366,6 +369,7 @@ async fn non_member_node_certificate_is_rejected() {
             ..peer::JoinRequest::default()
         };
         let joined = client.join(join).await;
+        // The request must fail or only be redirected to the leader.
         assert!(joined.is_err() || !joined.unwrap().into_inner().leader_node.is_empty());
     }
     let halts = cluster.cli_json("operator", &["kill", "list"]);

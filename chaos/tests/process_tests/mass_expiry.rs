@@ -3,6 +3,9 @@
 //! When all of their timers expire at once, a follower that was suspended must catch up quickly,
 //! the leader must not change, and the kill switch must respond. A separate measurement shows the
 //! cost of idle sessions.
+//!
+//! Registering so many sessions would take too long. The tests register one, stop the nodes, and
+//! copy its rows directly in the RocksDB state database.
 
 #![expect(
     clippy::expect_used,
@@ -304,6 +307,7 @@ fn copy_session(db: &DB, session: &str, copies: &SessionCopies) {
         key.windows(session.len())
             .position(|part| part == session.as_bytes())
     };
+    // Collect the rows whose key contains the session ID, as (key, offset of the ID, value).
     let template: Vec<(Vec<u8>, usize, Box<[u8]>)> = db
         .iterator_cf(rows, IteratorMode::Start)
         .map(|row| row.expect("the row should be readable"))
@@ -333,6 +337,7 @@ fn copy_session(db: &DB, session: &str, copies: &SessionCopies) {
             match key[0] {
                 TIMERS => key[1..9].copy_from_slice(&due),
                 NONCES => {
+                    // Write the nonce blocks 1 and higher here, and block 0 after the `match`.
                     let block = key.len() - 8;
                     for block_number in 1..copies.nonces {
                         key[block..].copy_from_slice(&block_number.to_be_bytes());

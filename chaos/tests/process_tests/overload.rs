@@ -45,6 +45,8 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
     ));
     cluster.set_budget("org/acme", "1000.00");
     cluster.set_budget("org/globex", "1000.00");
+    // The load task sets this flag while the queues are full. During that time, this thread
+    // measures the latency of one more caller.
     let is_full = Arc::new(AtomicBool::new(false));
     let observer = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -118,8 +120,8 @@ const MEASURED_PERIOD: Duration = Duration::from_secs(4);
 const OPEN_LOOP_DURATION: Duration = Duration::from_secs(10);
 
 /// Sends `rate` calls per second to a leader that can handle about 360 per second, while another
-/// organization also makes calls. Returns the average number of waiting calls, which is computed
-/// with Little's law.
+/// organization also makes calls. Returns the average number of waiting calls. By Little's law,
+/// that is the sum of the calls' latencies divided by the length of the measured period.
 ///
 /// The test lowers the cluster's capacity by slowing the followers' disks, because one machine
 /// cannot generate enough load to overload the cluster tenfold otherwise.
@@ -231,6 +233,7 @@ async fn measure_latencies(
 }
 
 /// Fills every queue while an operator engages halts, and returns the operator's highest latency.
+/// `is_full` is set for as long as the operator is being measured.
 async fn overload_and_engage_halts(cluster: &Cluster, is_full: &AtomicBool) -> Duration {
     let registration = Registration {
         organization: "acme".to_owned(),

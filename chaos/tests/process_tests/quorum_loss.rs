@@ -116,11 +116,11 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
     let leader = cluster.wait_for_leader();
     let agent = cluster.pool_on(leader, "agent");
     let session_ids = vec![session.clone()];
-    let watch = ShackleDaemonClient::new(agent.channel())
+    let control = ShackleDaemonClient::new(agent.channel())
         .watch_control(sp::WatchControlRequest { session_ids })
         .await;
     let approver = cluster.pool_on(leader, "approver");
-    let follow = ApprovalsClient::new(approver.channel())
+    let approvals = ApprovalsClient::new(approver.channel())
         .watch(admin::ApprovalsWatchRequest::default())
         .await;
     let auditor = cluster.pool_on(leader, "cluster_auditor");
@@ -146,11 +146,11 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
         ),
         (
             "WatchControl",
-            tokio::spawn(wait_for_end(watch.expect("the stream should open").into_inner())),
+            tokio::spawn(wait_for_end(control.expect("the stream should open").into_inner())),
         ),
         (
             "Approvals.Watch",
-            tokio::spawn(wait_for_end(follow.expect("the stream should open").into_inner())),
+            tokio::spawn(wait_for_end(approvals.expect("the stream should open").into_inner())),
         ),
     ];
     for node in (0..3).filter(|node| *node != leader) {
@@ -214,7 +214,6 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
         );
     }
 
-    // The node no longer reports a leader.
     cluster.wait_for("the node to report no leader", || {
         (cluster.status(leader, false)?["leader_id"] == 0).then_some(())
     });

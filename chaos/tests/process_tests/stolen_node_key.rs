@@ -31,7 +31,9 @@ use crate::hostile_clients::channel;
 const ROOT: &str = "cluster/admin/root";
 
 struct Attacker {
+    /// A connection to the leader's peer port.
     leader: PeerClient<Channel>,
+    /// The follower that the attacker impersonates.
     sender: peer::Sender,
     stolen: Credentials,
 }
@@ -179,6 +181,8 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
             .unwrap(),
     )
     .unwrap();
+    // The first audit entry contains the cluster's trust store. One of the forgeries tries to
+    // replace it with a copy that does not require signatures.
     let first =
         audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap()).unwrap();
     let signing_disabled = audit::signed_command::TrustStore {
@@ -202,6 +206,8 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
                 certificates: observed.certificates.clone(),
             }))
         };
+        // Try no signature, the admin's signature of another command, and the stolen key's
+        // signature.
         for signature in [
             None,
             signed(signature.clone()),
@@ -241,6 +247,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
         attacker.submit(&Command::Engage(engage)).await,
         Reply::Halt(_)
     ));
+    // A seal (the signatures for a range of audit entries) cannot be forged either.
     let next = u64::try_from(before.len()).unwrap() + 1;
     let keys = cluster.cli_json("admin", &["audit", "key", "list"]);
     let key_id = keys[0]["key_id"].as_str();

@@ -191,7 +191,7 @@ fn rollback_fork_and_split_view_are_detected() {
         1,
         "has forked",
     );
-    audit(&copy, 1, "a different head hash");
+    audit(&copy, 1, "the hash of its last entry differs");
     // Simulate an auditor who uses the checkpoint that comes with the export instead of querying
     // the witness.
     run(&copy, &verify("forked"), 1, "no valid cosignature from witness w");

@@ -30,7 +30,7 @@ pub enum Error {
     #[error("found entry {found} instead: an entry was inserted, duplicated or moved")]
     Misplaced { found: u64 },
     /// The entry has the unexpected chain ID `found`.
-    #[error("the entry belongs to a different chain, {found:?}")]
+    #[error("the entry belongs to a different audit log, whose chain ID is {found:?}")]
     OtherChain { found: String },
     /// The entry's hash differs from the `previous_hash` of the next entry.
     #[error("the entry was modified: its hash does not match the next entry's previous_hash")]
@@ -45,35 +45,35 @@ pub enum Error {
     #[error("there are no entries to verify")]
     Empty,
     /// The hash of entry 1 differs from the pinned hash.
-    #[error("the genesis hash does not match the pinned hash: this is a different chain or a forgery")]
+    #[error("the genesis hash (the hash of entry 1) does not match the pinned hash: this is a different audit log or a forgery")]
     OtherGenesis,
 
     /// The SP/1.0 signature of an entry is invalid.
-    #[error("the entry's signature (over fields 1-13) is invalid")]
+    #[error("the entry's signature is invalid: the signature or one of the signed fields (1-13) was modified")]
     EntrySignature,
     /// The chain signature of the seal for the entries `from..=to` is invalid.
     #[error("invalid chain signature for entries {from} to {to}: entries were modified, removed or relinked")]
     ChainSignature { from: u64, to: u64 },
     /// A seal starts at `from` and not directly after the previous seal.
-    #[error("expected a seal that starts at this entry, but the next seal starts at entry {from}")]
+    #[error("expected a seal (the signatures for a range of entries) that starts at this entry, but the next seal starts at entry {from}")]
     SealNotContiguous { from: u64 },
     /// A seal ends at entry `to`, which the verifier has not received.
-    #[error("the entry is missing: a seal covers entries up to {to}")]
+    #[error("the entry is missing: the log contains signatures for entries up to {to}")]
     SealBeyondEntries { to: u64 },
     /// The range `from..=to` is invalid or too long, or does not match the number of `signatures`.
     #[error("malformed seal: it covers entries {from} to {to} and has {signatures} signatures")]
     SealMalformed { from: u64, to: u64, signatures: u64 },
     /// The log ends at entry `to` with unsealed entries, and the caller does not allow that.
-    #[error("no seal covers the entries from this one to {to}")]
+    #[error("the entries from this one to {to} are not signed: no seal covers them")]
     Unsealed { to: u64 },
     /// More than `max` consecutive entries have no seal.
-    #[error("too many unsealed entries: the limit is {max}")]
+    #[error("too many consecutive entries are not signed: the limit is {max}")]
     TooManyUnsealed { max: u64 },
     /// The key `key_id` is not in the key ring.
-    #[error("unknown signing key {key_id:?}: it is neither trusted nor registered by a sealed entry")]
+    #[error("unknown signing key {key_id:?}: it is neither trusted nor registered by a signed entry of the log")]
     UnknownKey { key_id: String },
     /// The key `key_id` was used after the entry `retired_at`, which retired it.
-    #[error("signing key {key_id:?} was retired at entry {retired_at}")]
+    #[error("signing key {key_id:?} was retired at entry {retired_at} and cannot sign later entries")]
     RetiredKey { key_id: String, retired_at: u64 },
     /// The public key `key_id` is malformed or weak.
     #[error("key {key_id:?} is not a valid Ed25519 public key")]
@@ -85,7 +85,7 @@ pub enum Error {
     #[error("too many signing keys: the limit is {max}")]
     TooManyKeys { max: u64 },
     /// The `detail` text does not have the format that entries of this `kind` use.
-    #[error("malformed detail in a {kind} entry")]
+    #[error("the `detail` field of a {kind} entry is malformed")]
     DetailMalformed { kind: Kind },
     /// The `detail` text is not a valid [`KeyChange`](crate::KeyChange).
     #[error("malformed key registration or rotation")]
@@ -107,7 +107,7 @@ pub enum Error {
     #[error("the end of the log is missing: a checkpoint covers {size} entries")]
     TailTruncated { size: u64 },
     /// The hash of entry `size` differs from the head hash in a checkpoint.
-    #[error("the checkpoint for {size} entries has a different head hash than the log")]
+    #[error("the checkpoint for {size} entries does not match the log: the hash of its last entry differs")]
     CheckpointHead { size: u64 },
     /// The Merkle root of the first `size` entries differs from the root in a checkpoint.
     #[error("the checkpoint for {size} entries has a different Merkle root than the log")]
@@ -116,7 +116,7 @@ pub enum Error {
     #[error("cannot compare the checkpoint for {size} entries: it ends before the first verified entry")]
     CheckpointNotCompared { size: u64 },
     /// A checkpoint has the unexpected chain ID `found`.
-    #[error("the checkpoint belongs to a different chain, {found:?}")]
+    #[error("the checkpoint belongs to a different audit log, whose chain ID is {found:?}")]
     CheckpointChain { found: String },
     /// The text is not a checkpoint in the signed note format, for the given `reason`.
     #[error("malformed checkpoint: {reason}")]

@@ -257,6 +257,8 @@ impl<'f> DecisionInputs<'f> {
         let mut decoder = facts_decoder(entry)?;
         let metadata = CallMetadata::default().read(&mut decoder)?;
         let enforced = baseline(entry.nonce, digest).read(&mut decoder)?;
+        // The third map is optional. If it is malformed instead of absent, the comparison below
+        // fails.
         let observed = enforced.clone().read(&mut decoder);
         let inputs = Self {
             metadata,

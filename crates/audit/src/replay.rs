@@ -24,16 +24,16 @@ pub struct ReplayMismatch {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayError {
     /// The facts cannot be decoded.
-    #[error("the facts are missing, corrupt, or written by a newer version of Haltgate")]
+    #[error("the recorded inputs of the verdict are missing, corrupt, or written by a newer version of Haltgate")]
     UnreadableFacts,
     /// The recorded outcome (first) differs from the recomputed outcome (second).
-    #[error("the recorded verdict is {0}, but the facts result in {1}")]
+    #[error("the recorded verdict is {0}, but the recorded inputs result in {1}")]
     VerdictMismatch(String, String),
     /// The entry's `policy_digest` is missing or is not the digest of its guards.
     #[error("policy_digest is missing or does not match the entry's guards")]
     PolicyDigest,
     /// No entry contains the body of the guard with this digest.
-    #[error("the verdict refers to guard {0}, but no entry contains that guard")]
+    #[error("the verdict refers to guard {0}, but the audit log does not contain that guard's definition")]
     MissingGuard(Digest),
 }
 
@@ -86,11 +86,14 @@ impl Replayer {
         }
     }
 
+    /// Checks the guard body in an entry against the entry's digest, and remembers the digest.
     fn record_guard(&mut self, entry: &Entry) -> Result<(), ReplayError> {
         let digest = Digest::sha256(entry.facts());
         if entry.policy_digest != digest.as_bytes() {
             return Err(ReplayError::PolicyDigest);
         }
+        // Only the entry that follows a restore may supply a body after a verdict has referred to
+        // it. An ordinary guard update must come before the verdicts that use it.
         if entry.kind == Kind::GuardRecorded {
             self.unresolved_guards.remove(&digest);
         }

@@ -1,6 +1,11 @@
 //! Offline verification of an audit log, as defined in section 16 of
 //! `docs/internals/specification.md`.
 //!
+//! Each entry contains the hash of the previous one. A *seal* signs a range of entries. It has one
+//! signature per entry, which covers only some of the entry's fields, and one *chain signature*
+//! over the hash of the last entry, which covers everything. A *checkpoint* is a signed statement
+//! of the log's length, last hash and Merkle root.
+//!
 //! Verification answers two separate questions. The first is whether the log is internally
 //! consistent, which means that its hashes, signatures and checkpoints all match. The second is
 //! whether it is authentic. A forger can build a consistent log with new keys, so authenticity
@@ -35,7 +40,9 @@ pub const UNSEALED_MAX: u64 = 1 << 20;
 /// [`Verified::anchored`] to learn how much of the log is authenticated.
 #[derive(Debug, Clone)]
 pub struct Verifier {
+    /// The position at which verification started.
     start: Start,
+    /// The trusted keys, and the keys learned from the log so far.
     ring: KeyRing,
     /// The IDs of the keys that the caller supplied as trusted.
     trusted_ids: BTreeSet<String>,
@@ -45,9 +52,12 @@ pub struct Verifier {
     expected_genesis: Option<[u8; 32]>,
     /// The hash of entry 1, once it has been pushed.
     genesis: Option<[u8; 32]>,
+    /// The part of the log that trust anchors have authenticated so far.
     anchored: AnchoredRange,
-    /// Seals that arrived before the entry that registers the chain's first key.
+    /// Seals that arrived before the entry that registers the chain's first key. They cannot be
+    /// checked without that key, so they are retried after each key registration.
     early_seals: Vec<Seal>,
+    /// The checkpoints that the log must match.
     checkpoints: Vec<PinnedCheckpoint>,
     /// The last entry that was pushed. Its chain ID comes from `start` or from the first entry.
     head: Option<ChainHead>,
@@ -55,15 +65,17 @@ pub struct Verifier {
     first: u64,
     /// The number of entries that were pushed.
     entries: u64,
+    /// The Merkle tree up to `head`, or `None` if the tree before the first entry is unknown.
     tree: Option<Frontier>,
     /// The sequence number and hash of the last sealed entry. Initially, it is the position before
     /// the first entry, if that is known.
     sealed: Option<(u64, [u8; 32])>,
     /// The entries that no seal covers yet.
     pending: VecDeque<Pending>,
-    /// Mismatches with checkpoints. They are reported only if no specific entry is found to be the
-    /// cause.
+    /// Mismatches with checkpoints. A mismatch does not show which entry was modified, so these are
+    /// reported only if no specific entry is found to be the cause.
     checkpoint_errors: Vec<ChainError>,
+    /// The first error, which every later call returns again.
     failure: Option<ChainError>,
 }
 
@@ -154,8 +166,11 @@ struct Pending {
     sequence: u64,
     hash: [u8; 32],
     previous_hash: [u8; 32],
+    /// Whether the entry ID matches the timestamp, chain ID and sequence number.
     has_valid_id: bool,
+    /// The bytes that the entry's own signature covers.
     signed_bytes: Vec<u8>,
+    /// The whole entry, if it changes a key. The change takes effect only once it is sealed.
     key_change: Option<Box<Entry>>,
 }
 
@@ -332,6 +347,7 @@ impl Verifier {
         Ok(())
     }
 
+    /// Checks entry 1 against the chain ID and hash that the caller expects, if any.
     fn check_genesis(&mut self, entry: &Entry, hash: [u8; 32]) -> Result<(), ChainError> {
         if let Some(expected) = &self.expected_chain_id
             && *expected != entry.chain_id
@@ -349,8 +365,10 @@ impl Verifier {
     }
 
     /// Adds the chain's first key to the ring without authorization, because no earlier key exists.
-    /// Returns `false` if the entry that registers the key has not been pushed yet, in which case
-    /// the seal must wait.
+    /// Does nothing unless `seal` is the chain's first seal and its key is not already trusted.
+    ///
+    /// Returns whether the seal can be checked now. If the entry that registers the key has not
+    /// been pushed yet, the seal must wait.
     fn admit_first_key(&mut self, seal: &Seal) -> bool {
         let is_first = self.start == Start::Genesis && self.sealed == Some((0, [0; 32]));
         if !is_first || self.trusted_ids.contains(&seal.key_id) {
@@ -395,6 +413,8 @@ impl Verifier {
         }
     }
 
+    /// Compares the entry at `sequence` with the checkpoints that end there, and records any
+    /// mismatch.
     fn compare_with_checkpoints(&mut self, sequence: u64, hash: &[u8; 32]) {
         for PinnedCheckpoint { checkpoint, compared } in &mut self.checkpoints {
             let size = checkpoint.size;
@@ -416,6 +436,7 @@ impl Verifier {
         }
     }
 
+    /// Verifies a seal, applies the key changes in its range, and extends the authenticated range.
     fn accept_seal(&mut self, seal: &Seal) -> Result<(), ChainError> {
         let from = match self.sealed {
             Some((sealed, _)) => sealed.saturating_add(1),
@@ -463,6 +484,11 @@ impl Verifier {
     }
 
     /// Verifies a seal against the first `covered` pending entries, from `from` to `last`.
+    ///
+    /// The order of the checks locates the modified entry as precisely as possible. If the chain
+    /// signature is valid, the last hash is correct, so a broken link identifies the entry.
+    /// Otherwise, an invalid entry signature identifies it. If there is none, only the range is
+    /// known.
     fn check_signatures(
         &self,
         seal: &Seal,

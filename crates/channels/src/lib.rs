@@ -110,6 +110,8 @@ impl Channel {
         // skip any entries that are written before the first cursor is saved.
         let mut start = node.progress().head_sequence;
         loop {
+            // Read the head before checking leadership, so that `start` never includes an entry
+            // that was written while this node was the leader.
             let head = node.progress().head_sequence;
             if node.status().is_leader() {
                 self.run_as_leader(&node, start).await;
@@ -132,15 +134,15 @@ impl Channel {
         let (mut queue, mut saved_at) = (Queue::after(saved), Instant::now());
         while node.status().is_leader() {
             let is_caught_up = self.enqueue_new_entries(node, &mut queue);
-            let sent = self.send_one(node, &mut queue).await;
+            let dequeued_one = self.send_one(node, &mut queue).await;
             let cursor = queue.cursor();
             if cursor > saved
-                && (sent || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL)
+                && (dequeued_one || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL)
                 && self.save_cursor(node, cursor).await
             {
                 (saved, saved_at) = (cursor, Instant::now());
             }
-            if is_caught_up && !sent {
+            if is_caught_up && !dequeued_one {
                 tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
             // Scanning a long log without matching entries would otherwise never yield.
@@ -148,14 +150,15 @@ impl Channel {
         }
     }
 
-    /// Returns the saved cursor. For a new channel, it first saves `head` as the cursor. Returns
-    /// `None` if the cluster is not bootstrapped or the cursor could not be saved.
-    async fn load_cursor(&self, node: &Node, head: u64) -> Result<Option<u64>, ChannelError> {
+    /// Returns the saved cursor, which is the audit sequence number up to which all entries have
+    /// been handled. For a new channel, it first saves `start` as the cursor. Returns `None` if the
+    /// cluster is not bootstrapped or the cursor could not be saved.
+    async fn load_cursor(&self, node: &Node, start: u64) -> Result<Option<u64>, ChannelError> {
         if let Some(cursor) = node.reader().row::<ChannelCursor>(&self.config.name)? {
             return Ok(Some(cursor.delivered_to));
         }
         let is_bootstrapped = node.reader().chain()?.is_some();
-        Ok((is_bootstrapped && self.save_cursor(node, head).await).then_some(head))
+        Ok((is_bootstrapped && self.save_cursor(node, start).await).then_some(start))
     }
 
     /// Commits the cursor through Raft, and returns whether that succeeded.
@@ -215,6 +218,8 @@ impl Channel {
                 (queue.failed(sequence, Instant::now()), Some(error.to_string()))
             }
         };
+        // The channel counts as failing while any queued notification has failed. A successful
+        // delivery keeps the previous reason, because that notification may still be queued.
         let failing = queue.failing_since().zip(reason);
         *self.failing.lock() = failing.map(|(since, reason)| DeliveryFailure { since, reason });
         is_done

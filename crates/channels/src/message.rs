@@ -28,7 +28,8 @@ pub struct Message {
     pub url: Option<String>,
     /// The call's arguments, if the channel has `show_params` enabled.
     pub params: Option<String>,
-    /// The ID and the `info_digest` of the approval request, if it is still open.
+    /// The ID and the `info_digest` of the approval request, if it is still open. The digest covers
+    /// the details that the approver sees, and a decision must include it.
     pub open_request: Option<(String, String)>,
     /// The JSON payload for webhooks and commands.
     pub body: Value,
@@ -56,6 +57,7 @@ impl Message {
         let Some(approval) = node.reader().row::<Approval>(&id)? else {
             return Ok(None);
         };
+        // The entry either opens the approval request (a HITL verdict) or closes it.
         let is_request = entry.kind == Kind::Verdict;
         // An agent that retries a pending call gets another audit entry for the same approval
         // request. Only the first entry causes a notification.
@@ -63,6 +65,8 @@ impl Message {
             && (approval.opened_at != entry.timestamp
                 || approval.call_number != entry.call_number
                 || approval.session.as_str() != entry.session_id);
+        // A channel can delay its notifications, so that requests that are closed quickly cause
+        // none. Neither the opening nor the closing of such a request is reported.
         let notify_at = approval
             .opened_at
             .plus(decision::DurationNs::from_secs(config.notify_after().as_secs()));
@@ -135,15 +139,16 @@ impl Message {
             data.insert("decision".to_owned(), entry.reason.as_str().into());
             data.insert("note".to_owned(), entry.detail.as_str().into());
         }
-        let is_request = entry.kind == Kind::Verdict && approval.status.is_open();
+        let is_open_request = entry.kind == Kind::Verdict && approval.status.is_open();
         Self {
-            open_request: is_request.then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
+            open_request: is_open_request.then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
             params,
             ..Self::new(entry, kind, summary, url, data)
         }
     }
 
     fn for_halt(entry: &Entry, console: Option<&str>) -> Self {
+        // The detail starts with the scope and the mode, as in `org/acme halt epoch 3`.
         let scope = entry.detail.split(' ').next().unwrap_or_default();
         let mode = entry.detail.split(' ').nth(1).unwrap_or_default();
         let (operator, reason) = (&entry.operator_id, &entry.reason);
@@ -169,6 +174,7 @@ impl Message {
     }
 
     fn for_budget_alert(entry: &Entry, console: Option<&str>) -> Self {
+        // The detail has the form `SCOPE#METER USAGE`, and the reason is a percentage.
         let (meter_id, usage) = entry.detail.split_once(' ').unwrap_or_default();
         let (scope, meter) = meter_id.split_once('#').unwrap_or_default();
         let summary = format!(

@@ -30,7 +30,9 @@ struct Delivery {
     entry: Entry,
     /// The time of the next delivery attempt.
     due_at: Instant,
+    /// The delay that follows the next failure.
     backoff: Duration,
+    /// The time of the first failed attempt, or `None` if no attempt has failed.
     failing_since: Option<Instant>,
 }
 
@@ -51,15 +53,16 @@ impl Queue {
         self.pending.len() >= QUEUED_MAX
     }
 
-    /// Returns the sequence number up to which every entry has been handled.
+    /// Returns the sequence number up to which every entry has been handled. For example, if
+    /// entries up to 20 have been read and entries 12 and 17 are still queued, the cursor is 11.
     pub fn cursor(&self) -> u64 {
         self.pending
             .first_key_value()
             .map_or(self.read_to, |(sequence, _)| sequence.saturating_sub(1))
     }
 
-    /// Marks an entry as read. If `delay` is set, it also queues the entry for delivery after that
-    /// delay.
+    /// Marks an entry as read, and queues it for delivery after `delay`. A delay of `None` means
+    /// that the entry needs no notification on this channel.
     pub fn read(&mut self, entry: &Entry, delay: Option<Duration>) {
         self.read_to = self.read_to.max(entry.sequence);
         if let Some(delay) = delay {
@@ -87,6 +90,7 @@ impl Queue {
         next.map(|pending| pending.entry.clone())
     }
 
+    /// Removes a notification that was delivered or is no longer needed.
     pub fn done(&mut self, sequence: u64) {
         self.pending.remove(&sequence);
     }

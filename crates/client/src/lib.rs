@@ -2,8 +2,8 @@
 //!
 //! An agent wraps each tool call in [`GuardedSession::run`]. The session requests a verdict from
 //! the cluster, runs the tool only if the verdict is ALLOW, and then reports the outcome and the
-//! cost. If the verdict is HITL, it can wait for an approver. If the kill switch halts the session,
-//! it cancels the running tool.
+//! cost. If the verdict is HITL (human in the loop), it can wait for an approver. If the kill
+//! switch halts the session, it cancels the running tool.
 //!
 //! The client fails closed. If no node responds before the deadline, the call is denied locally
 //! with the reason [`UNAVAILABLE`].

@@ -1,9 +1,11 @@
 //! Connections to the nodes of a cluster, with retries and failover.
 //!
 //! The pool sends each request to the node that last responded. If that node fails, the pool
-//! switches to the leader that the error names, or otherwise to the next node. Stop commands, such
-//! as engaging the kill switch, use hedged requests, so that an unresponsive node cannot delay
-//! them.
+//! switches to the leader that the error names, or otherwise to the next node.
+//!
+//! Stop commands, such as engaging the kill switch, are hedged: if one node has not responded after
+//! a short delay, the command is also sent to the next, and the first success is returned. An
+//! unresponsive node therefore cannot hold them up.
 
 use std::error::Error as _;
 use std::io;
@@ -61,15 +63,17 @@ pub struct Pool {
     endpoints: Vec<String>,
     credentials: Arc<Credentials>,
     /// The index of the preferred node, to which requests are sent first.
-    current: AtomicUsize,
+    preferred: AtomicUsize,
     connections: Mutex<Connections>,
 }
 
 /// The connections that were created for one version of the certificate files.
 #[derive(Debug)]
 struct Connections {
+    /// One channel for each endpoint, in the same order.
     channels: Vec<Channel>,
     file_versions: FileVersions,
+    /// The time at which the channels were created. It also identifies this set of channels.
     opened: Instant,
     /// The time at which the certificate files were last checked for changes.
     checked: Instant,
@@ -124,13 +128,13 @@ impl Pool {
             endpoints: endpoints.to_vec(),
             connections: Mutex::new(Connections::new(endpoints, &credentials)?),
             credentials,
-            current: AtomicUsize::new(0),
+            preferred: AtomicUsize::new(0),
         })
     }
 
     /// Returns the channel to the currently preferred node.
     pub fn channel(&self) -> Channel {
-        self.connection(self.current.load(Ordering::Relaxed)).1
+        self.connection(self.preferred.load(Ordering::Relaxed)).1
     }
 
     /// Returns the time at which the channels were created, and the channel to one node. All
@@ -151,15 +155,18 @@ impl Pool {
         (connections.opened, channel)
     }
 
-    /// Reconnects after a node has rejected the connections that were created at the time
-    /// `rejected`, possibly because their certificate expired. Reconnecting is rate limited.
-    /// Returns whether newer connections are now available.
-    fn try_reconnect(&self, rejected: Instant) -> bool {
+    /// Reconnects after a node has rejected a client certificate, possibly because it expired.
+    /// `rejected_opened` is the `opened` time of the rejected connections. If the current
+    /// connections have another time, a concurrent request has already replaced them.
+    ///
+    /// Returns whether newer connections are now available. Reconnecting is rate limited, so a
+    /// certificate that stays invalid does not cause an endless loop.
+    fn try_reconnect(&self, rejected_opened: Instant) -> bool {
         let mut connections = self.connections.lock();
-        if connections.opened == rejected && rejected.elapsed() >= CERTIFICATE_POLL_INTERVAL {
+        if connections.opened == rejected_opened && rejected_opened.elapsed() >= CERTIFICATE_POLL_INTERVAL {
             self.renew(&mut connections);
         }
-        connections.opened != rejected
+        connections.opened != rejected_opened
     }
 
     /// Replaces the connections. If the files are inconsistent because only one has been renewed so
@@ -214,6 +221,8 @@ impl Pool {
         Ok(Some((at, self.credentials.sign(&statement).map_err(unusable)?)))
     }
 
+    /// Sends a unary request with retries. For a stop command, it starts one retry loop per node,
+    /// each `HEDGE_DELAY` after the previous one.
     async fn send<M: Unary>(
         &self,
         message: &M,
@@ -231,7 +240,7 @@ impl Pool {
         if !M::RPC.is_stop() {
             return self.retry(None, message, timeout, invoke).await;
         }
-        let (started, first) = (Instant::now(), self.current.load(Ordering::Relaxed));
+        let (started, first) = (Instant::now(), self.preferred.load(Ordering::Relaxed));
         let mut in_flight: FuturesUnordered<_> = (0..self.endpoints.len())
             .zip(0..)
             .map(async |(offset, position)| {
@@ -246,6 +255,9 @@ impl Pool {
         // executes it, for example if their certificate files differ. An error is therefore
         // returned only after every attempt has failed.
         let mut best_error = Status::unavailable("the request was not sent to any node");
+        // The best error is a permanent one, or else one that a node sent rather than a connection
+        // failure. A permanent error before `HEDGE_DELAY` is final, because no other loop has
+        // started.
         let rank = |status: &Status| (is_permanent(status), error_detail(status).is_some());
         while let Some(response) = in_flight.next().await {
             match response {
@@ -277,11 +289,13 @@ impl Pool {
         self.retry(None, message, timeout, invoke).await
     }
 
-    /// Runs the retry loop, starting with the preferred node.
+    /// Sends `message` with `invoke` until it succeeds, fails permanently or runs out of time.
     ///
-    /// A stop command runs one loop per node, and each loop starts with its `assigned` node. If
-    /// that node drops the handshake, the loop keeps retrying it, because the other nodes may be
-    /// unresponsive.
+    /// For an ordinary request, `assigned` is `None`, and each attempt goes to the preferred node.
+    /// A stop command runs one loop per node. The first attempt of each loop goes to its `assigned`
+    /// node, and later attempts go to the preferred node. However, if the assigned node drops the
+    /// TLS handshake, it is running but overloaded. The loop then keeps retrying that node, because
+    /// the others may be unresponsive.
     async fn retry<M, T, F, Fut>(
         &self,
         assigned: Option<usize>,
@@ -295,14 +309,14 @@ impl Pool {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + timeout;
-        // `first` applies only to the first attempt. `pinned` is set if the loop must stay on one
-        // node.
+        // `first` is the node for the first attempt only. `pinned` is the node for all further
+        // attempts, and is set once the assigned node has dropped a handshake.
         let (mut first, mut pinned, mut backoff) = (assigned, None, BACKOFF_INITIAL);
         // An error from a node is more informative than a later failure to reach another node.
         let mut node_error: Option<Status> = None;
         loop {
             let chosen = first.take().or(pinned);
-            let node = chosen.unwrap_or_else(|| self.current.load(Ordering::Relaxed));
+            let node = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
             let (opened, channel) = self.connection(node);
             let remaining = deadline.saturating_duration_since(Instant::now());
             let attempt_timeout = if self.endpoints.len() > 1 {
@@ -323,8 +337,9 @@ impl Pool {
             };
             let status = match tokio::time::timeout(attempt_timeout, in_flight).await {
                 Ok(Ok(response)) => {
+                    // Later requests should go to the node that responded.
                     if chosen.is_some() {
-                        self.current.store(node, Ordering::Relaxed);
+                        self.preferred.store(node, Ordering::Relaxed);
                     }
                     return Ok(response.into_inner());
                 }
@@ -372,7 +387,7 @@ impl Pool {
         };
         // If another task has already switched nodes, keep its choice.
         let _moved = self
-            .current
+            .preferred
             .compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
@@ -387,6 +402,8 @@ fn is_permanent(status: &Status) -> bool {
     }
 }
 
+/// Returns whether the node closed the connection during the TLS handshake, which it does when it
+/// has too many handshakes in progress.
 fn is_handshake_dropped(status: &Status) -> bool {
     let causes = std::iter::successors(status.source(), |&cause| cause.source());
     let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());

@@ -246,6 +246,8 @@ impl GuardedSession {
     /// Reserves the next unused call number that is not less than `at_least`. For a call that an
     /// approver has edited, `at_least` is the number that the cluster suggested. Otherwise it is 0.
     fn next_number(&self, at_least: u64) -> u64 {
+        // `fetch_update` returns the previous value, so `next` is applied again to get the stored
+        // one. `next` always returns `Some`, so the `u64::MAX` fallbacks are never used.
         let next = |last: u64| Some(last.saturating_add(1).max(at_least));
         let counter = &self.last_call_number;
         let last = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
@@ -282,8 +284,11 @@ impl GuardedSession {
         }
     }
 
-    /// Replaces the call with its successor if the approver edited the parameters. Otherwise the
-    /// original call is submitted again, and its verdict reflects the decision.
+    /// Prepares the call to be submitted again after an approver's decision.
+    ///
+    /// If the approver edited the parameters, the decision contains a successor, which is a new
+    /// call with those parameters, and it replaces the original call. Otherwise the call is
+    /// unchanged, and its next verdict reflects the decision.
     fn apply_decision<E>(
         &self,
         prepared: &mut PreparedCall,

@@ -25,10 +25,10 @@ pub enum Unavailable {
     #[error("the leader has not yet received clock readings from a majority of the voters; retry shortly")]
     NoClock,
     /// The proposal queue, or the caller's share of it, is full. The command was not proposed.
-    #[error("the proposal queue is full; retry shortly")]
+    #[error("the cluster is overloaded: the queue of commands that wait to be replicated is full; retry shortly")]
     Overloaded,
     /// The command does not fit into a log entry and was not proposed.
-    #[error("the command is too large: {bytes} bytes exceeds the limit of {max} bytes")]
+    #[error("the command is too large{}", describe_size(*.bytes, *.max))]
     TooLarge {
         /// The encoded size of the command, or 0 if another node rejected it.
         bytes: usize,
@@ -108,6 +108,15 @@ impl Unavailable {
             | Err(_) => Self::LeaderChanged,
         }
     }
+}
+
+/// Returns the end of the message of [`Unavailable::TooLarge`]. It is empty if another node
+/// rejected the command, because the peer protocol does not carry the sizes.
+fn describe_size(bytes: usize, max: usize) -> String {
+    if max == 0 {
+        return String::new();
+    }
+    format!(": {bytes} bytes exceeds the limit of {max} bytes")
 }
 
 /// The reason why a running node serves no requests: its data does not match its cluster's.

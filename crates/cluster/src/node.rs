@@ -47,10 +47,10 @@ pub(crate) struct Components {
     pub key: Arc<SigningKey>,
     pub membership: Arc<Membership>,
     pub bootstrapper: Bootstrapper,
-    pub heartbeats: Arc<HeartbeatBuffer>,
+    pub session_heartbeats: Arc<HeartbeatBuffer>,
     pub snapshots: Arc<SnapshotScheduler>,
     pub archive: Archive,
-    pub params: Arc<ParamsReplicator>,
+    pub pending_params: Arc<ParamsReplicator>,
     pub auth: PeerAuthorizer,
 }
 
@@ -162,7 +162,7 @@ impl Node {
     /// Records that a session's agent is alive. Heartbeats are committed in batches, several
     /// seconds later.
     pub fn record_heartbeat(&self, session: SessionId) {
-        self.0.heartbeats.insert(session);
+        self.0.session_heartbeats.insert(session);
     }
 
     /// Returns the key with which this node signs the audit log.
@@ -177,7 +177,7 @@ impl Node {
 
     /// Returns the interface for storing and fetching the parameters of pending calls.
     pub fn pending_params(&self) -> &ParamsReplicator {
-        &self.0.params
+        &self.0.pending_params
     }
 
     /// Returns the interface for adding, promoting, removing and polling members.

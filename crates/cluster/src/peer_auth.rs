@@ -28,6 +28,7 @@ const CONFIRMATION_TTL: Duration = Duration::from_secs(30);
 pub struct PeerIdentity {
     /// The node name in the certificate.
     pub(crate) name: String,
+    /// Fails if the certificate has expired or been revoked since the connection was opened.
     pub(crate) revalidate: Arc<dyn Fn() -> Result<(), Status> + Send + Sync>,
 }
 
@@ -142,6 +143,7 @@ impl PeerAuthorizer {
         if cluster_id.is_empty() || sender.cluster_id != cluster_id {
             return Err(wrong_cluster(sender, &cluster_id));
         }
+        // Zero means that the sender does not know this node's Raft ID.
         if sender.to_raft_id != 0 && sender.to_raft_id != raft_id {
             return Err(Status::failed_precondition(format!(
                 "the message is for Raft ID {}, but this node has Raft ID {raft_id}",

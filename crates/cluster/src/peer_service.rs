@@ -56,10 +56,13 @@ impl Node {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
+    /// Reports this node's identity, clock and status. Peers use the response for health checks,
+    /// fast failover, snapshot scheduling and membership changes.
     async fn hello(&self, request: Request<peer::HelloRequest>) -> RpcResult<peer::HelloResponse> {
         let (identity, message) = split(request);
         let sender = peer_auth::authenticate(&identity, &message.sender)?;
         let local = &self.0.replica.identity;
+        // A node that is creating a cluster, or adding this node to one, gives it the cluster ID.
         if message.bootstrap && !sender.cluster_id.is_empty() {
             local
                 .set_cluster_id(&sender.cluster_id)
@@ -91,6 +94,8 @@ impl Peer for PeerService {
             leader_node,
             clock_ns: self.0.clock.clocks.local().nanos(),
             knows_sender,
+            // The sender compares state digests to detect divergence. The two nodes may have
+            // applied different entries, so the response has a digest at each node's index.
             digest: digest(progress.applied_index),
             sender_applied_index: message.applied_index,
             digest_at_sender_index: digest(message.applied_index),
@@ -115,6 +120,7 @@ impl Peer for PeerService {
 
     type ReplicateStream = ResponseStream<peer::ReplicateResponse>;
 
+    /// Handles a stream of append messages, one at a time.
     async fn replicate(
         &self,
         request: Request<Streaming<peer::ReplicateRequest>>,
@@ -159,6 +165,8 @@ impl Peer for PeerService {
 
     type WatchLeaderStream = ResponseStream<peer::WatchLeaderResponse>;
 
+    /// Holds a stream open without sending anything. A follower learns that this process has exited
+    /// when the stream breaks (see `health::fast_failover`).
     async fn watch_leader(
         &self,
         request: Request<peer::WatchLeaderRequest>,
@@ -169,6 +177,7 @@ impl Peer for PeerService {
         Ok(Response::new(Box::pin(expiry.filter_map(|()| async { None }))))
     }
 
+    /// Receives a snapshot, which consists of a header and then the chunks, and installs it.
     async fn install_snapshot(
         &self,
         request: Request<Streaming<peer::InstallSnapshotRequest>>,
@@ -209,6 +218,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::InstallSnapshotResponse { payload }))
     }
 
+    /// Returns the chunk at which an interrupted snapshot transfer can resume.
     async fn snapshot_progress(
         &self,
         request: Request<peer::SnapshotProgressRequest>,
@@ -220,6 +230,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::SnapshotProgressResponse { next_chunk }))
     }
 
+    /// Proposes one command that a follower has forwarded.
     async fn forward(&self, request: Request<peer::ForwardRequest>) -> RpcResult<peer::ForwardResponse> {
         let (identity, message) = split(request);
         self.0.auth.check_member(&identity, &message.sender)?;
@@ -246,6 +257,7 @@ impl Peer for PeerService {
         Ok(Response::new(Box::pin(responses)))
     }
 
+    /// Submits the test call of a drill, which is a self-test of the kill switch.
     async fn probe(&self, request: Request<peer::ProbeRequest>) -> RpcResult<peer::ProbeResponse> {
         let (identity, message) = split(request);
         self.0.auth.check_member(&identity, &message.sender)?;
@@ -264,6 +276,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::ProbeResponse { outcome, halt_epoch }))
     }
 
+    /// Returns the log index that a follower must apply before it serves a linearizable read.
     async fn read_index(
         &self,
         request: Request<peer::ReadIndexRequest>,
@@ -296,7 +309,7 @@ impl Peer for PeerService {
                 .ok_or_else(|| malformed("cannot compute the digest of the parameters"))?,
             false => ParamsKind::Call,
         };
-        let params = &self.0.params;
+        let params = &self.0.pending_params;
         let stored = params.put_local(&organization, &approval, kind, &message.params);
         let held = stored.is_ok();
         Ok(Response::new(peer::PutPendingParamsResponse { held }))
@@ -309,7 +322,7 @@ impl Peer for PeerService {
         let (identity, message) = split(request);
         self.0.auth.check_member(&identity, &message.sender)?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
-        let params = self.0.params.get_local(&approval, &message);
+        let params = self.0.pending_params.get_local(&approval, &message);
         Ok(Response::new(peer::GetPendingParamsResponse {
             held: params.is_some(),
             params: params.unwrap_or_default().into(),
@@ -318,6 +331,7 @@ impl Peer for PeerService {
 
     type ReadArchiveStream = ResponseStream<peer::ReadArchiveResponse>;
 
+    /// Streams old audit entries to a node that lacks them.
     async fn read_archive(
         &self,
         request: Request<peer::ReadArchiveRequest>,
@@ -329,6 +343,7 @@ impl Peer for PeerService {
         Ok(Response::new(Box::pin(responses)))
     }
 
+    /// Handles the request of a node that wants to rejoin after its data directory was wiped.
     async fn join(&self, request: Request<peer::JoinRequest>) -> RpcResult<peer::JoinResponse> {
         let (identity, message) = split(request);
         let sender = peer_auth::authenticate(&identity, &message.sender)?;

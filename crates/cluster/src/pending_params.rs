@@ -117,6 +117,8 @@ impl ParamsReplicator {
         None
     }
 
+    /// Fetches parameters from one peer. Returns `None` if the peer does not have them or does not
+    /// respond.
     async fn get_remote(
         &self,
         other: MemberStatus,
@@ -175,6 +177,7 @@ impl ParamsReplicator {
     pub(crate) async fn run_cleanup_loop(self: Arc<Self>) {
         let mut subscription = self.replica.reader.watched_events();
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
+        // The parameters that had no approval request at the previous sweep.
         let mut orphans = BTreeSet::new();
         while self.replica.is_running() {
             tokio::select! {
@@ -187,6 +190,7 @@ impl ParamsReplicator {
                             }
                         }
                     },
+                    // Some events were missed, so check all stored parameters.
                     Err(RecvError::Lagged(_)) => self.sweep(&mut orphans),
                     Err(RecvError::Closed) => return,
                 },

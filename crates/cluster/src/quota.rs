@@ -92,6 +92,7 @@ impl QuotaPool {
     pub fn try_acquire(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Option<Permit> {
         let mut usage = self.usage.lock();
         let total = usage.total.saturating_add(amount);
+        // `free` is the capacity that would remain after this acquisition.
         let free = self.capacity.checked_sub(total)?;
         let fits = |name: &Arc<str>, factor: usize| {
             let used = usage.shares.get(name).copied().unwrap_or(0);

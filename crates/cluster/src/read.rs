@@ -66,9 +66,9 @@ impl LinearizableReader {
         self.replica.health.check_in_service()?;
         let deadline = Instant::now() + timeout;
         let reading = async {
-            let point = loop {
+            let read_point = loop {
                 match self.read_index().await {
-                    Ok(point) => break point,
+                    Ok(read_point) => break read_point,
                     Err(Unavailable::NoQuorum) => return Err(Unavailable::NoQuorum),
                     Err(unavailable) if self.replica.leadership.is_leaderless() => return Err(unavailable),
                     Err(_) => tokio::time::sleep(READ_INDEX_RETRY_INTERVAL).await,
@@ -76,12 +76,12 @@ impl LinearizableReader {
             };
             let mut progress = self.replica.reader.progress();
             let _applied = progress
-                .wait_for(|progress| progress.applied_index >= point.index || injected_bug!(StaleRead))
+                .wait_for(|progress| progress.applied_index >= read_point.index || injected_bug!(StaleRead))
                 .await
                 .map_err(|_closed| Unavailable::Stopped("the state machine stopped".to_owned()))?;
             let now = match injected_bug!(ReadAtOldTime) {
                 true => self.replica.progress().log_time,
-                false => point.now,
+                false => read_point.now,
             };
             let result = self.replica.reader.at_time(now, read);
             result.map_err(Unavailable::storage)
@@ -100,15 +100,18 @@ impl LinearizableReader {
         if matches!(self.replica.leadership.leader(), Leader::Isolated) {
             return Err(Unavailable::NoQuorum);
         }
+        // Requests are numbered in the order in which they start. A result can be reused only if
+        // its number is greater than this count. An earlier request could miss a write that
+        // completed just before this call.
         let started_before = self.requests.load(Ordering::Acquire);
         let mut latest = self.latest.lock().await;
-        if let Some((number, point)) = *latest
+        if let Some((number, read_point)) = *latest
             && number > started_before
         {
-            return Ok(point);
+            return Ok(read_point);
         }
         let number = self.requests.fetch_add(1, Ordering::AcqRel).wrapping_add(1);
-        let point = match self.replica.leadership.leader() {
+        let read_point = match self.replica.leadership.leader() {
             Leader::Local => {
                 let confirming = tokio::time::timeout(READ_INDEX_TIMEOUT, self.local_read_index());
                 confirming.await.unwrap_or(Err(Unavailable::Deadline))?
@@ -117,8 +120,8 @@ impl LinearizableReader {
             Leader::Remote(raft_id, member) => self.remote_read_index(raft_id, &member).await?,
             Leader::Unknown => return Err(Unavailable::NoLeader),
         };
-        *latest = Some((number, point));
-        Ok(point)
+        *latest = Some((number, read_point));
+        Ok(read_point)
     }
 
     /// Confirms with a quorum that this node is the leader, and returns its read index.
@@ -157,7 +160,8 @@ impl LinearizableReader {
         self.replica.leadership.mark_reachable();
         if response.unavailable != 0 {
             return Err(match Unavailable::from_wire(response.unavailable) {
-                // A read has no effect, so it cannot "have been applied".
+                // `LeaderChanged` tells a caller that its command may have been applied, which
+                // makes no sense for a read.
                 Unavailable::LeaderChanged => Unavailable::NoLeader,
                 unavailable => unavailable,
             });

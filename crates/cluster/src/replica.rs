@@ -129,7 +129,7 @@ impl Replica {
     async fn publish_status(self: Arc<Self>, publisher: watch::Sender<Status>) {
         let mut metrics = self.raft.metrics();
         loop {
-            let (status, published) = {
+            let (status, published_fields) = {
                 let metrics = metrics.borrow_watched();
                 (self.status_from(&metrics), urgent_fields(&metrics))
             };
@@ -142,8 +142,10 @@ impl Replica {
             if stopped {
                 return;
             }
+            // This returns `true` when an urgent field has changed, and `false` if Raft has
+            // stopped.
             let changed = async {
-                while urgent_fields(&metrics.borrow_watched()) == published {
+                while urgent_fields(&metrics.borrow_watched()) == published_fields {
                     if metrics.changed().await.is_err() {
                         return false;
                     }

@@ -41,6 +41,7 @@ impl SigningKey {
 
     /// Returns whether the key ring marks the current key as retired.
     pub fn is_retired(&self) -> bool {
+        // Ask whether the key may sign entries with any future sequence number.
         let check = |keys: KeyRing| keys.signing(self.signer().key_id(), u64::MAX).map(|_| ());
         let checked = self.replica.reader.keys().map(check);
         matches!(checked, Ok(Err(audit::Error::RetiredKey { .. })))
@@ -59,6 +60,8 @@ impl SigningKey {
     pub(crate) fn required_endorser(&self) -> Option<u64> {
         let reader = &self.replica.reader;
         let (keys, chain) = (reader.keys().ok()?, reader.chain().ok()??);
+        // A key is trusted if it created the cluster, or if the audit entry that registered it has
+        // been sealed. `sealed_to` is the sequence number of the last sealed entry.
         let is_trusted = |key: &&PublicKey| {
             let bootstrapped = audit::crypto::signer::is_bootstrap_key(&chain.head.chain_id, &key.public);
             key.retired_at.is_none() && (bootstrapped || key.registered_at <= chain.sealed_to)

@@ -94,9 +94,9 @@ impl Node {
         let submitter = Submitter::new(&replica, &disk, queues);
         let key = SigningKey::new(&replica, setup.signer);
         let membership = Membership::new(&replica, &submitter, &store.archive);
-        let heartbeats = Arc::new(HeartbeatBuffer::default());
+        let session_heartbeats = Arc::new(HeartbeatBuffer::default());
         let snapshots = SnapshotScheduler::new(&replica, store.snapshots);
-        let params = ParamsReplicator::new(&replica, store.pending_params);
+        let pending_params = ParamsReplicator::new(&replica, store.pending_params);
         let auth = PeerAuthorizer::new(&replica, &configured);
         let monitor = Arc::new(Monitor {
             replica: replica.clone(),
@@ -105,27 +105,20 @@ impl Node {
             transfer: transfer.clone(),
             configured,
         });
-        let timers = maintenance::run_timer_loop(submitter.clone(), clock.clone());
-        let sealing = maintenance::run_seal_loop(submitter.clone(), key.clone(), transfer.clone());
-        let registration = maintenance::run_key_loop(submitter.clone(), key.clone());
-        let flushing = heartbeats.clone().run(submitter.clone());
-        let archiving = audit_archiver::run(replica.clone(), store.archive.clone());
-        let recovery = membership.clone().run_recovery_loop();
-
         tasks.spawn("the batcher", batcher.run());
         tasks.spawn("the leadership monitor", monitor.clone().run_leadership_loop());
         tasks.spawn("the peer monitor", monitor.run_peer_loop());
         tasks.spawn("the fast failover task", failover.clone().run());
         tasks.spawn("the forwarding task", forward_stream::run(submitter.clone()));
         tasks.spawn("the disk monitor", disk.clone().run());
-        tasks.spawn("the timer task", timers);
-        tasks.spawn("the sealing task", sealing);
-        tasks.spawn("the key registration task", registration);
-        tasks.spawn("the session heartbeat task", flushing);
+        tasks.spawn("the timer task", maintenance::run_timer_loop(submitter.clone(), clock.clone()));
+        tasks.spawn("the sealing task", maintenance::run_seal_loop(submitter.clone(), key.clone(), transfer.clone()));
+        tasks.spawn("the key registration task", maintenance::run_key_loop(submitter.clone(), key.clone()));
+        tasks.spawn("the session heartbeat task", session_heartbeats.clone().run(submitter.clone()));
         tasks.spawn("the snapshot scheduler", snapshots.clone().run());
-        tasks.spawn("the audit archiver", archiving);
-        tasks.spawn("the parameter cleanup task", params.clone().run_cleanup_loop());
-        tasks.spawn("the membership recovery task", recovery);
+        tasks.spawn("the audit archiver", audit_archiver::run(replica.clone(), store.archive.clone()));
+        tasks.spawn("the parameter cleanup task", pending_params.clone().run_cleanup_loop());
+        tasks.spawn("the membership recovery task", membership.clone().run_recovery_loop());
 
         Ok(Self(Arc::new(Components {
             reads: LinearizableReader::new(&replica, &clock),
@@ -144,10 +137,10 @@ impl Node {
             submitter,
             key,
             membership,
-            heartbeats,
+            session_heartbeats,
             snapshots,
             archive: store.archive,
-            params,
+            pending_params,
             auth,
         })))
     }

@@ -77,7 +77,7 @@ pub struct MemberStatus {
     pub matched: u64,
 }
 
-/// The result of polling one member.
+/// The progress that a member reports about itself when it is asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
     /// The member's Raft ID.

@@ -14,7 +14,9 @@ const region = () => document.getElementById("live-region");
 
 // Updating the live region
 
-// Returns the markup without the parts that change on every request, for comparison.
+// Returns the markup without the parts that change on every request, for comparison. Those parts
+// are the request IDs and the countdowns, whose `data-left` attribute is the number of seconds
+// left.
 function stableMarkup(container) {
   const copy = container.cloneNode(true);
   for (const node of copy.querySelectorAll("[name=request_id], [data-left]")) node.remove();
@@ -23,9 +25,10 @@ function stableMarkup(container) {
 
 const announcements = (container) => [...container.querySelectorAll("[data-announce]")].map((node) => node.dataset.announce).join(". ");
 
-// Returns a key that identifies an element across updates. Fields are identified by form and name,
-// and other elements by link target or text. Forms with the same action are distinguished by their
-// button text. Buttons with an ID are skipped because their text changes.
+// Returns a key that identifies an element across updates. An element with an ID is identified by
+// that ID. Other fields are identified by form and name, and the remaining elements by link target
+// or text. Forms with the same action are distinguished by the tag of their parent element and by
+// their button text. The text of a button with an ID can change, so it is not used for this.
 function elementKey(element) {
   if (element.id) return element.id;
   const button = element.form && element.form.querySelector("button:not([id])");
@@ -70,7 +73,8 @@ function replaceRegion(next) {
   for (const summary of next.querySelectorAll("summary")) {
     if (open.has(summary.textContent)) summary.parentElement.open = open.get(summary.textContent);
   }
-  const [top, text] = [window.scrollY, announcements(old)];
+  const top = window.scrollY;
+  const oldAnnouncements = announcements(old);
   old.replaceWith(document.adoptNode(next));
   updateStopButton();
   const refocus = focusKey && [...next.querySelectorAll("a, button, summary, " + FIELDS)].find((node) => elementKey(node) === focusKey);
@@ -79,7 +83,7 @@ function replaceRegion(next) {
     if (selection) refocus.setSelectionRange(...selection);
   }
   window.scrollTo({ top, behavior: "instant" });
-  if (announcements(next) !== text) announcer.textContent = announcements(next);
+  if (announcements(next) !== oldAnnouncements) announcer.textContent = announcements(next);
 }
 
 let isRefreshing = false;
@@ -88,6 +92,8 @@ let isCurrent = true;
 let isRefreshQueued = false;
 
 async function refresh() {
+  // If a refresh is running, queue another one to follow it. Otherwise this call starts a refresh,
+  // which satisfies any queued request, so the flag is cleared.
   isRefreshQueued = isRefreshing;
   if (isRefreshing) return;
   isRefreshing = true;
@@ -177,13 +183,15 @@ function everySecond() {
     if (now - lastConnectAt > HEARTBEAT_TIMEOUT_MS) requestStreamLock({ steal: true });
   }
   elapsedSeconds += 1;
+  // `data-every` is the polling interval in seconds. It is absent on pages that do not poll.
   const pollInterval = Number(region().dataset.every);
   if (pollInterval && elapsedSeconds % pollInterval === 0) refresh();
 }
 
 // User input
 
-// Shows the current scope on the stop button.
+// Shows the current scope on the stop button. The hidden field `named` submits the scope that the
+// button shows, so that the server can check that the user stops the scope that they saw.
 function updateStopButton() {
   const scope = document.getElementById("scope");
   if (!scope) return;

@@ -111,13 +111,18 @@ pub struct Running {
     state: Arc<ServerState>,
     #[cfg(feature = "testing")]
     addresses: Addresses,
+    /// Set to `true` when shutdown begins, which makes the client servers stop accepting requests.
     draining: watch::Sender<bool>,
     /// Closes the peer port, which must stay open until Raft has shut down.
     closing: watch::Sender<bool>,
     /// The servers of the gRPC port, the HTTPS port and the Unix socket.
     servers: JoinSet<()>,
+    /// A separate Tokio runtime for agent connections, so that they cannot starve Raft and
+    /// operators.
     agent_runtime: AgentRuntime,
+    /// The server of the peer port.
     peers: JoinSet<()>,
+    /// The background tasks and the server for probes and metrics.
     tasks: JoinSet<()>,
     traces: Option<SdkTracerProvider>,
 }
@@ -493,6 +498,10 @@ fn connection_limit(wanted: usize, files: Option<u64>) -> usize {
     let Some(files) = files.and_then(|files| usize::try_from(files).ok()) else {
         return wanted;
     };
+    // `each` is the number of descriptors for one listener, which its connections and handshakes
+    // share. A listener has at most `HANDSHAKES_MAX` handshakes, and never more than its connection
+    // limit. Connections can therefore use half of `each`, or all but `HANDSHAKES_MAX`, whichever
+    // is more.
     let each = files / 2 / LISTENERS;
     let possible = (each / 2)
         .max(each.saturating_sub(crate::net::handshake_limit::HANDSHAKES_MAX))

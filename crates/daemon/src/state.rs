@@ -116,8 +116,9 @@ impl ServerState {
         Ok(ctx)
     }
 
-    /// Admits one request of a `PreExecStream`. It waits for the limits that would reject a unary
-    /// call. The stream admits no further requests in the meantime, which provides backpressure.
+    /// Admits one request of a `PreExecStream`. Where a unary call would be rejected by a limit,
+    /// this waits until there is capacity. The stream admits no further requests in the meantime,
+    /// which provides backpressure.
     pub async fn admit_streamed(
         &self,
         caller: &Arc<Caller>,
@@ -135,6 +136,7 @@ impl ServerState {
     /// Checks that the session exists and belongs to the caller. The state machine also checks this,
     /// but rejecting the request here saves a log entry.
     pub async fn check_session_owner(&self, ctx: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
+        // The name of an authenticated caller's quota key is its identity path, already formatted.
         let key = (ctx.caller.quota_key.name(), id.clone());
         if self.session_owners.contains(&key) {
             return Ok(());
@@ -159,6 +161,8 @@ impl ServerState {
         proposal: P,
     ) -> Result<P::Output, RpcError> {
         self.admission.check_role(ctx, proposal.target())?;
+        // Apply the rate limits. Admin commands from cluster-wide users, who have no organization,
+        // are not limited.
         if ctx.rpc.is_agent_rpc() {
             self.limits.check_identity(ctx)?;
         } else if ctx.identity.organization().is_some() {
@@ -193,15 +197,15 @@ impl std::fmt::Debug for ServerState {
 fn sign_for_browser(node: &Node, ctx: &RequestContext, mut command: Command) -> Command {
     if let PresentedCredential::Console(_, key) = &ctx.caller.credential
         && let Some(admin_command) = machine::signed_command::from_command(&command)
-        && let Some(by) = command.by_mut()
+        && let Some(principal) = command.by_mut()
     {
         let statement = Statement {
             cluster: node.cluster_id(),
-            by: by.name.clone(),
+            by: principal.name.clone(),
             at: SystemClock::default().now(),
             command: admin_command,
         };
-        by.signature = Some(Box::new(Signature::from_browser_key(key, &statement)));
+        principal.signature = Some(Box::new(Signature::from_browser_key(key, &statement)));
     }
     command
 }

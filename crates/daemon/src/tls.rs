@@ -56,24 +56,30 @@ pub struct Tls {
     /// The cluster's revocation list, which also applies to peer certificates. Each element is a
     /// revocation key: an identity path, a certificate serial number or a public key hash.
     revoked: Mutex<Arc<BTreeSet<String>>>,
-    /// The revocation keys of the certificate that each peer last presented.
+    /// The revocation keys of the certificate that each peer last presented. They show whether a
+    /// new revocation affects a peer.
     peer_keys: Arc<Mutex<PeerKeys>>,
     /// Incremented when the files are reloaded or a peer is revoked.
     generation: AtomicU64,
 }
 
+/// Maps a peer's member name, which is its node ID as text, to its revocation keys.
 type PeerKeys = BTreeMap<String, Vec<String>>;
 
 /// The TLS configuration built from one version of the files.
 struct TlsMaterial {
+    /// The configuration of the gRPC and peer ports, which require a client certificate.
     server: Arc<ServerConfig>,
     /// The configuration of the HTTPS port, on which client certificates are optional.
     https: Arc<ServerConfig>,
+    /// The verifier that `server` uses. It also verifies the chains of open connections again.
     client_verifier: Arc<dyn ClientCertVerifier>,
+    /// The trusted CAs.
     roots: Arc<RootCertStore>,
     /// The serial numbers in the CRLs. They are checked for console sessions, which do not present
     /// their certificate again.
     crl_serials: BTreeSet<String>,
+    /// This node's certificate, followed by any intermediate CA certificates.
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     /// The expiry time of the node's certificate in Unix seconds.
@@ -251,6 +257,7 @@ impl Tls {
 }
 
 impl TlsMaterial {
+    /// Reads and validates the files, and builds the configurations of all ports.
     fn read(section: &TlsSection, node_id: u32) -> Result<Self, TlsError> {
         let TlsSection {
             ca,
@@ -282,31 +289,33 @@ impl TlsMaterial {
         }
         // An empty, truncated or non-PEM CRL file is an error, because accepting it would reinstate
         // revoked certificates.
-        let revoked: Vec<CertificateRevocationListDer<'static>> = match crl {
+        let crls: Vec<CertificateRevocationListDer<'static>> = match crl {
             Some(crl) => read_pem(crl, "certificate revocation list")?,
             None => Vec::new(),
         };
-        let verifying = || WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
-        let without_crls = verifying().build().map_err(malformed(ca))?;
+        let verifier_builder = || WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
+        let without_crls = verifier_builder().build().map_err(malformed(ca))?;
+        // A CA that has no CRL in the file is still trusted, so its certificates are accepted
+        // although their revocation status is unknown.
         let with_crls = || {
-            verifying()
-                .with_crls(revoked.clone())
+            verifier_builder()
+                .with_crls(crls.clone())
                 .allow_unknown_revocation_status()
         };
         let verifier = chain_limit::wrap(with_crls().build().map_err(malformed(ca))?);
-        let optional = with_crls().allow_unauthenticated().build();
-        let optional = chain_limit::wrap(optional.map_err(malformed(ca))?);
+        let optional_verifier = with_crls().allow_unauthenticated().build();
+        let optional_verifier = chain_limit::wrap(optional_verifier.map_err(malformed(ca))?);
         // Reject a CRL under which this node's own certificate is invalid, because it would isolate
-        // the node from its peers.
-        let passes = |verifier: &dyn ClientCertVerifier| {
+        // the node from its peers. The CRL is to blame only if the certificate is valid without it.
+        let verify_own_certificate = |verifier: &dyn ClientCertVerifier| {
             verifier.verify_client_cert(leaf, intermediates, UnixTime::now())
         };
         if let Some(crl) = crl
-            && passes(&*without_crls).is_ok()
+            && verify_own_certificate(&*without_crls).is_ok()
         {
-            passes(&*verifier).map_err(malformed(crl))?;
+            verify_own_certificate(&*verifier).map_err(malformed(crl))?;
         }
-        let serving = |verifier: &Arc<dyn ClientCertVerifier>, alpn: &[u8]| {
+        let server_config = |verifier: &Arc<dyn ClientCertVerifier>, alpn: &[u8]| {
             let mut server = ServerConfig::builder_with_provider(provider())
                 .with_protocol_versions(&[&version::TLS13])
                 .map_err(malformed(cert))?
@@ -323,11 +332,11 @@ impl TlsMaterial {
         let not_after =
             not_after(leaf).ok_or_else(|| malformed(cert)("the certificate has no expiry time"))?;
         Ok(Self {
-            server: serving(&verifier, ALPN_HTTP2)?,
-            https: serving(&optional, ALPN_HTTP1)?,
+            server: server_config(&verifier, ALPN_HTTP2)?,
+            https: server_config(&optional_verifier, ALPN_HTTP1)?,
             client_verifier: verifier,
             roots,
-            crl_serials: revoked.iter().flat_map(|list| serials(list)).collect(),
+            crl_serials: crls.iter().flat_map(|list| serials(list)).collect(),
             chain,
             key,
             not_after,
@@ -458,7 +467,9 @@ struct PeerVerifier {
     client_verifier: Arc<dyn ClientCertVerifier>,
     provider: Arc<CryptoProvider>,
     trust_domain: String,
+    /// The cluster's revocation list at the time when the connection was started.
     revoked: Arc<BTreeSet<String>>,
+    /// Receives the peer's revocation keys once its certificate has been accepted.
     peer_keys: Arc<Mutex<PeerKeys>>,
     /// The expected node ID, in the form of a member name.
     peer: String,
@@ -473,7 +484,8 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        // This must run first, because it limits the length of the chain.
+        // A node uses one certificate as both client and server, so the client verifier can check
+        // it against the CRLs. This must run first, because it also limits the length of the chain.
         self.client_verifier
             .verify_client_cert(end_entity, intermediates, now)?;
         verify_server_cert_signed_by_trust_anchor(

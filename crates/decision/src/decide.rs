@@ -2,8 +2,13 @@
 //!
 //! The order of the rules in [`decide`] is normative (section 7 of
 //! `docs/internals/specification.md`). The first rule that matches determines the verdict, and
-//! later matches are recorded as additional reasons. All denials are checked before any rule that
-//! requires approval, so an approval request never hides a denial.
+//! later matches are recorded as additional reasons. Codes such as K1 and R5b are the variants of
+//! [`Rule`].
+//!
+//! All denials are checked before any rule that requests a new approval, so an approval request
+//! never hides a denial. Only a call that is already waiting for an approver (R4) gets HITL
+//! earlier. The random denial (X) comes last, because it applies only to a call that would be
+//! allowed.
 
 use crate::breaker::limits;
 use crate::builtin_rule::{Rule, RuleSet};
@@ -187,9 +192,13 @@ fn denied_at_random(facts: &Facts<'_>) -> bool {
 
 /// How the session's pause or an approver's decision affects one call (rule R4).
 enum ApprovalStatus {
+    /// The session is not paused, and no approver has decided about this call.
     NotApplicable,
+    /// The pause or the approver's decision denies the call.
     Denied(Reason),
+    /// The call must keep waiting for an approver.
     Pending(Reason),
+    /// An approver allowed this call. Other rules, such as the kill switch, can still stop it.
     Approved(Reason),
 }
 
@@ -212,8 +221,11 @@ fn approval_status(facts: &Facts<'_>) -> ApprovalStatus {
 /// Applies an approver's decision to the call. An approval allows only the call whose nonce and
 /// argument digest it names. Section 8.3 of the specification defines the order of the checks.
 fn apply_transition(transition: &Transition, facts: &Facts<'_>) -> ApprovalStatus {
+    // The approval is terminal if it has already been used, rejected, replaced or has otherwise
+    // ended.
     let is_terminal = transition.terminal.is_some();
     let is_original_call = facts.nonce.is_some() && facts.nonce == transition.original_nonce;
+    // Unless the decision settles the outcome by itself, find the call that it authorizes.
     let (nonce, digest, allow_reason) = match transition.decision {
         HumanDecision::Unknown => return ApprovalStatus::Denied(Reason::UnknownDecision),
         _ if is_terminal && transition.resume_attempt => {
@@ -238,6 +250,7 @@ fn apply_transition(transition: &Transition, facts: &Facts<'_>) -> ApprovalStatu
             Reason::Approved,
         ),
     };
+    // An approval that identifies no call would allow any call.
     if nonce.is_none() && digest.is_none() {
         return ApprovalStatus::Denied(Reason::UnboundAuthorization);
     }
@@ -268,6 +281,7 @@ pub struct Decision {
 
 /// Collects the matching rules in order of precedence.
 struct DecisionBuilder {
+    /// Whether the session's guard enforces its rules or only observes.
     mode: Mode,
     /// The rules whose denials become approval requests.
     approvable_rules: RuleSet,
@@ -298,6 +312,8 @@ impl DecisionBuilder {
         }
     }
 
+    /// Records a denial, or defers it if the guard turns this rule's denials into approval
+    /// requests.
     fn deny(&mut self, rule: Rule, reason: Reason) {
         if !self.only_observes(rule) && rule.can_require_approval() && self.approvable_rules.contains(rule) {
             self.approvable.push((rule, reason));
@@ -323,6 +339,7 @@ impl DecisionBuilder {
         }
     }
 
+    /// Returns whether observe mode applies to `rule`, so that a match does not stop the call.
     fn only_observes(&self, rule: Rule) -> bool {
         self.mode == Mode::Observe && rule.is_observable()
     }

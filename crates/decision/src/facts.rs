@@ -2,8 +2,12 @@
 //!
 //! The state machine looks up everything that is relevant to a call and reduces it to plain values
 //! before it calls [`decide`](crate::decide()). The audit log records these values, so an auditor
-//! can recompute any verdict without access to the cluster. Each field's comment starts with the
-//! [built-in rules](crate::Rule) that read it.
+//! can recompute any verdict without access to the cluster.
+//!
+//! Each field's comment starts with the codes of the [built-in rules](crate::Rule) that read it. K
+//! rules concern the kill switch and the session status, R rules are the core of the SP/1.0
+//! protocol that agents speak, P rules concern permissions and policy, Q rules are quotas, and X is
+//! probabilistic denial. A guard either *enforces* its rules or only *observes* them; see [`Mode`].
 
 use crate::builtin_rule::RuleSet;
 use crate::value::digest::Digest;
@@ -51,8 +55,9 @@ pub struct Facts<'a> {
     pub params_missing: bool,
     /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.
     pub budget: Option<BudgetFacts>,
-    /// R5, R5b: skips these two rules although `budget` is set. Only SP/1.0 test vectors need this,
-    /// because they can combine an approval threshold with a disabled budget.
+    /// R5, R5b: skips the two budget checks although `budget` is set. Only SP/1.0 test vectors need
+    /// this. They can disable the budget but keep an approval threshold, which is computed from
+    /// `budget`.
     pub budget_off: bool,
     /// R5b: the estimated cost of the call.
     pub estimate: NanoUsd,
@@ -92,13 +97,15 @@ pub struct Facts<'a> {
     pub loop_detected: bool,
     /// R5b, R7, R8: the guard's setting for when calls require approval.
     pub hitl: HitlRule,
-    /// The rules, in addition to R5b, whose denials [`HitlRule::OnDeny`] turns into HITL.
+    /// The rules, in addition to budget overrun (R5b), whose denials [`HitlRule::OnDeny`] turns
+    /// into HITL.
     pub on_deny_rules: RuleSet,
-    /// R9: the arguments refer to a context that cannot be inspected.
+    /// R9: the arguments declare a context that cannot be inspected, as in `"context": "unknown"`.
     pub opaque: bool,
     /// P3: the ID of the first policy rule that requires approval.
     pub policy_hitl: Option<&'a str>,
-    /// X: the random number and jitter ratio, if probabilistic denial is enabled.
+    /// X: the inputs of probabilistic denial, if the guard enables it. It denies some calls at
+    /// random once less than a fifth of the budget remains.
     pub draw: Option<ProbabilisticDraw>,
     /// Whether the session's own guard enforces its rules or only observes.
     pub mode: Mode,
@@ -187,9 +194,10 @@ crate::string_enum! {
         0 Rejected "rejected",
         /// A modified call replaced the original.
         1 Superseded "superseded",
-        /// The approval has been used.
+        /// A call has been allowed with this approval.
         2 Consumed "consumed",
-        /// The call has already run.
+        /// The call has already run. SP/1.0 defines this state, but the cluster records `Consumed`
+        /// instead. Both have the same effect.
         3 Executed "executed",
         /// The approval expired.
         4 Expired "expired",
@@ -207,7 +215,8 @@ crate::stored! {
         /// The mode itself never requires approval, although other rules still can.
         #[default]
         0 Never,
-        /// Denials by R5b and by the rules in `on_deny_rules` become approval requests.
+        /// Denials for budget overrun (R5b) and by the rules in `on_deny_rules` become approval
+        /// requests.
         1 OnDeny,
         /// Calls require approval once at most this fraction of the budget remains.
         2 OnThreshold(PerBillion),

@@ -80,17 +80,24 @@ impl Inspectors {
 /// work.
 #[derive(Debug)]
 pub struct Inspection<'v> {
+    /// The call's arguments.
     params: &'v Value<'v>,
+    /// The counter in [`Inspectors::panics`].
     panics: &'v mut u32,
+    /// The remaining work, which all inspections of this call share.
     fuel: Fuel,
+    /// Converts disguised text to the ASCII text that it looks like.
     folder: confusables::Folder,
+    /// The signals found so far, including proofs that other signals contradict.
     found: Signals,
     /// The number of values selected for inspection so far.
     value_count: usize,
-    /// The URLs that no inspection has covered yet, with their signals.
+    /// The strings that look like URLs but that no URL inspection has covered yet, with their
+    /// signals. They are reported as outside the allowlist, so that an undeclared argument cannot
+    /// bypass it.
     urls: Vec<(&'v Value<'v>, Signals)>,
     /// The possible email recipients that no inspection has covered yet, or `None` if no mail
-    /// inspection has run.
+    /// inspection has run. Any that remain are reported as `mail.unresolved`.
     recipients: Option<Vec<&'v Value<'v>>>,
     /// Whether a mail inspection has found at least one recipient.
     has_recipient: bool,
@@ -111,6 +118,7 @@ impl<'v> Inspection<'v> {
         remove_refuted_proofs(found)
     }
 
+    /// Runs one inspection from the catalog on each value that its key path selects.
     fn inspect(&mut self, inspect: &Inspect) {
         let is_mail = inspect.kind == Kind::Mail;
         let mut items = Vec::new();
@@ -135,7 +143,8 @@ impl<'v> Inspection<'v> {
         }
         self.has_recipient |= is_mail && !items.is_empty();
         // These values have now been inspected, so remove them from the lists of uninspected
-        // values.
+        // values. They are compared by address, because another argument could contain the same
+        // text.
         for value in items {
             match (inspect.kind, &mut self.recipients) {
                 (Kind::Url, _) => self.urls.retain(|(url, _)| !std::ptr::eq(*url, value)),
@@ -147,6 +156,9 @@ impl<'v> Inspection<'v> {
 
     /// Collects the values at the key path `keys`. Keys match case-insensitively, as they do in
     /// some tools.
+    ///
+    /// Returns `None` if the path leads through a scalar, the call has too many values, or the fuel
+    /// runs out. The values collected so far remain in `items`.
     fn collect_values(
         &mut self,
         inspect: &Inspect,
@@ -157,6 +169,8 @@ impl<'v> Inspection<'v> {
         self.fuel.take(1)?;
         match (keys.split_first(), value) {
             (_, Value::Null) => Some(()),
+            // Each item of a list is followed separately. A list that is itself a shell command
+            // stays whole, because it may be one program with its arguments.
             (_, Value::Array(list)) if !keys.is_empty() || inspect.kind != Kind::Shell => list
                 .iter()
                 .try_for_each(|item| self.collect_values(inspect, keys, item, items)),
@@ -192,6 +206,8 @@ impl<'v> Inspection<'v> {
         is_complete
     }
 
+    /// Inspects a string, or a list of strings that is a shell command. Returns `None` for any
+    /// other type of value, or if the inspector gives up.
     fn inspect_value(&mut self, inspect: &Inspect, value: &Value<'_>, found: &mut Signals) -> Option<()> {
         let Value::Array(list) = value else {
             return self.inspect_text(inspect, value.as_str()?, found);
@@ -209,6 +225,8 @@ impl<'v> Inspection<'v> {
         if inspect.dialect == Dialect::Argv {
             return Some(());
         }
+        // `["ls", "pwd"]` may be two allowlisted commands although `ls pwd` is not allowlisted.
+        // Keep the risks of the first reading, but check the allowlist again for each item.
         *found = *found - Signal::ShellUnlisted;
         words
             .iter()
@@ -258,6 +276,7 @@ impl<'v> Inspection<'v> {
         }
     }
 
+    /// Scans one string, as written and in its folded form, for secrets and embedded URLs.
     fn scan_text(&mut self, text: &str, found: &mut Signals) -> Option<()> {
         // A byte order mark at the start of a multiline text is normal for a file.
         let text = text
@@ -287,14 +306,20 @@ const fn unresolved(kind: Kind) -> Signal {
 }
 
 /// Removes each proof that another signal contradicts.
+///
+/// An inspector adds a proof for each value that passes, but the proof must hold for the whole
+/// call. For example, if one path is inside the allowlist and another is outside it, `path.inside`
+/// is removed.
 fn remove_refuted_proofs(found: Signals) -> Signals {
     use Signal as S;
-    // The shell signals have the lowest numbers.
+    // The shell signals have the lowest numbers, and `SqlDropTable` is the first signal after them.
+    // This mask therefore contains all shell signals except the proof.
     let shell_signals = Signals((1 << S::SqlDropTable.number()) - 1) - S::ShellListed;
     // These risks are compatible with the proof: an operator who allowlists `git pull` expects it
     // to access the network.
     let expected = S::ShellEgress | S::ShellDownload | S::ShellRunFile;
     let unsafe_url = S::UrlOutside | S::UrlUnresolved;
+    // Each pair is a signal to remove, and the signals of which any one removes it.
     let contradictions = [
         (S::ShellListed, shell_signals - expected),
         // `shell.unlisted` is not a proof, but any other finding about the command replaces it.

@@ -1,7 +1,8 @@
 //! The decision logic of Haltgate: whether an AI agent's tool call is allowed (ALLOW), is denied
 //! (DENY) or requires approval by a human (HITL, "human in the loop").
 //!
-//! The crate implements the core rules of the SP/1.0 protocol and Haltgate's extensions to them.
+//! The crate implements the core rules of SP/1.0 (the SHACKLE protocol, in which an agent asks for
+//! permission before each tool call) and Haltgate's extensions to them.
 //! It performs no I/O, reads no clock and generates no random numbers. The same inputs therefore
 //! produce the same verdict on every replica, and again when an auditor replays the audit log.
 //!
@@ -57,8 +58,10 @@
 //!     tags: &Default::default(),
 //!     params: arguments.value.as_ref(),
 //! };
+//! // `Fuel` limits the work spent on the call, and `Hits` records which rules matched.
 //! let hits = Hits::evaluate_call(&rules, &call, &CallContext::default(), &mut Fuel::default());
-//! let matched = hits.effects(&rules, call.params.is_some());
+//! let has_params = call.params.is_some();
+//! let matched = hits.effects(&rules, has_params);
 //! assert_eq!(matched.approval_rule, Some(RuleId::parse("large-refund")?));
 //! assert_eq!(matched.denied, None);
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -173,6 +173,8 @@ impl Matched {
         }
     }
 
+    /// Records a denial. The first denial is kept, unless this one trips the circuit breaker and
+    /// the first does not.
     fn deny(&mut self, rule: RuleId, trips: bool) {
         match &self.denied {
             Some(denied) if denied.trips || !trips => {}

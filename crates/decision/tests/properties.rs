@@ -1,5 +1,8 @@
-//! Property tests for the decision function. The test names refer to the properties D1 to D10 in
-//! section 19 of `docs/internals/specification.md`. Section 7 defines the rule IDs, such as K1.
+//! Property tests for the decision function, which check invariants on randomly generated calls.
+//!
+//! The prefix of each test name refers to one of the properties D1 to D10 in section 19 of
+//! `docs/internals/specification.md`. Two rule IDs appear in the assertions: K1 is the kill switch,
+//! and R10 allows a call that no other rule matched.
 
 use decision::breaker::limits::repeat_limit;
 use decision::facts::{
@@ -111,11 +114,13 @@ proptest! {
     }
 
     #[test]
-    fn d9_rejection_is_final(call in call(), spent: bool) {
+    fn d9_rejection_is_final(call in call(), claims_approval: bool) {
         let mut call = call;
         call.status = Status::Paused { is_pending_call: true, decided: true };
+        // Either the decision itself is a rejection, or it claims to approve a call whose approval
+        // has already ended as rejected.
         call.transition = Some(Transition {
-            decision: if spent { HumanDecision::Approve } else { HumanDecision::Reject },
+            decision: if claims_approval { HumanDecision::Approve } else { HumanDecision::Reject },
             terminal: Some(Terminal::Rejected),
             ..call.transition.unwrap_or(UNBOUND)
         });
@@ -182,6 +187,7 @@ proptest! {
         let enforced = decide(&Facts { mode: Mode::Enforce, hitl: HitlRule::Never, ..call.facts() });
         let most_lenient = decide(&Facts { mode: Mode::Observe, hitl: HitlRule::OnDeny, ..call.facts() });
         let rule = enforced.rule;
+        // A rule is mandatory if neither observe mode nor `on_deny` may soften it.
         let is_mandatory = !rule.is_observable() && !rule.can_require_approval() && rule != Rule::R10;
         prop_assert!(!is_mandatory || most_lenient.verdict == enforced.verdict, "{:?} became {:?}", enforced, most_lenient);
     }
@@ -209,6 +215,7 @@ fn strictness(verdict: Verdict) -> u8 {
 /// The randomly generated inputs from which a test builds its facts.
 #[derive(Debug, Clone)]
 struct Call {
+    /// One bit for each Boolean or optional fact. `facts` assigns the bits.
     flags: u32,
     status: Status,
     transition: Option<Transition>,
@@ -296,6 +303,8 @@ fn call() -> impl Strategy<Value = Call> {
         random_number,
         jitter,
     });
+    // The list includes the kill switch (K1) and random denial (X), which must never become
+    // approval requests even if they are listed.
     let rules = prop_oneof![
         Just(RuleSet::EMPTY),
         Just(
@@ -409,6 +418,7 @@ fn transition() -> impl Strategy<Value = Transition> {
         )
 }
 
+/// Generates one of only two digests, so that a call and an approval often match.
 fn digest() -> impl Strategy<Value = Digest> {
     prop_oneof![Just(Digest::sha256(b"a")), Just(Digest::sha256(b"b"))]
 }

@@ -1,7 +1,8 @@
 //! JSON representations of amounts, 64-bit integers and times.
 //!
 //! Many JSON parsers store numbers as doubles, so amounts and 64-bit integers are written as
-//! strings to avoid losing precision.
+//! strings to avoid losing precision. Responses use `Amount` and `Uint64String`, and requests use
+//! `Price` and `Count`.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -58,6 +59,8 @@ pub struct Count(pub u64);
 
 impl PartialSchema for Count {
     fn schema() -> RefOr<Schema> {
+        // The schema is stricter than the parser. Every number of 18 digits is in range, but a
+        // pattern that allowed 20 digits would also match numbers above `u64::MAX`.
         let text = Object::builder()
             .schema_type(Type::String)
             .pattern(Some("^[0-9]{1,18}$"));
@@ -95,6 +98,7 @@ impl<'de> Deserialize<'de> for Count {
 
             // JSON does not distinguish 7.0 from 7.
             fn visit_f64<E: de::Error>(self, number: f64) -> Result<Count, E> {
+                // Parsing the text rejects fractions and negative numbers.
                 let integer = format!("{number}").parse().ok();
                 integer
                     .filter(|integer| *integer <= EXACT_MAX)
@@ -121,7 +125,7 @@ pub fn parse_digits(text: &str) -> Option<u64> {
 }
 
 /// Deserializes a map of strings, and rejects duplicate keys.
-pub fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<HashMap<String, String>, D::Error> {
+pub fn deserialize_unique_map<'de, D: Deserializer<'de>>(deserializer: D) -> Result<HashMap<String, String>, D::Error> {
     struct PairsVisitor;
 
     impl<'de> Visitor<'de> for PairsVisitor {

@@ -166,7 +166,7 @@ decision::stored! {
         3 ApprovalClosed(ApprovalId, ApprovalStatus),
         #[error("approval {0} has expired")]
         4 ApprovalExpired(ApprovalId),
-        #[error("info_digest does not match the approval; fetch the approval and review it again")]
+        #[error("info_digest, the hash of what you reviewed, does not match the approval; fetch the approval and review it again")]
         5 InfoDigestMismatch,
         #[error("guard {scope} is at version {current}, not {expected}; fetch it and apply your change again")]
         6 GuardVersion { 0 scope: GuardScope, 1 current: u64, 2 expected: u64 },
@@ -175,8 +175,8 @@ decision::stored! {
         #[error("this console token ID is already in use; request a new link")]
         8 ConsoleTokenExists,
         #[error(
-            "a seal over entries {from} to {to} does not continue the audit log, which has {head} entries \
-             and is sealed up to entry {sealed_to}"
+            "cannot add signatures for entries {from} to {to}: they do not continue the audit log, which has {head} entries \
+             and is signed up to entry {sealed_to}"
         )]
         9 SealRange { 0 from: u64, 1 to: u64, 2 sealed_to: u64, 3 head: u64 },
     }
@@ -195,25 +195,25 @@ decision::stored! {
         3 NotPositive(String),
         #[error("{0} must not have more than {1} entries")]
         4 TooManyEntries(String, usize),
-        #[error("a partial settlement requires a request_id")]
+        #[error("a partial cost report requires a request_id, so that a retry is not charged twice")]
         5 PartialWithoutRequestId,
         #[error("label {0} is not defined by any guard of this session")]
         6 UnknownLabel(Keyword),
-        #[error("the successor's nonce was already used in this session")]
+        #[error("the nonce of the modified call (successor.nonce) was already used in this session")]
         7 SuccessorNonceUsed,
         #[error("failed to generate a unique session ID; retry the registration")]
         8 SessionIdCollision,
-        #[error("the limit must be an amount greater than zero, unlimited or suspended")]
+        #[error("the budget limit must be an amount greater than zero, unlimited or suspended")]
         9 LimitNotPositive,
-        #[error("the adjustment must not be zero")]
+        #[error("the budget adjustment must not be zero")]
         10 ZeroAdjustment,
         #[error("the adjustment would make the spend of {0} negative or too large")]
         11 AdjustmentOutOfRange(AccountId),
-        #[error("the grant would make the account's limit too large")]
+        #[error("granting this amount would make the account's budget limit too large")]
         12 GrantOverflow,
-        #[error("the settlement would make an account's spend negative or too large")]
+        #[error("the reported cost would make the spend of one of the call's budget accounts negative or too large")]
         13 SettlementOutOfRange,
-        #[error("cannot allocate from {0}, because it is not an ancestor of the guard {1}")]
+        #[error("cannot allocate budget from {0}, because it is not an ancestor of the guard {1}")]
         14 SourceNotAncestor(AccountId, GuardId),
         #[error("meter.{} {}", .0.field(), .0)]
         15 Meter(MeterError),
@@ -227,7 +227,7 @@ decision::stored! {
         19 PolicyRules(String),
         #[error("guard {0} and its ancestors use more than {1} different labels")]
         20 TooManyLabels(GuardScope, usize),
-        #[error("the ceiling cannot have a budget or use observe mode")]
+        #[error("the ceiling (the guard that applies to every session in the cluster) cannot have a budget or use observe mode")]
         21 CeilingSettings,
         #[error("guard {0} cannot have a parent, because it does not belong to an organization")]
         22 ParentWithoutOrganization(GuardScope),
@@ -237,15 +237,15 @@ decision::stored! {
         24 GuardCycle(GuardScope),
         #[error("cannot add a guard below {0}, because a guard tree has at most {1} levels")]
         25 TreeTooDeep(GuardScope, usize),
-        #[error("only a drain can have a TTL; a halt or pause lasts until it is released")]
+        #[error("a TTL is valid only in drain mode; a halt or pause lasts until it is released")]
         26 TtlWithoutDrain,
-        #[error("only an agent or a named guard has a latch that can be reset")]
+        #[error("cannot reset a circuit breaker latch for this scope: the scope must be an agent or a named guard")]
         27 LatchScope,
         #[error("an API key must belong to an agent, or to a sidecar with at least one agent")]
         28 ApiKeyHolder,
         #[error("ttl_seconds must be between 3,600 (one hour) and 34,560,000 (400 days)")]
         29 ApiKeyTtl,
-        #[error("the credential is not a console link")]
+        #[error("cannot sign in: the token does not belong to a console sign-in link")]
         30 NotConsoleLink,
         #[error("an identity must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX")]
         31 IdentityFormat,
@@ -253,7 +253,7 @@ decision::stored! {
         32 TrustStore(String),
         #[error("cannot register the signing key: {0}")]
         33 SigningKey(String),
-        #[error("invalid seal: {0}")]
+        #[error("invalid signatures for the audit log: {0}")]
         34 Seal(String),
         #[error("invalid chain ID: {0}")]
         35 ChainId(String),
@@ -284,7 +284,7 @@ decision::stored! {
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum NotFoundError {
-        #[error("{0} has no account; create one with `haltgate budget set`")]
+        #[error("{0} has no budget account; create one with `haltgate budget set`")]
         0 Account(AccountId),
         #[error("guard {0} not found")]
         1 Guard(GuardScope),
@@ -308,7 +308,7 @@ decision::stored! {
         0 SessionKeyInUse,
         #[error("sessions of this agent must register under the guard {0} or one of its descendants")]
         1 GuardRequired(GuardId),
-        #[error("{0} is draining and accepts no new sessions until the drain is released")]
+        #[error("{0} accepts no new sessions, because its kill switch is engaged in drain mode")]
         2 Draining(String),
         #[error("{0} has {1} open sessions and has reached its guard's limit; end a session or raise the limit")]
         3 TooManySessions(AccountId, u32),
@@ -318,7 +318,7 @@ decision::stored! {
         5 SessionEnded,
         #[error("the session's circuit breaker is not tripped")]
         6 NotTripped,
-        #[error("the session is stale, so its calls are already denied")]
+        #[error("cannot pause the session: it is stale (it has sent no recent call or heartbeat), so its calls are already denied")]
         7 SessionStale,
         #[error("the session is not paused")]
         8 NotPaused,
@@ -326,29 +326,29 @@ decision::stored! {
         9 NoLabels,
         #[error("the session has no label {0}")]
         10 LabelNotSet(Keyword),
-        #[error("{0} has no circuit breaker latch to reset")]
+        #[error("{0} is not blocked by a tripped circuit breaker, so there is no latch to reset")]
         11 NotLatched(AccountId),
         #[error("this session has no call with request_id {0}")]
         12 UnknownCallRequest(RequestId),
-        #[error("cannot settle call {0}, because it was never allowed in this session")]
+        #[error("cannot report the cost of call {0}, because it was never allowed in this session")]
         13 CallNotAllowed(u64),
-        #[error("the hold of call {0} has expired, so only a final report is accepted")]
+        #[error("cannot accept a partial cost report for call {0}, because its budget reservation has expired; send the final report")]
         14 HoldExpired(u64),
-        #[error("call {0} already has {1} partial reports, so only a final report is accepted")]
+        #[error("call {0} has reached the limit of {1} partial cost reports; send the final report")]
         15 TooManyPartials(u64, usize),
-        #[error("account {0} is suspended or unlimited; set its budget to an amount first")]
+        #[error("this operation requires a budget amount, but account {0} is suspended or unlimited; set its budget to an amount first")]
         16 NoLimitAmount(AccountId),
-        #[error("account {0} is a budget allocation, so it cannot be changed; return the allocation first")]
+        #[error("cannot change account {0}, because its budget was allocated from another account; return the allocation first")]
         17 IsAllocation(AccountId),
-        #[error("account {0} is not a budget allocation")]
+        #[error("account {0} is not a budget allocation: its budget was not allocated from another account")]
         18 NotAllocation(AccountId),
-        #[error("cannot allocate from {0}, because it is an allocation itself")]
+        #[error("cannot allocate budget from {0}, because its own budget was allocated from another account")]
         19 NestedAllocation(AccountId),
-        #[error("cannot allocate to {0}, because it already has an allocation, spend or open holds")]
+        #[error("cannot allocate budget to {0}, because it already has an allocation, has spent money or has budget reserved for calls")]
         20 AllocationTargetInUse(AccountId),
         #[error("cannot allocate {1} USD, because account {0} has less than that available")]
         21 InsufficientBudget(AccountId, NanoUsd),
-        #[error("charging {1} USD would make the spend of {0} too large; adjust its spend first")]
+        #[error("cannot return the allocation: charging its {1} USD of spend to {0} would make that account's spend too large; adjust that account's spend first")]
         22 ReturnOverflow(AccountId, NanoUsd),
         #[error("a meter's unit, period and offset cannot be changed; set a new meter and remove this one")]
         23 MeterChanged,
@@ -356,7 +356,7 @@ decision::stored! {
         24 ParentChanged(GuardScope),
         #[error("cannot move an agent out of the guard tree {0} while that tree is halted")]
         25 LeavesHaltedGuard(Scope),
-        #[error("the halt that this request engaged on {0} has been released; engage it again with a new request_id")]
+        #[error("this request_id was already used for a halt on {0}, which has since been released; use a new request_id to halt it again")]
         26 HaltAlreadyReleased(Scope),
         #[error("organization {0} has reached the limit of {1} API keys; revoke some first")]
         27 TooManyApiKeys(OrganizationId, usize),
@@ -364,7 +364,7 @@ decision::stored! {
         28 TooManyConsoleSessions(String, usize),
         #[error("you cannot revoke your own identity; another admin must do it")]
         29 SelfRevocation,
-        #[error("another node was revoked in the meantime; check which nodes remain, then try again")]
+        #[error("cannot revoke this node, because another node was revoked in the meantime; check which nodes remain, then try again")]
         30 ConcurrentNodeRevocation,
         #[error("the revocation list is full; reinstate identities whose certificates have expired")]
         31 TooManyRevocations,
@@ -374,7 +374,7 @@ decision::stored! {
         33 SigningKeyRetired,
         #[error("cannot activate version {requested}, because it does not directly follow the active version {active}")]
         34 VersionNotNext { 0 active: u32, 1 requested: u32 },
-        #[error("the members are {members:?}, but support for the version was confirmed by {confirmed:?}; try again")]
+        #[error("the cluster's members changed while the new version was being activated (confirmed by {confirmed:?}, members now {members:?}); try again")]
         35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
     }
 }

@@ -110,7 +110,10 @@ impl Restore {
         let old = std::mem::replace(&mut ctx.chain, Chain::empty(&self.chain_id)).head;
         let cluster = &mut ctx.cluster;
         cluster.chain_id.clone_from(&self.chain_id);
+        // The IDs of meters and allocations are derived from audit sequence numbers, which now
+        // start again. Count the old entries, so that new IDs do not collide with existing ones.
         cluster.entries_before = Some(cluster.unique_id(old.sequence));
+        // Start recording the guards in the new chain at the first one.
         cluster.unrecorded_from = Some(GuardScope::Default);
         self.record_genesis(ctx, old)?;
         op::audit_log::register_key(ctx, &self.node)?;
@@ -164,7 +167,7 @@ impl Restore {
     }
 
     /// Closes or deletes a bounded number of rows that must not outlive the old cluster, starting
-    /// at `from`.
+    /// at `from`. Returns the key at which to continue, or `None` if no rows remain.
     fn sweep(&self, ctx: &mut ApplyContext<'_>, from: &Key) -> ApplyResult<Option<Key>> {
         let mut remaining_tables = swept_ranges()
             .into_iter()

@@ -114,10 +114,10 @@ pub enum Fault {
     #[error("failed to read the state: {0}")]
     Storage(String),
     /// The row under this key has the wrong type.
-    #[error("row {0:?} has the type of another table")]
+    #[error("the stored state is inconsistent: row {0:?} has the type of another table")]
     WrongRow(Key),
     /// A row that another row refers to does not exist.
-    #[error("row {0:?} is missing, although another row refers to it")]
+    #[error("the stored state is inconsistent: row {0:?} is missing, although another row refers to it")]
     Missing(Key),
     /// This binary does not support the active state machine version. The data is intact.
     #[error(

@@ -23,6 +23,8 @@ pub fn rejection_reason(
     let path = GuardPath::for_session(rows, session)?;
     let halts = ActiveHalts::load_with_path(rows, session, Some(session_id), &path)?;
     let failed = failed_check(now, &path, session, halts.epoch, call, ticket_id);
+    // Reuse the rules for calls, so that a halt, a pause or a tripped circuit breaker takes
+    // precedence over a problem with the ticket, and is reported with the same reason.
     let decision = decide(&Facts {
         halt: halts.blocking_scope().cloned(),
         status: match session.status {
@@ -41,7 +43,12 @@ pub fn rejection_reason(
     Ok((decision.verdict != Verdict::Allow).then_some(decision.reason))
 }
 
-/// Checks the ticket itself, and returns the name of the first check that fails.
+/// Checks the ticket itself, and returns the name of the first check that fails, or `None` if all
+/// pass.
+///
+/// A ticket is void if something has happened since it was issued that could change the verdict: a
+/// guard has changed, a kill switch that applies to the session was engaged or released
+/// (`halt_epoch`), or the session was paused or has tripped (`tickets_void_to`).
 fn failed_check(
     now: Timestamp,
     path: &GuardPath,

@@ -99,7 +99,8 @@ proptest! {
     }
 }
 
-/// The verdict reasons and audit entry kinds that the random steps must produce.
+/// The verdict reasons and audit entry kinds that the random steps must produce. An entry kind is
+/// followed by a space and, for a settlement, by its reason.
 const EXPECTED_OUTCOMES: [&str; 52] = [
     "within_thresholds",
     "run_halted",

@@ -1,7 +1,10 @@
 //! Tests the precedence of the built-in rules with real commands. If two rules match, the higher
 //! one determines the verdict and the lower one is listed as a secondary reason.
 //!
-//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
+//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7. The table
+//! `PRECEDENCE` shows each ID next to its reason code, which says what the rule checks. For
+//! example, K1 is the kill switch (`run_halted`), and R5b is a call that costs more than the
+//! remaining budget (`budget_overrun`).
 
 #![expect(
     clippy::unwrap_used,
@@ -35,7 +38,8 @@ struct RuleSetup {
     verdict: Verdict,
     /// Whether an approval of the call overrides this rule.
     approval_overrides: bool,
-    /// Whether `on_deny` can turn this denial into an approval request.
+    /// Whether a guard's `on_deny` mode, which asks an approver instead of denying, can be
+    /// configured to apply to this rule.
     on_deny_eligible: bool,
     prepare: fn(&mut World),
     guard: fn(&mut Guard),
@@ -43,6 +47,7 @@ struct RuleSetup {
     matched: fn(&mut Matched),
 }
 
+/// The defaults for a rule that denies the call.
 const DENY: RuleSetup = RuleSetup {
     name: "",
     reason_code: "",
@@ -60,6 +65,7 @@ const SESSION_LIMIT: RuleSetup = RuleSetup {
     on_deny_eligible: true,
     ..DENY
 };
+/// The defaults for a rule that requires approval.
 const ASK: RuleSetup = RuleSetup {
     verdict: Verdict::Hitl,
     approval_overrides: true,
@@ -236,6 +242,7 @@ fn random_denial_applies_only_if_no_other_rule_matches() {
 
 #[test]
 fn all_matching_rules_are_listed_in_order() {
+    // Leave out one rule of each pair in `EXCLUSIVE`.
     let is_compatible = |setup: &&RuleSetup| !matches!(setup.name, "R5b" | "R8" | "P3 params" | "R9");
     let setups: Vec<_> = PRECEDENCE.iter().filter(is_compatible).collect();
     let reply = decide(
@@ -347,6 +354,8 @@ fn on_deny_requires_approval_only_for_eligible_rules() {
         for setup in denials.chain([&RANDOM_DENIAL]) {
             let mut world = World::with_default_guard(on_deny(Guard::unlimited(), rules));
             let reply = decide(&mut world, &[setup], on_deny(lenient_guard(), rules));
+            // A budget overrun (R5b) always requires approval under `on_deny`, even if it is not
+            // listed.
             let requires_approval = setup.on_deny_eligible && listed || setup.name == "R5b";
             let verdict = if requires_approval {
                 Verdict::Hitl
@@ -371,6 +380,8 @@ fn lower_denial_overrides_an_on_deny_approval_request() {
         ..guard
     };
     let by_name = |name: &str| PRECEDENCE.iter().find(|setup| setup.name == name).unwrap();
+    // These are the limits of outer accounts (Q1 and Q2), the timeout (Q3), the total call limit
+    // (Q5), the repeat limit (R6) and loop detection (Q6). Each ranks below a budget overrun (R5b).
     for lower_rule in ["Q1", "Q2", "Q3", "Q5", "R6", "Q6 loop"] {
         let mut world = World::with_default_guard(on_deny(Guard::unlimited()));
         let setups = [by_name("R5b"), by_name(lower_rule)];

@@ -73,7 +73,7 @@ impl Backup {
         let first = data.chunk(0).and_then(|chunk| snapshot::records(&chunk.bytes));
         let first = first.map(|(records, _)| records).unwrap_or_default();
         let mut rows = first.iter().map(|op| match op {
-            Op::Put(Keyspace::Rows, _, row) => codec::exact::<Row>(row).ok(),
+            Op::Put(Keyspace::Rows, _, row) => codec::decode_exact::<Row>(row).ok(),
             _ => None,
         });
         let (Some(Row::Cluster(cluster)), Some(Row::Chain(chain))) =
@@ -97,6 +97,9 @@ impl Backup {
 }
 
 /// Determines why a file has no valid snapshot footer.
+///
+/// A snapshot file ends with `MAGIC`, which consists of a name, a format digit and a newline. A
+/// file without that newline is assumed to be truncated.
 fn diagnose_footer(file: &Path) -> BackupError {
     let mut end = [0; MAGIC.len()];
     let read = File::open(file).and_then(|mut file| {
@@ -135,13 +138,15 @@ impl RestoreTarget {
         let Self(data_dir) = self;
         // Space is needed for both the state and a snapshot of it.
         let needed = backup.data.info().bytes.saturating_mul(2);
-        let fits = data_dir.disk_monitor().fits(needed);
+        let fits = data_dir.disk_monitor().check_space_for(needed);
         fits.map_err(StoreError::io("restoring a backup"))?;
         let state = data_dir.open_state()?;
         snapshot::load(state.as_ref(), &backup.data, || Ok(()))?;
         fail_point!(BackupLoaded);
         convert_rows(state.as_ref(), restore)?;
 
+        // Write the Raft metadata of a single-node cluster whose only log entry has been applied
+        // and purged.
         let raft_id = data_dir.identity().raft_id;
         let log_id = codec::log_id(RESTORE_POSITION.term, raft_id, RESTORE_POSITION.index);
         let membership = Membership::new(
@@ -164,16 +169,19 @@ impl RestoreTarget {
     }
 }
 
-/// Converts the old cluster's rows for the new cluster, and starts a new audit log.
+/// Converts the old cluster's rows for the new cluster, and starts a new audit log. The conversion
+/// runs in steps, each of which returns the position at which the next one continues.
 fn convert_rows(state: &dyn KvStore, restore: &Restore) -> Result<(), StoreError> {
     let (first, last) = (keys::number(0), keys::number(u64::MAX));
-    let old_chain = Op::DeleteRange(Keyspace::Audit, first.to_vec(), last.to_vec());
-    state.write(&[old_chain], Durability::Unsynced)?;
+    let delete_old_audit_log = Op::DeleteRange(Keyspace::Audit, first.to_vec(), last.to_vec());
+    state.write(&[delete_old_audit_log], Durability::Unsynced)?;
     let rows = DbRows(state);
     let mut next = Some(Restore::FIRST);
     while let Some(from) = next {
         let mut overlay = Overlay::over(&rows);
         let step = restore.step(&mut overlay, RESTORE_POSITION, &from);
+        // The outer error is a failure to read the state, and the inner one is a rejection by the
+        // state machine.
         let step = step.map_err(|fault| StoreError::Restore(fault.to_string()))?;
         let step = step.map_err(|refusal| StoreError::Restore(refusal.to_string()))?;
         let mut ops = StateDb::ops(&mut overlay.into_changes());

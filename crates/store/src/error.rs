@@ -169,10 +169,10 @@ pub enum BackupError {
 #[derive(Debug, thiserror::Error)]
 pub enum BackfillError {
     /// The seal ends at this entry, which is not the end of the newest gap.
-    #[error("the seal ends at entry {0}, which is not the newest missing entry")]
+    #[error("the received entries end at entry {0}, but this node fetches missing entries from newest to oldest, and that is not the newest one that it lacks")]
     NotMissing(u64),
     /// The seal starts at this entry, which the node already has.
-    #[error("the seal starts at entry {0}, which is already stored")]
+    #[error("the received entries start at entry {0}, which this node already has")]
     Overlap(u64),
     /// The entries that end at this entry do not link to the node's hash chain.
     #[error("the received audit entries up to sequence {0} do not match this node's hash chain")]
@@ -181,7 +181,7 @@ pub enum BackfillError {
     #[error(transparent)]
     Seal(#[from] audit::Error),
     /// The signing key was registered after this entry, and it is not the first key.
-    #[error("entry {0} is sealed with a key that was registered after it")]
+    #[error("entry {0} is signed with a key that was registered only after that entry")]
     LateKey(u64),
 }
 

@@ -52,9 +52,9 @@ pub(crate) const PURGED: &[u8] = &[3];
 // The keys in `Keyspace::StateMeta`.
 pub(crate) const APPLIED: &[u8] = &[1];
 pub(crate) const MEMBERSHIP: &[u8] = &[2];
-/// A node can apply a committed entry before its own copy of that log entry is durable. This key
-/// exists only if the last write to the state did so. Its value is the index of the first log entry
-/// that was not durable.
+/// The ahead-of-log marker, which `raft::state_machine` explains. It exists only if the last write
+/// to the state applied log entries that this node had not synced yet. Its value is the index of
+/// the first unsynced entry.
 pub(crate) const AHEAD_OF_LOG: &[u8] = &[3];
 /// In the archive, the list of ranges of missing audit entries.
 pub(crate) const MISSING: &[u8] = &[4];
@@ -88,9 +88,9 @@ pub(crate) fn read_number(bytes: &[u8]) -> Result<u64, KeyError> {
 /// The reason why a key cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum KeyError {
-    #[error("malformed key")]
+    #[error("malformed database key")]
     Malformed,
-    #[error("malformed key: {0}")]
+    #[error("malformed database key: {0}")]
     Name(#[from] IdError),
 }
 

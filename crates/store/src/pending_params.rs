@@ -58,8 +58,11 @@ pub struct PendingParams(Arc<Mutex<Inner>>);
 #[derive(Debug)]
 struct Inner {
     backend: Backend,
+    /// The owner and size of each stored set of parameters.
     index: BTreeMap<(ApprovalId, ParamsKind), IndexEntry>,
+    /// The total size of all stored parameters, in bytes.
     total: usize,
+    /// The size of each organization's stored parameters, in bytes.
     by_organization: BTreeMap<OrganizationId, usize>,
 }
 
@@ -145,6 +148,7 @@ impl PendingParams {
     /// Returns the kinds of parameters that this node stores for an approval.
     pub fn kinds(&self, approval: &ApprovalId) -> Vec<ParamsKind> {
         let inner = self.0.lock();
+        // `Call` sorts before every other kind, so the range starts at the approval's first key.
         let keys = inner.index.range((approval.clone(), ParamsKind::Call)..);
         keys.map_while(|((id, kind), _)| (id == approval).then_some(*kind))
             .collect()

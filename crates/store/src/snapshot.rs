@@ -93,6 +93,7 @@ pub struct SnapshotInfo {
     pub sha256: [u8; 32],
 }
 
+/// The stored form of `SnapshotInfo`.
 #[derive(Encode, Decode)]
 struct InfoRecord {
     #[n(0)]
@@ -140,7 +141,7 @@ impl SnapshotInfo {
     /// Fails if the bytes are malformed, or if the size does not match the number of chunks.
     pub fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
         let malformed = |error: codec::DecodeError| SnapshotError::Metadata(error.to_string());
-        let record: InfoRecord = codec::exact(bytes).map_err(malformed)?;
+        let record: InfoRecord = codec::decode_exact(bytes).map_err(malformed)?;
         let info = Self {
             cluster_id: record.cluster_id,
             applied: record.applied.as_ref().map(LogIdRecord::value),
@@ -204,11 +205,12 @@ pub struct SnapshotData {
     content: Content,
     /// Set when reading a chunk fails.
     corrupt: Arc<AtomicBool>,
-    /// A received snapshot holds this permit until it is installed or dropped, so that only one is
-    /// pending at a time.
+    /// A received snapshot holds this permit until it is installed or dropped. The node cannot
+    /// receive another snapshot in the meantime.
     _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
+/// The location of a snapshot's chunks.
 #[derive(Debug, Clone)]
 enum Content {
     File {
@@ -322,7 +324,7 @@ impl SnapshotData {
         Ok(Self::new(info, content))
     }
 
-    /// Opens a complete snapshot that has not been committed yet.
+    /// Opens a complete snapshot that is still in its temporary file.
     pub(crate) fn from_temp_file(temp_path: TempPath, info: SnapshotInfo) -> io::Result<Self> {
         let content = Content::File {
             file: Arc::new(File::open(&temp_path)?),
@@ -337,8 +339,9 @@ impl SnapshotData {
         Self::new(info, Content::Memory(Arc::new(chunks)))
     }
 
-    /// Returns a placeholder for a snapshot that has not been built yet. It is marked as corrupt,
-    /// and a peer would reject it because its hash is invalid.
+    /// Returns a placeholder for a snapshot that has not been built yet. openraft requires a
+    /// snapshot at startup if the log has been purged, and the placeholder lets the node start
+    /// without building one. It is marked as corrupt, so it is never sent to a peer.
     pub(crate) fn placeholder(info: SnapshotInfo) -> Self {
         Self {
             corrupt: Arc::new(AtomicBool::new(true)),
@@ -346,6 +349,7 @@ impl SnapshotData {
         }
     }
 
+    /// Returns the path of the snapshot's file, or `None` if it has no file.
     pub(crate) fn path(&self) -> Option<&Path> {
         Some(self.open_file()?.1)
     }

@@ -137,6 +137,7 @@ impl Store {
         Self::assemble(Arc::new(node.clone()), disks, writer, Executor::Inline, options)
     }
 
+    /// Builds the handles from an open data directory and its log and state databases.
     fn assemble(
         data_dir: Arc<dyn DataDir>,
         [log, state]: [Arc<dyn KvStore>; 2],

@@ -52,7 +52,7 @@ pub fn engage(message: &proto::HaltsEngageRequest, caller: Principal) -> Result<
         proto::HaltMode::Drain => HaltMode::Drain,
     };
     if message.ttl_seconds > 0 && mode != HaltMode::Drain {
-        return reject("ttl_seconds", "is valid only for the mode drain");
+        return reject("ttl_seconds", "is valid only when `mode` is `drain`");
     }
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     visible_name("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;

@@ -522,6 +522,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         }
         .into(),
         human_readable_reason: match &reply.blocked_by {
+            // The `#` in the name of the blocking scope identifies it as a meter.
             Some(meter) if meter.contains('#') => {
                 format!("This call would exceed the limit of the meter {meter}.")
             }

@@ -2,6 +2,9 @@
 //!
 //! Servers convert them to messages, and clients convert them back to verify them. The round trip
 //! is exact, because a client must reproduce the bytes that were hashed and signed.
+//!
+//! The messages come from two protobuf packages. `shackle` belongs to the SP/1.0 protocol and
+//! defines the audit entry, and `proto` is Haltgate's own audit service.
 
 use audit::{Checkpoint, Entry, Kind, PublicKey, Seal};
 use decision::{NanoUsd, Timestamp, Verdict};

@@ -16,7 +16,9 @@ const INVALID_AMOUNTS: [f64; 8] = [
     f64::NEG_INFINITY,
     -1e-9,
     1e308,
+    // Less than one nano-USD.
     1e-10,
+    // Overflows an `i64` of nano-USD.
     9.3e9,
 ];
 
@@ -142,7 +144,7 @@ fn valid_pre_exec_is_accepted() {
 }
 
 #[test]
-fn estimate_prefers_nanos_over_usd() {
+fn estimate_is_read_from_either_unit() {
     let rows = [
         (0.0, None, None),
         (-0.0, None, None),
@@ -265,6 +267,7 @@ fn parameters_are_classified_and_hashed() {
             Some(canonical),
         ),
         (b"{\"a\":1}", Some(digest(b"{}")), Params::Malformed, None),
+        // This argument declares that the call depends on something that cannot be evaluated.
         (
             b"{\"context\":\"unknown\"}",
             None,
@@ -295,7 +298,8 @@ fn parameters_are_classified_and_hashed() {
     }
 }
 
-/// The fingerprint is the digest that a retry with the same request ID must match.
+/// The fingerprint (`payload`) is the digest that a retry with the same request ID must match. It
+/// ignores the request ID and the approval ID, but covers the call number and the nonce.
 #[test]
 fn pre_exec_fingerprint_ignores_only_ids_and_formatting() {
     let payload = |change: Change<proto::PreExecRequest>| {
@@ -368,6 +372,7 @@ fn reported_cost_depends_on_cost_known() {
             expected.map(NanoUsd::new),
             "{usd} {nanos:?} {cost_known:?} {tokens_in}"
         );
+        // The model is kept only to price the tokens, which is not done if `cost_known` is present.
         assert_eq!(parsed.model.is_some(), cost_known.is_none());
     }
 }
@@ -387,6 +392,7 @@ fn malformed_post_exec_reports_invalid_field() {
         ("duration_ms", |report| report.duration_ms = -1),
         ("result_hash", |report| report.result_hash = vec![0; 31]),
         ("request_id", |report| report.request_id = "a b".to_owned()),
+        // A partial report needs a request ID.
         ("request_id", |report| report.partial = true),
     ];
     for (field, change) in rows {
@@ -466,6 +472,7 @@ fn malformed_registration_reports_invalid_field() {
 
 fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
     VerdictReply {
+        // Any session ID works here.
         session: SessionId::below_all(),
         call_number: 4,
         verdict,
@@ -547,6 +554,7 @@ fn response_has_one_reason_and_hides_probabilistic_denial() {
         assert_eq!(response.all_reasons, [expected_reason]);
         assert_eq!(response.deny_reason(), deny_reason, "{expected_reason}");
         assert!(!response.probabilistic_deny);
+        // No text in the response may reveal that a denial was random.
         let text = format!("{response:?}");
         assert!(
             !text.contains("chance") && !text.contains("probabilistic\""),
@@ -604,6 +612,7 @@ fn drift_requires_difference_above_one_nano_usd() {
     ];
     for (available, reported, drift) in rows {
         let heartbeat = agent::ParsedHeartbeat {
+            // Any session ID works here.
             session: SessionId::below_all(),
             reported_remaining: NanoUsd::new(reported),
         };
@@ -613,7 +622,6 @@ fn drift_requires_difference_above_one_nano_usd() {
     }
 }
 
-/// A function that sets a name in a message.
 type SetName<M> = fn(&mut M, &str);
 
 #[test]

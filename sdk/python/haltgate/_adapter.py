@@ -109,6 +109,7 @@ async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
     if sys.version_info < (3, 11):
         yield
         return
+    # The timeout starts without a deadline. To cancel the block, `watch` sets one in the past.
     timeout = asyncio.timeout(None)
     reason = ""
 
@@ -141,6 +142,7 @@ async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
 
 
 async def _begin_in_thread(call: Call) -> Call:
+    """Authorizes a synchronous call on a worker thread, so that the event loop is not blocked."""
     future = asyncio.ensure_future(asyncio.to_thread(call._begin))
     try:
         return await asyncio.shield(future)

@@ -83,6 +83,7 @@ class Cluster:
                 "no endpoints: pass at least one, such as https://haltgate.example:8443"
             )
         self.timeout = timeout
+        # The index of the endpoint that all requests use until an attempt on it fails.
         self._current = random.randrange(len(self.endpoints))
         self.reset_process_state()
 
@@ -100,8 +101,8 @@ class Cluster:
         deadline = monotonic() + self.timeout + long_poll
         # The connect timeout is generous, because abandoned handshakes add load to a slow node.
         connect_timeout = self.timeout / min(2, len(self.endpoints))
-        # The response timeout is short, because a halt has fully taken effect only when no earlier
-        # ALLOW can still be accepted.
+        # The response timeout is short because it limits how old an accepted ALLOW can be. An ALLOW
+        # that was decided just before a halt can still start a tool for this long afterward.
         response_timeout = self.timeout / 4 + long_poll
         backoff = 0.005
         # The hint is kept across attempts, because the last attempt may simply time out.
@@ -115,7 +116,7 @@ class Cluster:
                 response = (yield attempt) if long_poll else (yield from self._with_permit(attempt))
                 # The response may be stale if this process was suspended while it waited.
                 if response.elapsed > response_timeout:
-                    raise RetryableError("the response arrived too late")
+                    raise RetryableError("the response arrived after the timeout")
                 return parse(parse_response(response))
             except Denied:
                 raise
@@ -127,6 +128,7 @@ class Cluster:
                     hint = _CERTIFICATE_HINT
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
                 failure = RetryableError(f"malformed response ({type(error).__name__})")
+            # Move to the next endpoint, unless a concurrent request has already done so.
             if self._current == index:
                 self._current = (index + 1) % len(self.endpoints)
             backoff = max(failure.retry_after, backoff * random.uniform(1, 3))
@@ -136,6 +138,7 @@ class Cluster:
             yield backoff
 
     def _with_permit(self, attempt: Attempt) -> Steps[Response]:
+        """Performs `attempt` as soon as fewer than `_MAX_CONCURRENT_REQUESTS` are in flight."""
         while not self._permits.acquire(blocking=False):
             if monotonic() > attempt.deadline:
                 raise RetryableError("too many concurrent requests from this client")
@@ -151,8 +154,7 @@ class Cluster:
         awaited_approvals: set[str] = set()
 
         def parse(body: Any) -> Verdict:
-            # If the request was retried, the cluster reports a replay of a response that this
-            # client never received.
+            # Count only the attempts of the current `send`, and not those before an approval wait.
             was_retried = request.send_count > earlier_sends + 1
             return parse_verdict(body, request.id, was_retried)
 
@@ -171,7 +173,11 @@ class Cluster:
             awaited_approvals.add(approval)
 
     def _wait_for_approval(self, approval: str, deadline: float) -> Steps[bool]:
-        """Polls an approval, and returns `False` if it is still undecided at the deadline."""
+        """Polls an approval, and returns whether the caller should request a verdict again.
+
+        The result is `True` if the approval is no longer undecided or the poll was rejected, and
+        `False` if the deadline passed first.
+        """
         while (seconds_left := int(deadline - monotonic())) > 0:
             long_poll = min(seconds_left, _APPROVAL_POLL_SECONDS)
             poll = Request("GET", f"/v1/approvals/{quote(approval, safe='')}?wait={long_poll}s")
@@ -243,7 +249,12 @@ def parse_strict_json(data: bytes) -> Any:
 
 
 def parse_verdict(body: Any, request_id: str, was_retried: bool) -> Verdict:
-    """Checks that a response body is a verdict for `request_id`, and converts it."""
+    """Checks that a response body is a verdict for `request_id`, and converts it.
+
+    The cluster sets `replayed` if it returns the stored verdict of an earlier request with this ID.
+    If `was_retried` is true, that request is assumed to be this client's own failed attempt. The
+    flag is then cleared, because it would otherwise prevent the tool from running.
+    """
     if body["request_id"] != request_id:
         raise RetryableError("the response belongs to a different request")
     if body["verdict"] not in ("ALLOW", "DENY", "HITL"):

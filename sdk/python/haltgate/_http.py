@@ -119,7 +119,7 @@ def verify_node_certificate(certificate: Any) -> None:
     """Rejects a server certificate that has a SPIFFE ID other than a node's.
 
     The same CA issues certificates to agents, so without this check an agent could impersonate the
-    cluster.
+    cluster. A node's ID has the form `spiffe://DOMAIN/node/NAME`.
     """
     for kind, name in (certificate or {}).get("subjectAltName", ()):
         if kind == "URI" and name.startswith("spiffe://") and name.split("/")[3:4] != ["node"]:

@@ -21,8 +21,8 @@ from haltgate.verdict import Unavailable
 
 log = logging.getLogger("haltgate")
 
-# A report is retried for this many seconds. By then the call's budget hold has expired, and the
-# call has been charged the held amount.
+# A report is retried for this many seconds. By then the call's budget reservation has expired, and
+# the call has been charged the reserved amount.
 _RETRY_TIMEOUT = 600.0
 # Each report waits for a Raft commit, and concurrent reports can share one log entry.
 _MAX_WORKERS = 8
@@ -46,7 +46,8 @@ class Outbox:
     def write_ahead(self, request: Request) -> None:
         """Journals a request without queuing it.
 
-        The next process sends it, unless this process first queues a request for the same path.
+        If this process exits, the next process that opens the journal sends the request. Queuing
+        another request for the same URL path replaces it.
         """
         if self._journal:
             self._journal.record(request.path, request.body.decode())
@@ -73,6 +74,7 @@ class Outbox:
                 log.warning("%d report(s) have not been sent yet", len(self._queue) + self._workers)
 
     def _work(self) -> None:
+        """Sends reports until the queue is empty. Each worker thread runs this method."""
         while True:
             with self._condition:
                 if not self._queue:
@@ -97,14 +99,16 @@ class Outbox:
 class Journal:
     """An append-only file of one process's unsent reports.
 
-    Each line is a JSON array `[path, body]`. The last line for a path wins, and a `null` body means
-    that the report no longer needs to be sent. The process locks its file for as long as it runs,
-    so an unlocked file in the directory belongs to a process that has exited.
+    Each line is a JSON array `[path, body]`, where `path` is the request's URL path and identifies
+    the report. The last line for a path wins, and a `null` body means that the report no longer
+    needs to be sent. The process locks its file for as long as it runs, so an unlocked file in the
+    directory belongs to a process that has exited.
     """
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory
+        # The URL paths of the unsent reports. The file is emptied whenever there are none.
         self._unsent: set[str] = set()
         self._write_lock = threading.RLock()
         name = os.urandom(8).hex()
@@ -150,6 +154,7 @@ class Journal:
 
 
 def _lock(file: BinaryIO) -> None:
+    """Locks a file until it is closed, or raises `BlockingIOError` if it is already locked."""
     # Windows has no fcntl. Importing it here keeps everything but the journal usable there.
     import fcntl
 

@@ -2,8 +2,11 @@
 
 `BaseSession` opens a session and requests verdicts. `EventWatcher` reads the session's event
 stream on a background thread. `BaseCall` takes one call from authorization to its outcome report.
+`Signature` maps a function's arguments to call parameters for the clients' `guard` decorators.
+
 Methods that need a response from the cluster return `Steps`, which each client executes with its
-own kind of I/O (see `haltgate._core`).
+own kind of I/O (see `haltgate._core`). Yielding a number from such a method sleeps for that many
+seconds.
 """
 
 from __future__ import annotations
@@ -62,14 +65,17 @@ class BaseSession(Generic[CallType]):
         """The session ID that the cluster assigned. Empty until the session is open."""
         self._transport = transport
         self._halt_listeners: list[Callable[[str], object]] = []
+        # This placeholder is never started, so `_is_open` is false until `_open` replaces it.
         self._watcher = EventWatcher(self, "")
         # The request always has a session key, so that repeating it finds the same session.
         body = encode_json({"session_key": key or new_id(), **options})
         self._register_request = Request("POST", "/v1/sessions", body=body)
         self._has_caller_key = bool(key)
         self._open_lock = threading.Lock()
+        # The process that first opened the session. Only that process ends it, not a forked child.
         self._owner_pid = 0
-        # The most recent caller-supplied call IDs whose tools have started.
+        # The most recent caller-supplied call IDs whose tools have started, oldest first. Each
+        # value is the marker of the thread that ran the tool (see `_claim_first_run`).
         self._started_ids: dict[str, object] = {}
         # The caller-supplied call IDs for which no verdict was received.
         self._unanswered_ids: set[str] = set()
@@ -221,7 +227,7 @@ class BaseSession(Generic[CallType]):
             self.end()
 
     def _mark_unanswered(self, id: str) -> None:
-        """Records that no verdict arrived for `id`, so a replayed ALLOW may run the tool."""
+        """Records that no verdict arrived for `id`, so that `_claim_first_run` permits a retry."""
         if len(self._unanswered_ids) >= _MAX_REMEMBERED_IDS:
             # Forgetting is safe: a replayed ALLOW for a forgotten ID is refused.
             self._unanswered_ids.clear()
@@ -230,14 +236,18 @@ class BaseSession(Generic[CallType]):
     def _claim_first_run(self, allowed: Verdict) -> bool:
         """Claims the right to run a call, or returns `False` if the tool may have run already.
 
-        An earlier run may have happened in another thread or in a process that has exited.
+        The cluster answers a repeated call ID with its stored verdict, and marks it as `replayed`.
+        A replayed ALLOW normally means that another thread or an earlier process received the
+        original and ran the tool. The exception is an ID whose earlier request from this session
+        object went unanswered. The client then assumes that the original ALLOW was lost.
         """
-        id, token = allowed.request_id, object()
+        id, marker = allowed.request_id, object()
         # A verdict is also replayed if a node forwards the request to the leader twice. The client
-        # cannot distinguish that case, so it refuses a call that has not run.
+        # cannot tell that from a real repeat, so it refuses the call although the tool has not run.
         if allowed.replayed and id not in self._unanswered_ids:
             return False
-        if self._started_ids.setdefault(id, token) is not token:
+        # `setdefault` is atomic, so only the first thread gets its own marker back.
+        if self._started_ids.setdefault(id, marker) is not marker:
             return False
         if len(self._started_ids) > _MAX_REMEMBERED_IDS:
             self._started_ids.pop(next(iter(self._started_ids)), None)
@@ -286,6 +296,7 @@ class BaseSession(Generic[CallType]):
         return self._decide(validate_id(id or new_id()), encode_json(fields), parse_wait(wait))
 
     def _decide(self, id: str, body: bytes, wait: float) -> Steps[Verdict]:
+        """Opens the session if necessary, and returns the verdict for the call `id`."""
         yield from self._open()
         # Deliver labels first, or this call could be evaluated without them. The outbox also sends
         # these reports, but the cluster ignores duplicates.
@@ -296,6 +307,8 @@ class BaseSession(Generic[CallType]):
                 if error.reason != "SESSION_NOT_FOUND":
                     raise
             self._label_reports.pop(key, None)
+        # Remember the current watcher. If another thread reopens the session during the request,
+        # the code below must stop this watcher and not the new one.
         watcher = self._watcher
         request = Request("POST", f"{session_path(self.id)}/calls", id, body)
         verdict = yield from self._transport._cluster.decide(request, wait)
@@ -305,8 +318,8 @@ class BaseSession(Generic[CallType]):
             self._pending_ids.discard(id)
         if verdict.reason != "session_stale":
             return verdict
-        # The session missed its heartbeats, for example while this machine was suspended.
-        # Registering it again reactivates it.
+        # The session missed its heartbeats, for example while this machine was suspended. Stopping
+        # the watcher makes `_open` register the session again, which reactivates it.
         watcher.stopped = True
         yield from self._open()
         return (yield from self._transport._cluster.decide(request, wait))
@@ -326,6 +339,7 @@ class EventWatcher(threading.Thread):
         # The reference is weak so that an abandoned session is garbage collected, even if its own
         # listeners refer to it.
         self._session = weakref.ref(session)
+        # The listeners that have been called for the current halt, keyed by their `id()`.
         self._notified: dict[int, object] = {}
 
     def notify(self, listener: Callable[[str], object]) -> None:
@@ -338,6 +352,7 @@ class EventWatcher(threading.Thread):
                 listener(reason)
 
     def _set_halted(self, halted: str | None) -> None:
+        """Stores the reason to stop, or `None`, and calls the listeners if a halt has begun."""
         if halted and not self.halted:
             self._notified = {}
             self.halted = halted
@@ -352,6 +367,8 @@ class EventWatcher(threading.Thread):
             try:
                 with closing(self._transport._connect()) as connection:
                     connection.send(Request("GET", f"{self._path}/events"), _EVENT_STREAM_TIMEOUT)
+                    # A halt comes from the kill switch, and a later pause replaces it. An abort
+                    # stops only this session. It takes precedence, and a pause does not clear it.
                     halted = aborted = None
                     stream_ended = False
                     while not stream_ended:
@@ -462,8 +479,8 @@ class BaseCall:
                 self._session._report(self._session.id, self.id, not_run)
             raise
         if successor := verdict.successor:
-            # An approver edited the parameters. Submit the replacement call once, without waiting
-            # for another approval or following another successor.
+            # An approver edited the parameters, which creates a replacement call (the successor).
+            # Submit it once, without waiting for another approval or following another successor.
             self.id, self.params = successor.request_id or new_id(), successor.params
             fields = {"params": self.params, "nonce": successor.nonce, **self._fields}
             verdict = yield from self._session._ask(self.id, None, self._estimate, **fields)
@@ -471,9 +488,12 @@ class BaseCall:
         self._span.record_verdict(self.id, verdict)
         if not verdict.allowed:
             raise _denial_error(verdict)
+        # A generated ID is unique, so only a caller-supplied ID can have run before.
         if not self._has_generated_id and not self._session._claim_first_run(verdict):
             self.verdict = None
             raise _may_have_run_error(self.id)
+        # Store a failure report in the journal, if there is one. The real report replaces it, so
+        # the next process sends it only if this process exits while the tool is running.
         crashed = {"ok": False, "error": "the process exited while the tool was running"}
         self._session._transport._outbox.write_ahead(
             outcome_request(verdict.session, self.id, crashed)
@@ -591,7 +611,7 @@ def _denial_error(verdict: Verdict) -> Denied:
 
 
 def _may_have_run_error(id: str) -> Unavailable:
-    """Builds the error for a reused ID. After a crash, the earlier ALLOW is the only record."""
+    """Builds the error for a call ID that was already allowed."""
     return Unavailable(
         f"call {id} was already allowed, so the tool may have run; check whether it did, and if "
         "not, retry with a new id (INVALID_REQUEST)",

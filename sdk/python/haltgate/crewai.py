@@ -20,9 +20,9 @@ from haltgate.client import Call, Session
 from haltgate.verdict import Denied
 
 # CrewAI runs the tool if a hook raises an exception, and blocks it if a hook returns False. To fail
-# closed, the adapter uses two hooks. The first authorizes the call and sets this attribute as its
-# last step. The second only reads the attribute, so it cannot fail, and it returns False unless the
-# first hook completed.
+# closed, the adapter uses two hooks and this attribute of the context, which is False by default.
+# The first hook authorizes the call and, as its last step, sets the attribute to None, which CrewAI
+# treats as "continue". The second hook only returns the attribute, so it cannot fail.
 _MAY_RUN = "haltgate_may_run"
 setattr(ToolCallHookContext, _MAY_RUN, False)
 _may_run_hook = attrgetter(_MAY_RUN)
@@ -86,7 +86,8 @@ class _Hooks(_adapter.Authorizer):
     ) -> None:
         super().__init__(session, estimate, wait)
         # Calls are keyed by the identity of their arguments dict, which is the only object that
-        # both hooks receive. The value keeps the dict alive so that its id is not reused.
+        # `before` and `after` both receive. The value keeps the dict alive so that its id is not
+        # reused.
         self._calls: dict[int, tuple[dict[str, Any], Call | Denied]] = {}
 
     def before(self, context: ToolCallHookContext) -> None:

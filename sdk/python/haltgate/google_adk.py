@@ -17,6 +17,7 @@ from haltgate._adapter import AnyCall, AnySession, Authorizer, Estimate
 from haltgate._core import Wait, copy_params
 from haltgate.verdict import Denied
 
+# The attribute of the tool context that stores a copy of the authorized arguments.
 _ALLOWED_PARAMS_ATTRIBUTE = "_haltgate_allowed"
 
 
@@ -94,6 +95,7 @@ class HaltgatePlugin(BasePlugin):
 def _check_args_unchanged(
     tool: BaseTool, args: dict[str, Any], tool_context: ToolContext
 ) -> dict[str, Any] | None:
+    """Returns an error result, which stops the tool, if the authorized arguments have changed."""
     # The attribute is missing if the agent is also used by a runner without this plugin.
     if getattr(tool_context, _ALLOWED_PARAMS_ATTRIBUTE, args) != args:
         return {"error": "The tool did not run: a callback changed its authorized arguments."}

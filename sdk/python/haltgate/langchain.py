@@ -109,6 +109,7 @@ class _GuardedTool(BaseTool):
             return result
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
+        # `BaseTool` requires this method, but `invoke` and `ainvoke` above never call it.
         raise NotImplementedError
 
     def _split(self, input: Any) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -121,6 +122,8 @@ class _GuardedTool(BaseTool):
         """Returns the message for the model, or `None` to retry after the graph has resumed."""
         if self._suspend and isinstance(denied, ApprovalPending) and denied.verdict is not None:
             approval = denied.verdict.approval
+            # `interrupt` raises an exception that suspends the graph. When the graph resumes, the
+            # tool call runs again, and `interrupt` then returns instead.
             interrupt(
                 {"type": "tool_approval", "tool": self.name, "approval": approval and approval.id}
             )

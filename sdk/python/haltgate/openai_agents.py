@@ -65,10 +65,12 @@ class _AgentWrapper(_adapter.Authorizer):
         self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}
 
     def agent(self, agent: AnyAgent) -> AnyAgent:
+        """Returns the guarded copy of `agent`, and creates it on first use."""
         if isinstance(agent, _GuardedAgent):
             return agent
         if id(agent) not in self._agents:
             guarded = copy.copy(agent)
+            # Give the copy a new class that adds the `_GuardedAgent` mixin to its original class.
             guarded.__class__ = type(
                 type(agent).__name__, (_GuardedAgent, type(agent)), {"_haltgate": self}
             )
@@ -78,6 +80,7 @@ class _AgentWrapper(_adapter.Authorizer):
         return cast(AnyAgent, self._agents[id(agent)][1])
 
     def tool(self, tool: Tool) -> Tool:
+        """Returns a guarded copy of `tool`, or `tool` itself if it may run unguarded."""
         if isinstance(tool, FunctionTool):
             if tool._is_agent_tool and not isinstance(tool._agent_instance, _GuardedAgent):
                 raise UserError(
@@ -95,6 +98,7 @@ class _AgentWrapper(_adapter.Authorizer):
         return tool
 
     def handoff(self, handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | Handoff[Any, Any]:
+        """Returns a handoff that guards the agent to which it passes control."""
         if isinstance(handoff, Agent):
             return self.agent(handoff)
         if hasattr(handoff.on_invoke_handoff, "haltgate"):

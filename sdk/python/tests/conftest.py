@@ -25,7 +25,7 @@ def node(tmp_path: Path) -> Iterator[FakeNode]:
 
 @pytest.fixture
 def client(node: FakeNode) -> Iterator[Haltgate]:
-    # The long timeout gives each attempt two seconds on slow CI machines.
+    # Each attempt gets a quarter of the timeout, so this allows two seconds on slow CI machines.
     with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client:
         yield client
 

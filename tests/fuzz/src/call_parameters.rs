@@ -1,6 +1,8 @@
 //! Fuzz targets for call parameters: canonicalization, rule expressions and the inspectors. An
 //! inspector analyzes one kind of argument, such as a shell command or an SQL statement, and
 //! reports its findings as signals.
+//!
+//! A target panics if it finds a bug, and returns `None` if the parser rejects the input.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

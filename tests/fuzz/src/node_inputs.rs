@@ -1,4 +1,7 @@
 //! Fuzz targets for the data that a node reads from clients, peers, storage and files.
+//!
+//! A target panics if it finds a bug, and returns `None` if the parser rejects the input. Results
+//! that are assigned to `_` come from calls that only must not panic.
 
 use std::fmt::Debug;
 use std::path::Path;

@@ -35,21 +35,22 @@ fn first_match(table: &[(bool, Verdict, &'static str)]) -> VerdictAndReason {
 fn rules(f: &Facts<'_>) -> VerdictAndReason {
     let to_i128 = |amount: NanoUsd| i128::from(amount.nanos());
     let (initial, available) = f.budget.map_or((0, 0), |budget| (to_i128(budget.initial), to_i128(budget.available)));
-    let active = f.budget.is_some() && !f.budget_off;
-    let overrun = active && available - to_i128(f.estimate) < 0;
+    let has_budget = f.budget.is_some() && !f.budget_off;
+    let overrun = has_budget && available - to_i128(f.estimate) < 0;
     let below_threshold = matches!(f.hitl, HitlRule::OnThreshold(ratio)
         if initial > 0 && available * 1_000_000_000 <= initial * i128::from(ratio.parts()));
+    // With error amplification, a repeat after a failed call counts as one additional repeat.
     let amplified = f.error_amplification && f.last_error_signal && f.repeats > 0;
     let repeated = f.max_repeat.is_some_and(|max| f.repeats + u32::from(amplified) >= max);
     let is_finished = f.transition.is_some_and(|t| t.terminal.is_some());
-    let (kind, reason) = f.transition.map_or((Deny, ""), |t| transition(&t, f));
+    let (verdict, reason) = f.transition.map_or((Deny, ""), |t| transition(&t, f));
     first_match(&[
         (f.malformed,                           Deny,  "policy_violation:malformed_input"),
         (f.circuit_tripped,                     Deny,  "circuit_open"),
         (f.nonce_seen && is_finished,           Deny,  "policy_violation:duplicate_resume_no_effect"),
         (f.nonce_seen,                          Deny,  "policy_violation:duplicate_nonce"),
-        (f.transition.is_some(),                kind,  reason),
-        (active && available <= 0,              Deny,  "budget_exhausted"),
+        (f.transition.is_some(),                verdict, reason),
+        (has_budget && available <= 0,          Deny,  "budget_exhausted"),
         (overrun && f.hitl != HitlRule::OnDeny, Deny,  "budget_overrun"),
         (f.same_tool && repeated,               Deny,  "max_repeat_exceeded"),
         (overrun,                               Hitl,  "budget_overrun"),
@@ -60,7 +61,9 @@ fn rules(f: &Facts<'_>) -> VerdictAndReason {
     ])
 }
 
-/// Evaluates the rules for a call that refers to an approver's decision.
+/// Evaluates the rules for a call that refers to an approver's decision, which SP/1.0 calls a
+/// transition. A decision authorizes only the nonce and digest that it names. For `modify`, those
+/// belong to the successor, which is the call with the edited parameters.
 #[rustfmt::skip]
 fn transition(t: &Transition, f: &Facts<'_>) -> VerdictAndReason {
     let is = |name| t.decision.as_str() == name;

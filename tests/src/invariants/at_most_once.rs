@@ -77,7 +77,8 @@ pub fn retries_agree(history: &History) -> SimResult<usize> {
             retried += 1;
         }
         match response.verdict {
-            // A delayed ALLOW may reach the client after a denial that was caused by a halt.
+            // Compare sequence numbers and not arrival order, because a delayed ALLOW can reach the
+            // client after a denial that was decided later.
             Verdict::Allow => {
                 let first_allowed = *allowed.entry(key.clone()).or_insert(sequence);
                 let was_denied = denied.get(&key).is_some_and(|denied| *denied < sequence);

@@ -17,10 +17,10 @@ use crate::sim::SimResult;
 pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organization: &str) -> SimResult {
     use machine::row::Read as _;
     let id = format!("org/{organization}").parse()?;
-    let (account, inconsistent) = reader.at(|view| (view.account(&id), machine::invariants::check(view)))?;
-    let inconsistent = inconsistent?;
-    if !inconsistent.is_empty() {
-        return violated("I2", format!("the rows are inconsistent: {inconsistent:?}"));
+    let (account, inconsistencies) = reader.at(|view| (view.account(&id), machine::invariants::check(view)))?;
+    let inconsistencies = inconsistencies?;
+    if !inconsistencies.is_empty() {
+        return violated("I2", format!("the rows are inconsistent: {inconsistencies:?}"));
     }
     let account = account?.ok_or("the organization has no account")?;
     let used = account.spent.saturating_add(account.held);
@@ -42,6 +42,7 @@ pub fn allows_fit_the_limit(
     organization: &str,
     price: NanoUsd,
 ) -> SimResult<usize> {
+    // The current amount of each call, by session and call number: first its hold, then its charge.
     let mut amounts: BTreeMap<(&str, u64), NanoUsd> = BTreeMap::new();
     let mut used = NanoUsd::ZERO;
     let mut allowed = 0;

@@ -20,6 +20,8 @@ pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> 
     let mut attempts: Vec<_> = history.attempts.iter().collect();
     attempts.sort_by_key(|attempt| attempt.invoked);
     for attempt in attempts {
+        // An interval starts when an `Engage` succeeds, unless one is already open. It ends when a
+        // `Release` is sent, even without a reply, because that command may have been applied.
         match (&attempt.command, &attempt.reply) {
             (Command::Engage(engage), Some(Reply::Halt(halt)))
                 if engage.scope == scope

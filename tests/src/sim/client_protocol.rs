@@ -66,8 +66,8 @@ async fn store_pending_params(node: &Node, reply: &Reply) {
     else {
         return;
     };
-    let organization = node.reader().at(|view| view.session(session));
-    if let Ok(Ok(Some(session))) = organization {
+    let stored_session = node.reader().at(|view| view.session(session));
+    if let Ok(Ok(Some(session))) = stored_session {
         node.pending_params()
             .put(
                 session.organization,
@@ -119,7 +119,8 @@ impl Client {
             .cloned()
     }
 
-    /// Sends a command once to a random node.
+    /// Sends a command once to a random node. Returns `None` if no reply arrives, in which case the
+    /// command may still have been applied.
     pub async fn attempt(&mut self, command: &Command) -> Option<Reply> {
         let node = self.names[self.rng.random_range(0..self.names.len())].clone();
         let invoked = turmoil::sim_elapsed().unwrap_or_default();

@@ -39,13 +39,18 @@ pub(super) struct Host {
     /// wiped.
     pub initial_raft_id: u64,
     pub name: String,
+    /// The names of the cluster's initial members.
     pub names: Vec<String>,
     pub shared: Arc<SharedState>,
     pub options: Options,
 }
 
 impl Host {
+    /// Starts the node and serves requests. Returns an error if the node stops, unless the test
+    /// made its disk fail.
     pub async fn run(self) -> SimResult {
+        // The start count is part of the random seed, so that a restarted node gets new random
+        // numbers.
         let start_count = {
             let mut starts = self.shared.starts.lock();
             let start_count = starts.entry(self.name.clone()).or_default();
@@ -96,6 +101,7 @@ impl Host {
 
         let peers = serve_peers(&node).await?;
         let clients = tokio::spawn(serve_clients(node.clone()));
+        // A wiped node must rejoin under its new Raft ID. The first node initializes the cluster.
         if raft_id != self.initial_raft_id {
             tokio::spawn(rejoin(node.clone(), self.names.clone()));
         } else if self.initial_raft_id == 1 {
@@ -117,6 +123,7 @@ impl Host {
     }
 }
 
+/// Starts the tasks that the test has queued for this node with `Sim::spawn_on`.
 async fn run_jobs(node: Node, name: String, shared: Arc<SharedState>) {
     loop {
         let jobs = shared.jobs.lock().remove(&name).unwrap_or_default();
@@ -185,6 +192,7 @@ async fn serve_peers(node: &Node) -> io::Result<impl Future<Output = Result<(), 
         .serve_with_incoming(ReceiverStream::new(incoming)))
 }
 
+/// A connection from a peer, and the name that the peer sent.
 struct PeerStream {
     stream: TcpStream,
     name: String,

@@ -21,8 +21,10 @@ pub(super) type Job = Box<dyn FnOnce(Node) -> Pin<Box<dyn Future<Output = ()> + 
 #[derive(Default)]
 pub struct SharedState {
     pub history: Mutex<History>,
+    /// A reader for the state of each running node.
     pub readers: Mutex<BTreeMap<String, StateReader>>,
     pub(super) nodes: Mutex<BTreeMap<String, Node>>,
+    /// The tasks that each node has yet to start.
     pub(super) jobs: Mutex<BTreeMap<String, Vec<Job>>>,
     /// The offset of each node's clock from the true time, in nanoseconds.
     pub(super) clocks: Mutex<BTreeMap<String, i64>>,

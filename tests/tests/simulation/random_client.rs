@@ -44,6 +44,7 @@ pub async fn random_client(mut client: Client) -> SimResult {
             continue;
         }
         let Some(rows) = rows(&client) else { continue };
+        // The generator gets no audit entries and a dummy clock, because `Wait` was handled above.
         for command in generator.commands(&rows, &[], &mut 0, &[next]) {
             let retry = client.rng.random_bool(0.7);
             send(&mut client, &mut generator, &command, retry).await;
@@ -52,6 +53,8 @@ pub async fn random_client(mut client: Client) -> SimResult {
     Ok(())
 }
 
+/// Sends a command, waits until its effect is visible in a node's rows, and then tells the
+/// generator about it, so that later commands can repeat it or use the session that it opened.
 async fn send(client: &mut Client, generator: &mut Generator, command: &Command, retry: bool) {
     if !may_send(command) {
         return;
@@ -90,6 +93,7 @@ fn rows(client: &Client) -> Option<Rows> {
     client.reader()?.at(|view| invariants::read_rows(view)).ok()?.ok()
 }
 
+/// Returns whether `rows` contain the session that `reply` opened. Other replies need no wait.
 fn is_visible(rows: &Rows, reply: &Reply) -> bool {
     use machine::row::Read as _;
     match reply {

@@ -42,7 +42,9 @@ pub struct Run {
     pub sim: Sim,
     fault_injector: FaultInjector,
     rng: StdRng,
+    /// Checks that the nodes' audit chains agree.
     chain: ChainAgreement,
+    /// Checks that the nodes' states agree.
     state: StateAgreement,
     /// The highest term that each node is known to have persisted, keyed by Raft ID.
     terms: BTreeMap<u64, u64>,
@@ -106,7 +108,8 @@ impl Run {
             let status = node.watch_status();
             let term = status.borrow().term;
             let persisted_term = self.terms.entry(node.raft_id()).or_default();
-            // The term is 0 until Raft has started.
+            // A node's term must never fall below one that it has persisted, even after a crash.
+            // The term is 0 until Raft has started, so 0 is not a violation.
             if (1..*persisted_term).contains(&term) {
                 return Err(format!("{name} lost its durable vote for term {persisted_term}").into());
             }
@@ -127,6 +130,7 @@ impl Run {
         let requested_at = self.sim.now();
         self.sim.spawn_on(&name.clone(), async move |node| {
             let invoked = turmoil::sim_elapsed().unwrap_or_default();
+            // The task starts later than it was requested, so add that delay to the true time.
             let invoked_at = true_time_at_request.plus(DurationNs::from_millis(
                 invoked
                     .saturating_sub(requested_at)
@@ -153,6 +157,7 @@ impl Run {
             Ok(sim.leader().ok_or("there is no leader")?)
         })?;
         let members = self.wait_until(RECOVERY_TIMEOUT, quiescent_members)?;
+        // Each member must serve requests, unless it has been removed in the meantime.
         let remaining = Arc::new(AtomicUsize::new(members.len()));
         for member in members {
             let remaining = Arc::clone(&remaining);
@@ -169,6 +174,8 @@ impl Run {
         })
     }
 
+    /// Steps the simulation until `check` succeeds. `timeout` is measured from the end of the fault
+    /// phase, not from this call.
     fn wait_until<T>(&mut self, timeout: Duration, check: impl Fn(&Sim) -> SimResult<T>) -> SimResult<T> {
         loop {
             match check(&self.sim) {
@@ -213,6 +220,7 @@ impl Run {
                 invariants::no_allow_after_agent_breaker_trips(chain, EVADING_ORGANIZATION)?,
             ),
         ]);
+        // A read can be compared with the true time only if no fault has changed a clock.
         if !counts.contains_key("clock") && !counts.contains_key("time-jump") {
             invariants::reads_use_current_time(history)?;
         }
@@ -241,6 +249,7 @@ async fn is_serving(node: &Node) -> bool {
 
 /// Returns the members if the cluster is quiescent, or else describes the outstanding work.
 fn quiescent_members(sim: &Sim) -> SimResult<Vec<Node>> {
+    // The other three clients are the operator, the random client and the breaker-evading agent.
     if *sim.shared.finished.lock() < AGENTS + 3 {
         return Err("clients are still waiting".into());
     }

@@ -38,6 +38,7 @@ pub async fn agent(mut client: Client) -> SimResult {
     let organization = OrganizationId::parse(ORGANIZATION)?;
     let agent = AgentId::parse(&format!("bot-{}", client.number))?;
     let by = Principal::agent(&organization, &agent);
+    // The latest call number. It keeps increasing across sessions.
     let mut number = 0;
     'sessions: while turmoil::sim_elapsed().unwrap_or_default() < FAULT_PHASE {
         // Some sessions have a session key and let the cluster assign the call numbers.
@@ -54,6 +55,7 @@ pub async fn agent(mut client: Client) -> SimResult {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         };
+        // Registering again with the same key and a new request ID must return the same session.
         if key.is_some() {
             register.request = Some(request(&mut client)?);
             let second_registration = client
@@ -71,7 +73,8 @@ pub async fn agent(mut client: Client) -> SimResult {
                 .into());
             }
         }
-        let mut first_nonce = None;
+        // The nonce that this session deliberately reuses, to test that it is allowed at most once.
+        let mut reused_nonce = None;
         for _ in 0..40 {
             if turmoil::sim_elapsed().unwrap_or_default() >= FAULT_PHASE {
                 break 'sessions;
@@ -86,12 +89,13 @@ pub async fn agent(mut client: Client) -> SimResult {
             let has_request_id = request.is_some();
             let client_assigns_number = key.is_none() || !has_request_id;
             let new_nonce = u64::from(client.rng.next_u32()).max(1);
-            let is_replay = has_request_id && client.rng.random_bool(0.1);
-            let nonce = if is_replay {
-                *first_nonce.get_or_insert(new_nonce)
+            let reuses_nonce = has_request_id && client.rng.random_bool(0.1);
+            let nonce = if reuses_nonce {
+                *reused_nonce.get_or_insert(new_nonce)
             } else {
                 new_nonce
             };
+            // A call number and nonce of 0 ask the cluster to assign them.
             let call = PreExec {
                 call_number: if client_assigns_number { number } else { 0 },
                 // There are only a few distinct digests, so that loop detection triggers too.
@@ -115,6 +119,7 @@ pub async fn agent(mut client: Client) -> SimResult {
             number = number.max(response.call_number);
             if response.verdict == Verdict::Allow && client.rng.random_bool(0.7) {
                 settle(&mut client, &by, &registered.session, response.call_number).await?;
+                // Sometimes repeat the request again, now that the call has been settled.
                 if has_request_id && client.rng.random_bool(0.3) {
                     client.attempt(&command).await;
                 }
@@ -178,6 +183,7 @@ pub async fn breaker_evading_agent(mut client: Client) -> SimResult {
             return Ok(());
         };
         let session = registered.session;
+        // The guard allows one call, so the second call trips the breaker.
         for number in 1..=2 {
             client
                 .attempt(&Command::PreExec(call_without_id(&by, &session, number)?))
@@ -228,6 +234,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
     })
 }
 
+/// Sets an organization's budget, retrying until that succeeds or the fault phase ends.
 async fn fund(client: &mut Client, organization: &OrganizationId, limit: Limit) -> SimResult {
     let fund = Command::SetBudget(SetBudget {
         by: Principal::cluster_wide("cluster/admin/op"),
@@ -304,6 +311,7 @@ pub async fn operator(mut client: Client) -> SimResult {
     Ok(())
 }
 
+/// Returns a new random request ID, with the payload digest that a retry must match.
 fn request(client: &mut Client) -> SimResult<Request> {
     let id = format!("{:016x}", client.rng.next_u64());
     Ok(Request {

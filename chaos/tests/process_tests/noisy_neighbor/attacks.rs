@@ -2,6 +2,10 @@
 //!
 //! Each attack runs until its future is dropped. The parent module starts it once for each of the
 //! three nodes, which is why many counts are divided by three.
+//!
+//! The attacker belongs to the organization `acme`, and uses the client certificates `agent` (an
+//! agent) and `hostile` (an admin of `acme`). The certificate `other` belongs to the legitimate
+//! organization `globex`.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -240,7 +244,7 @@ pub async fn many_watch_streams(cluster: Arc<Cluster>, node: usize) {
     open.join_all().await;
 }
 
-/// Runs `action` forever in `concurrency` parallel loops.
+/// Runs `action` forever in `concurrency` parallel loops. Each invocation gets a different number.
 async fn repeat_forever<F: Future>(concurrency: usize, action: impl Fn(u64) -> F) {
     let loops = (0..).take(concurrency).map(async |first: u64| {
         for number in (first..).step_by(concurrency) {
@@ -341,6 +345,7 @@ pub async fn halt_flood(cluster: Arc<Cluster>, node: usize) {
     tokio::join!(halting, ending);
 }
 
+/// Returns parameters close to the size limit. Their opaque context makes the call need approval.
 fn large_params(number: u64) -> String {
     format!(
         r#"{{"context":"opaque","n":{number},"pad":"{}"}}"#,

@@ -1,5 +1,5 @@
 //! Tests that an operator can engage the kill switch within a second while a single node is flooded
-//! with TLS handshakes.
+//! with TLS handshakes, and that the node rejects the key exchange that would make a flood worse.
 //!
 //! The attacker has no certificate, uses the operator's source address and has the same CPU
 //! priority as the node. The node cannot complete every handshake, and cannot distinguish the
@@ -36,8 +36,9 @@ enum Flood {
     /// `open` newer ones.
     Rate { per_second: u32, open: usize },
     /// Keeps `concurrency` handshakes in flight that present a forged certificate chain. After the
-    /// leaf, the chain has `cyclic` CA certificates that all have the leaf's name, and `unrelated`
-    /// CA certificates with another name.
+    /// leaf, the chain has `cyclic` CA certificates that all have the leaf's name, so that each
+    /// appears to have issued the others and the verifier has many paths to try. It ends with
+    /// `unrelated` CA certificates with another name.
     Chains {
         concurrency: usize,
         cyclic: usize,
@@ -81,8 +82,8 @@ async fn expensive_key_exchange_is_rejected() {
     const HANDSHAKE: u8 = 22;
     let cluster = Cluster::launch(1, "");
     for (key_exchange, record_type) in [(X25519, HANDSHAKE), (SECP256R1, HANDSHAKE), (SECP384R1, ALERT)] {
-        for port in [cluster.endpoint(0), cluster.peer(0)] {
-            let mut stream = TcpStream::connect(port)
+        for address in [cluster.endpoint(0), cluster.peer(0)] {
+            let mut stream = TcpStream::connect(address)
                 .await
                 .expect("the connection should open");
             let hello = client_hello_for(key_exchange);
@@ -110,22 +111,23 @@ fn assert_halts_stay_fast(name: &str, flood: Flood) {
         },
         sent: AtomicU32::new(0),
     });
-    let (started, flooding) = (Instant::now(), attacker.spawn(Arc::clone(&flooder).flood(flood)));
+    let started = Instant::now();
+    let flooding = attacker.spawn(Arc::clone(&flooder).flood(flood));
     let round = |_| {
         (
             operator.block_on(engage_halts(&cluster)),
             memory_mib(cluster.pid(0)),
         )
     };
-    let (longest, memory_by_round): (Vec<_>, Vec<_>) = (0..ROUNDS).map(round).unzip();
+    let (slowest_halt_by_round, memory_by_round): (Vec<_>, Vec<_>) = (0..ROUNDS).map(round).unzip();
     let rate = f64::from(flooder.sent.load(Ordering::Relaxed)) / started.elapsed().as_secs_f64();
-    println!("| {name} | {rate:.0} per second | engage {longest:.0?} | MiB {memory_by_round:?} |");
+    println!("| {name} | {rate:.0} per second | engage {slowest_halt_by_round:.0?} | MiB {memory_by_round:?} |");
     assert!(
         !flooding.is_finished() && rate >= 100.0,
         "the flood stopped or was too slow"
     );
     assert!(
-        longest.iter().all(|longest| *longest <= Duration::from_secs(1)),
+        slowest_halt_by_round.iter().all(|latency| *latency <= Duration::from_secs(1)),
         "engaging a halt took more than a second"
     );
     assert!(
@@ -170,7 +172,8 @@ impl Flooder {
                 join_all(attackers).await;
             }
             Flood::Rate { per_second, open } => {
-                let (started, mut connections) = (tokio::time::Instant::now(), VecDeque::new());
+                let started = tokio::time::Instant::now();
+                let mut connections = VecDeque::new();
                 for number in 0.. {
                     let due = started + Duration::from_secs(number) / per_second;
                     // Sleep only if necessary, because a timer takes at least one millisecond.
@@ -203,10 +206,8 @@ impl Flooder {
 
 fn write_forged_chain(files: &Credentials, cyclic: usize, unrelated: usize) {
     let issue = |name: &str, is_ca| {
-        let (key, mut params) = (
-            KeyPair::generate().expect("the key should be generated"),
-            CertificateParams::default(),
-        );
+        let key = KeyPair::generate().expect("the key should be generated");
+        let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = is_ca;
         (

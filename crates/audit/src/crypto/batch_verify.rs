@@ -28,6 +28,8 @@ pub(crate) fn verify_batch(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> 
     let Some(batch) = signed.iter().map(parse).collect::<Option<Vec<_>>>() else {
         return false;
     };
+    // Derive one coefficient per signature. Without them, the errors of two invalid signatures
+    // could cancel out in the sum.
     let mut digest = Sha512::new_with_prefix(LABEL);
     for terms in &batch {
         digest.update(terms.k.as_bytes());
@@ -48,6 +50,8 @@ pub(crate) fn verify_batch(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> 
             .map(|(terms, coefficient)| select(terms) * coefficient)
             .sum()
     };
+    // With the coefficients z, compute -(Σ z·s)B + (Σ z·k)A + Σ z·R. Eight times this point is the
+    // identity if every signature is valid.
     let scalars = [-sum(|terms| terms.s), sum(|terms| terms.k)]
         .into_iter()
         .chain(coefficients.iter().copied());
@@ -56,10 +60,14 @@ pub(crate) fn verify_batch(public: &[u8; 32], signed: &[(&[u8], &[u8; 64])]) -> 
     total.mul_by_cofactor().is_identity()
 }
 
-/// The terms that one signature contributes to the verification equation.
+/// The terms that one signature contributes to the verification equation. In that equation, `B` is
+/// the base point and `A` is the public key.
 struct Terms {
+    /// The point `R`, which is the first half of the signature.
     r: EdwardsPoint,
+    /// The second half of the signature.
     s: Scalar,
+    /// The hash of `R`, the public key and the message.
     k: Scalar,
 }
 
@@ -85,6 +93,7 @@ impl Terms {
 /// Returns whether a point's encoding is canonical. RFC 8032 requires the y coordinate, without the
 /// sign bit of x, to be less than 2^255 − 19.
 fn is_canonical(encoded: &[u8; 32]) -> bool {
+    // 2^255 − 19 in little-endian order is 0xed, then 30 bytes of 0xff, then 0x7f.
     let [low, rest @ .., high] = encoded;
     *low < 0xed || rest.iter().any(|byte| *byte != 0xff) || high & 0x7f != 0x7f
 }

@@ -86,7 +86,7 @@ pub enum TrustStoreError {
     Certificates,
     /// There are too many exemptions, or one of them does not name a user or a role.
     #[error(
-        "expected at most {SIGNING_EXEMPT_MAX} signing exemptions, such as org/acme/approver/ada or org/acme/approver/*"
+        "invalid signing exemptions: each must name a user (org/acme/approver/ada) or a role (org/acme/approver/*), and there can be at most {SIGNING_EXEMPT_MAX}"
     )]
     Exemptions,
     /// The trust domain is empty or too long.
@@ -108,6 +108,7 @@ impl TrustStore {
         }
         let is_short = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         let is_user = |name: &String| {
+            // Check a pattern such as `org/acme/approver/*` by parsing a name that it would match.
             let example = name.strip_suffix('*').map(|prefix| format!("{prefix}x"));
             is_short(name) && super::parse_user(example.as_ref().unwrap_or(name)).is_some()
         };
@@ -190,6 +191,8 @@ impl TrustStore {
         Ok(revocation_keys(der))
     }
 
+    /// Checks that a trusted CA issued the certificate, that it was valid when `statement` was
+    /// signed, and that it names only the statement's user.
     fn check_certificate(
         &self,
         leaf: &EndEntityCert<'_>,

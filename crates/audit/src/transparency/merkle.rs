@@ -42,10 +42,12 @@ impl Frontier {
     }
 
     /// Rewinds the tree to an earlier state with at most `size` leaves. Only complete subtrees can
-    /// be removed, so the result may have fewer leaves than requested.
+    /// be removed, so the result may have fewer leaves than requested. For example, a tree of 22
+    /// leaves has subtrees of 16, 4 and 2 leaves, so rewinding it to 19 gives a tree of 16.
     #[must_use]
     pub fn rewind_to(mut self, size: u64) -> Self {
         while self.size > size {
+            // Clear the lowest set bit, which stands for the smallest subtree.
             self.size &= self.size - 1;
             self.subtrees.pop();
         }

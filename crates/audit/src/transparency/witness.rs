@@ -119,7 +119,7 @@ pub enum WitnessError {
     #[error("malformed add-checkpoint request")]
     Malformed,
     /// The checkpoint has an unexpected origin.
-    #[error("this witness monitors a different chain")]
+    #[error("this witness monitors a different audit log")]
     OtherChain,
     /// The checkpoint lacks enough valid signatures by current keys of distinct nodes.
     #[error("too few nodes have signed the checkpoint with keys that this witness knows")]
@@ -155,6 +155,7 @@ impl Witness {
         }
         let mut checkpoint = Checkpoint::parse(note).map_err(|_| WitnessError::Malformed)?;
         let mut signed = checkpoint.signed(keys).map_err(|_| WitnessError::Unsigned)?;
+        // Count at most one signature per node, and ignore retired keys.
         let mut nodes = BTreeSet::new();
         signed.retain(|(key, _)| key.retired_at.is_none() && nodes.insert(&key.node));
         if signed.len() < self.signers.max(1) {
@@ -167,6 +168,8 @@ impl Witness {
         if old_size != latest_tree.0 {
             return Err(WitnessError::SizeMismatch(latest_tree.0));
         }
+        // The consistency proof covers only the Merkle root, so compare the hash of the last entry
+        // too.
         let has_other_head =
             latest.is_some_and(|latest| old_size == checkpoint.size && latest.head != checkpoint.head);
         if has_other_head || !extends(checkpoint.tree(), latest_tree, &proof) {

@@ -58,6 +58,7 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
         return true;
     }
     match scope {
+        // `tail` rejects guard scopes, so only the global scope reaches this arm.
         Scope::Global | Scope::Guard(..) => true,
         Scope::Organization(organization) => entry.organization_id == organization.as_str(),
         Scope::Agent(organization, agent) => {
@@ -115,7 +116,8 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Decodes a streamed entry, and checks that it directly follows the first `entries` entries.
+/// Decodes a streamed entry, and checks that it directly follows the first `entries` entries. A gap
+/// means that the node has omitted the entries of other organizations.
 fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
     let entry = wire::audit::entry(message).map_err(CliError::failure)?;
     if entry.sequence != entries.saturating_add(1) {
@@ -133,6 +135,8 @@ pub async fn export(remote: &Remote, path: &Path) -> Result<u64, CliError> {
         Err(error) => unsigned_size(remote).await.ok_or(error)?,
     };
     let mut export = Export::create(path)?;
+    // Follow the log until the first `size` entries are sealed. Give up if no seal arrives within
+    // the timeout.
     let mut items = remote.subscribe(stream_from_start(true)).await?;
     let mut seal_deadline = Instant::now() + remote.timeout;
     while export.sealed < size {
@@ -187,6 +191,7 @@ fn stream_from_start(follow: bool) -> proto::AuditStreamRequest {
 struct Export<'p> {
     path: &'p Path,
     file: AtomicFile,
+    /// The signing keys that the written entries register. They are listed at the end of the file.
     keys: KeyRing,
     /// Entries that are buffered until their seal (the signatures that cover them) arrives.
     unsealed: VecDeque<Entry>,

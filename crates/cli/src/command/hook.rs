@@ -34,7 +34,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// A failure to obtain a decision.
 #[derive(Debug, thiserror::Error)]
 enum HookError {
-    #[error("the event has no hook_event_name")]
+    #[error("the hook's input has no hook_event_name field")]
     MissingEventName,
     #[error("no node URL is configured; set HALTGATE_URL")]
     MissingUrl,
@@ -46,7 +46,7 @@ enum HookError {
     Timeout(String),
     #[error("{0} returned HTTP status {1}")]
     Status(String, StatusCode),
-    #[error("the response contains no decision")]
+    #[error("the node's response contains no decision")]
     MissingDecision,
 }
 

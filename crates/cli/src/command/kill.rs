@@ -70,7 +70,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         messages: engaged_messages(active_mode, requested, &until.unwrap_or_default()),
         log_index: response.log_index,
         epoch: response.halt_epoch,
-        pending: false,
+        awaits_second_user: false,
         extra_fields: json!({
             "mode": mode_name(active_mode), "requested_mode": mode_name(requested), "until_ns": until_ns,
             "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
@@ -122,7 +122,7 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         messages: released_messages(needs_second_approver).map(str::to_owned),
         log_index: response.log_index,
         epoch: response.halt_epoch,
-        pending: needs_second_approver,
+        awaits_second_user: needs_second_approver,
         extra_fields: json!({ "needs_second_approver": needs_second_approver }),
     };
     report(output, change, &response.nodes);
@@ -201,6 +201,7 @@ fn drill_error(status: Status, members: &[admin::Member]) -> CliError {
 /// denied the probe anyway, so the timings are meaningless.
 fn drill_summary(response: &admin::HaltsDrillResponse) -> (bool, String) {
     let probe_reason = format!("run_halted:{}", decision::HaltScope::Session);
+    // `wider` is the first node that denied the call because of a halt other than the drill's.
     let (mut wider, mut unreachable, mut failed) = (None, Vec::new(), Vec::new());
     for node in &response.nodes {
         if node.denied_after_us > 0 && !node.answer.ends_with(&probe_reason) {
@@ -238,13 +239,15 @@ fn millis(micros: u64) -> f64 {
 /// The result of engaging or releasing a halt.
 struct Change<'a> {
     scope: &'a str,
+    /// Whether the halt is engaged after the change.
     engaged: bool,
     /// The summary to print if every node has confirmed the change, and the one to print otherwise.
     messages: [String; 2],
     log_index: u64,
+    /// The halt epoch that a node must have applied to confirm the change.
     epoch: u64,
     /// Whether the release still needs a second person, so the nodes have nothing to confirm.
-    pending: bool,
+    awaits_second_user: bool,
     /// Additional fields for the JSON output.
     extra_fields: Value,
 }
@@ -252,8 +255,8 @@ struct Change<'a> {
 /// Prints the change and which nodes have confirmed it.
 fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
     let (scope, log_index, epoch) = (change.scope, change.log_index, change.epoch);
-    let confirmed = |node: &admin::NodeHaltEpoch| !change.pending && has_confirmed(node, epoch);
-    let all_confirmed = nodes.iter().all(confirmed) && !change.pending;
+    let confirmed = |node: &admin::NodeHaltEpoch| !change.awaits_second_user && has_confirmed(node, epoch);
+    let all_confirmed = nodes.iter().all(confirmed) && !change.awaits_second_user;
     if output == Output::Json {
         let mut value = json!({
             "scope": scope, "engaged": change.engaged, "log_index": log_index, "halt_epoch": epoch,
@@ -273,7 +276,7 @@ fn report(output: Output, change: Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
     };
     let line = format!("{scope}: {message} (log index {log_index}, halt epoch {epoch})");
     output::headline(style, &line);
-    for node in nodes.iter().filter(|_| !change.pending) {
+    for node in nodes.iter().filter(|_| !change.awaits_second_user) {
         output::outln!("  node {}: {}", node.node_id, confirmation_status(node, epoch));
     }
 }
@@ -292,6 +295,7 @@ fn halt_json(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
     let behind = nodes
         .iter()
         .any(|node| node.reachable && !has_confirmed(node, halt.epoch));
+    // `describe_mode` returns the mode's name, state and effect. Index 1 is the state.
     let state = match (halt.mode(), behind, missing.as_slice()) {
         (_, true, _) => "engaged, not confirmed by every node",
         (HaltMode::Halt | HaltMode::Unspecified, false, [_, ..]) => "stopped on every reachable node",

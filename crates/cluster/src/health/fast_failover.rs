@@ -80,6 +80,7 @@ impl FastFailover {
             };
             let vote = self.current_vote();
             let is_replaced = |now: &Status| now.leader != status.leader || now.term != status.term;
+            // `watch_leader` is abandoned as soon as Raft reports another leader or term.
             let stream_broke = tokio::select! {
                 stream_broke = self.watch_leader(*raft_id, leader) => stream_broke,
                 _ = updates.wait_for(is_replaced) => false,
@@ -132,19 +133,24 @@ impl FastFailover {
         // A changed vote means that an election is already in progress.
         let is_obsolete = || vote.leader_id().term != status.term || self.current_vote() != vote;
         *self.observed_exit.lock() = Some((status.term, Instant::now()));
-        let mut others: Vec<_> = status.voters().collect();
-        others.retain(|voter| ![old_leader, local_id].contains(&voter.raft_id));
+        let mut other_voters: Vec<_> = status.voters().collect();
+        other_voters.retain(|voter| ![old_leader, local_id].contains(&voter.raft_id));
         while !is_obsolete() && started.elapsed() < AGREEMENT_TIMEOUT {
-            let requests = others.iter().map(async |voter| {
+            let requests = other_voters.iter().map(async |voter| {
                 let hello = self.replica.peers.hello(&voter.member, POLL_TIMEOUT).await.ok()?;
+                // A voter agrees if it has also seen this term's leader exit.
                 (hello.leader_ended_in_term == status.term).then_some(voter.raft_id)
             });
             let responses = futures::future::join_all(requests).await;
             let agreeing: Vec<u64> = responses.into_iter().flatten().collect();
+            // Poll again until the agreeing voters and this node form a majority.
             if agreeing.len().saturating_add(1) <= status.voters().count() / 2 {
                 tokio::time::sleep(POLL_RETRY_INTERVAL).await;
                 continue;
             }
+            // The voters take turns in the order of their Raft IDs, so that they do not split the
+            // vote. If an earlier candidate has started an election, `is_obsolete` is true by the
+            // time this node's turn comes.
             let rank = agreeing.iter().filter(|other| **other < local_id).count();
             tokio::time::sleep(ELECTION_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
             if !is_obsolete() && self.is_fit_to_lead() && status.is_voter() {

@@ -64,6 +64,7 @@ impl LeaderTransfer {
         }
     }
 
+    /// Waits briefly until a voter can take over, and returns its Raft ID.
     async fn wait_for_successor(&self) -> Result<u64, MemberError> {
         let (mut updates, deadline) = (self.replica.watch_status(), Instant::now() + SUCCESSOR_TIMEOUT);
         while self.replica.status().is_leader() {
@@ -78,15 +79,17 @@ impl LeaderTransfer {
         Err(Unavailable::NoLeader.into())
     }
 
-    /// Returns the best voter that can take over immediately.
+    /// Returns the Raft ID of the best voter that can take over immediately, or `None` if there is
+    /// none or the voters' clocks are not known yet.
     ///
     /// A candidate must be reachable and caught up, have an accurate clock, and have no more disk
     /// pressure than this node. Candidates are ranked by disk pressure, then by whether they have a
-    /// signing key, and then by log position.
+    /// key for signing the audit log, and then by log position.
     pub fn successor(&self) -> Option<u64> {
         let median = self.clock.median(self.clock.clocks.local())?;
         let status = self.replica.status();
         let has_accurate_clock = |voter: &MemberStatus| {
+            // A recent clock reading also shows that the voter is reachable.
             let reading = self.clock.clocks.reading(voter.raft_id, MAX_RESPONSE_AGE);
             reading.is_some_and(|reading| !is_excessive_skew(median.skew(reading)))
         };

@@ -69,6 +69,7 @@ struct PollResults {
     other_cluster: usize,
     /// The cluster ID in the last response from another cluster.
     other_cluster_id: String,
+    /// How many voters have the same state as this node, and how many have a different one.
     comparison: DigestComparison,
 }
 
@@ -96,6 +97,7 @@ impl Monitor {
                 last_transfer = Some(Instant::now());
                 self.step_down().await;
             }
+            // The skew is unknown until a majority has reported its clock.
             let interval = match self.clock.skew() {
                 Some(_) => PEER_POLL_INTERVAL,
                 None => FAST_POLL_INTERVAL,
@@ -124,6 +126,7 @@ impl Monitor {
         for configured in &self.configured {
             let has_same_name = |other: &MemberStatus| other.member.name == configured.name;
             if configured.name != self.replica.member().name && !others.iter().any(has_same_name) {
+                // The Raft ID of a node that is only in the configuration file is unknown.
                 others.push(MemberStatus {
                     raft_id: 0,
                     member: configured.clone(),
@@ -171,6 +174,8 @@ impl Monitor {
         round
     }
 
+    /// Adds one peer's response to the results. The response is ignored unless both nodes belong to
+    /// a cluster.
     fn add_response(&self, round: &mut PollResults, other: &MemberStatus, hello: &peer::HelloResponse) {
         let cluster_id = self.replica.identity.cluster_id();
         if hello.cluster_id.is_empty() || cluster_id.is_empty() {
@@ -182,9 +187,11 @@ impl Monitor {
             return;
         }
         round.same_cluster = round.same_cluster.saturating_add(1);
+        // The peer reports that it is the leader, and it is the member that this node expected.
         if hello.leader_id == hello.raft_id && hello.raft_id == other.raft_id {
             round.has_leader = true;
             round.unknown_to_leader = !hello.knows_sender;
+            // A follower learns from the leader how long commits have been stalled.
             let waited = Duration::from_millis(hello.uncommitted_ms);
             let since = Instant::now().checked_sub(waited).filter(|_| !waited.is_zero());
             self.replica.health.set_uncommitted_since(since);
@@ -195,8 +202,10 @@ impl Monitor {
     }
 
     /// Compares the state digests at the peer's applied index or, if this node has no digest for
-    /// that index, at this node's applied index.
+    /// that index, at this node's applied index. The peer is not counted if the two nodes have no
+    /// recent index in common.
     fn compare_digests(&self, comparison: &mut DigestComparison, hello: &peer::HelloResponse) {
+        // Returns the index and whether the digests match, or `None` if either one is missing.
         let compare = |index: u64, remote: &[u8]| {
             let local = self.replica.reader.fingerprint_at(index)?;
             (!remote.is_empty()).then(|| (index, local.as_slice() == remote))
@@ -269,9 +278,12 @@ impl Monitor {
 
     /// Checks this node's leadership once per heartbeat interval, until the node stops.
     ///
-    /// The loop wakes waiting proposals as soon as the node is isolated or deposed. It also
-    /// suspends a leader that sends heartbeats but commits nothing, because another node may be
-    /// able to replicate.
+    /// The loop has three jobs:
+    ///
+    /// 1. It wakes waiting proposals as soon as the node is isolated or is no longer the leader.
+    /// 2. It transfers leadership when a long isolation ends (see `MAX_ISOLATION`).
+    /// 3. It suspends a leader that sends heartbeats but commits nothing. The leader stops sending
+    ///    heartbeats for a while, so that the followers elect a node that may be able to replicate.
     pub async fn run_leadership_loop(self: Arc<Self>) {
         let (leadership, options) = (&self.replica.leadership, &self.replica.options);
         let stall_timeout = options.election_max * 2;
@@ -281,20 +293,20 @@ impl Monitor {
         let mut isolated_since: Option<Instant> = None;
         while self.replica.is_running() {
             let now = Instant::now();
-            let leading = match leadership.leader() {
+            let leader_state = match leadership.leader() {
                 Leader::Local => LeaderState::Active,
                 Leader::Isolated => LeaderState::Isolated,
                 Leader::Remote(..) | Leader::Unknown => LeaderState::Inactive,
             };
-            leadership.publish(leading);
-            isolated_since = match leading {
+            leadership.publish(leader_state);
+            isolated_since = match leader_state {
                 LeaderState::Isolated => isolated_since.or(Some(now)),
                 LeaderState::Active if isolated_since.is_some_and(|since| now - since > MAX_ISOLATION) => {
                     match self.transfer.successor() {
                         Some(to) => {
                             tracing::warn!(
                                 to,
-                                "transferring leadership after a long isolation to restart session timeouts"
+                                "this leader was disconnected from the majority for a long time and could not record agent heartbeats; transferring leadership, which restarts all session timeouts"
                             );
                             self.transfer_to(to).await;
                             None
@@ -306,16 +318,18 @@ impl Monitor {
                 LeaderState::Active | LeaderState::Inactive => None,
             };
             let status = self.replica.status();
-            if leading == LeaderState::Inactive {
+            if leader_state == LeaderState::Inactive {
                 uncommitted_since = None;
             } else {
+                // Measure how long entries have waited without any commit. The measurement restarts
+                // whenever the commit index advances, and it stops when nothing is waiting.
                 if status.committed != committed || status.last_log <= status.committed {
                     uncommitted_since = (status.last_log > status.committed).then_some(now);
                 }
                 committed = status.committed;
                 self.replica.health.set_uncommitted_since(uncommitted_since);
             }
-            if leading == LeaderState::Active
+            if leader_state == LeaderState::Active
                 && uncommitted_since.is_some_and(|since| now - since > stall_timeout)
             {
                 tracing::error!(
@@ -327,7 +341,8 @@ impl Monitor {
                 suspended_until = Some(now + stall_timeout);
                 uncommitted_since = None;
             }
-            if suspended_until.is_some_and(|until| now > until || leading == LeaderState::Inactive) {
+            // End the suspension once another leader has been elected or the time is up.
+            if suspended_until.is_some_and(|until| now > until || leader_state == LeaderState::Inactive) {
                 leadership.set_suspended(false);
                 suspended_until = None;
             }

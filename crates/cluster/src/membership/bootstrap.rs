@@ -64,6 +64,7 @@ impl Bootstrapper {
         let deadline = Instant::now() + timeout;
         let (raft, local) = (&self.replica.raft, self.replica.member());
         let mut cluster_id = self.replica.identity.cluster_id();
+        // The audit log exists once a cluster has been initialized.
         if self.replica.reader.chain()?.is_some() {
             return Err(MemberError::AlreadyInCluster {
                 member: local.clone(),
@@ -114,6 +115,10 @@ impl Bootstrapper {
     }
 
     /// Implements [`Node::rejoin`](crate::Node::rejoin).
+    ///
+    /// This node repeatedly sends a `Join` request to every peer that belongs to a cluster. The
+    /// leader then replaces this node's previous Raft ID with the new one in the background. The
+    /// loop ends when the replicated membership shows that replacement.
     pub async fn rejoin(&self, configured: &[Member]) -> Result<RejoinOutcome, MemberError> {
         let (identity, raft_id) = (&self.replica.identity, self.replica.raft_id());
         let mut contacts = configured.to_vec();
@@ -138,6 +143,8 @@ impl Bootstrapper {
                 }
                 found_cluster = true;
                 match self.request_join(&member).await {
+                    // The leader accepts the request, and a follower responds with the leader's
+                    // name and address instead.
                     Ok(accepted) if accepted.leader_node.is_empty() => {
                         identity.set_cluster_id(&accepted.cluster_id)?
                     }

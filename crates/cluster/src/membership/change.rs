@@ -79,6 +79,7 @@ impl Membership {
         self.add_learner_locked(by, raft_id, member).await
     }
 
+    /// Implements `add_learner`. The caller must hold `change_lock`.
     async fn add_learner_locked(
         &self,
         by: &Principal,
@@ -204,6 +205,7 @@ impl Membership {
     async fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), Rejection> {
         let status = self.replica.status();
         let is_voter = |member: &&MemberStatus| voters.contains(&member.raft_id);
+        // Each check returns a description of the problem, or `None` if the voter is available.
         let checks = status.members.iter().filter(is_voter).map(async |known| {
             if known.raft_id == self.replica.raft_id() {
                 return None;
@@ -233,6 +235,7 @@ impl Membership {
     async fn check_audit_log_survives(&self, voters: &BTreeSet<u64>, leaving: u64) -> Result<(), Rejection> {
         let reports = self.poll(HELLO_TIMEOUT).await;
         let is_complete = |raft_id: &u64| {
+            // A member that did not respond has no halt epoch in its report.
             let mut responders = reports.iter().filter(|report| report.halt_epoch.is_some());
             responders.any(|report| report.raft_id == *raft_id && report.missing_entries == 0)
         };
@@ -295,7 +298,7 @@ impl Membership {
                         node,
                         raft_id,
                         %error,
-                        "a wiped node failed to rejoin; it will retry"
+                        "a node that restarted with an empty data directory failed to rejoin; it will retry"
                     ),
                 }
                 drop(lock);
@@ -357,6 +360,8 @@ impl Membership {
         }
     }
 
+    /// Completes a change that was left in joint consensus. Does nothing if a change is still
+    /// running on this node.
     async fn finish_change(&self) -> Result<(), MemberError> {
         let Ok(_lock) = self.change_lock.try_lock() else {
             return Ok(());
@@ -413,6 +418,8 @@ impl Membership {
                 check_version(&known.member, supported, version)?;
             }
         }
+        // The command lists the members that were checked, so that the state machine can reject it
+        // if the membership has changed by the time it is applied.
         let mut members: Vec<u64> = members.iter().map(|known| known.raft_id).collect();
         members.sort_unstable();
         let activate = Command::ActivateVersion(ActivateVersion {

@@ -78,6 +78,7 @@ pub enum Priority {
 pub(crate) struct Queues {
     calls: Queue,
     urgent: Queue,
+    /// The size limit of one encoded command.
     max_command_bytes: usize,
 }
 
@@ -92,7 +93,8 @@ impl Queues {
     }
 
     /// Queues a command whose encoded size is `bytes`. The returned future completes when the
-    /// command has been applied.
+    /// command has been applied. `authenticated_by` is the name of the node that authenticated the
+    /// command's sender.
     pub fn push(
         &self,
         authenticated_by: String,
@@ -117,6 +119,7 @@ pub(crate) struct Batcher {
     entropy: Arc<dyn Entropy>,
     calls: QueueReceiver,
     urgent: QueueReceiver,
+    /// The size limit of the commands in one log entry.
     max_entry_bytes: usize,
 }
 
@@ -163,6 +166,10 @@ impl Batcher {
         let mut in_flight = FuturesUnordered::new();
         let mut linger_until = None;
         loop {
+            // `is_empty` considers only the commands that have already been received from a queue's
+            // channel. The `select!` below therefore controls when new commands are noticed: an
+            // urgent one whenever another entry may be proposed, and a call only when no entry is
+            // in flight and the linger delay is over.
             while in_flight.len() < MAX_IN_FLIGHT && !(self.urgent.is_empty() && self.calls.is_empty()) {
                 in_flight.extend(self.propose_batch());
             }
@@ -189,6 +196,9 @@ impl Batcher {
 
     /// Builds an entry from the waiting commands. The returned future commits the entry, responds
     /// to all of its callers and yields the end of the linger delay, if there is one.
+    ///
+    /// Returns `None` if no caller is still waiting, or if log time is unknown, in which case the
+    /// commands fail.
     fn propose_batch(&mut self) -> Option<impl Future<Output = Option<Instant>> + use<>> {
         let (mut commands, mut authenticated_by, mut responders) = (Vec::new(), Vec::new(), Vec::new());
         let mut spans = EntrySpans::default();
@@ -234,8 +244,8 @@ impl Batcher {
         batch.commands
     }
 
-    /// Adds log time, a random seed and the state machine version to the commands. Returns `None`
-    /// if log time is not known yet.
+    /// Adds log time (the cluster's clock), a random seed and the state machine version to the
+    /// commands. Returns `None` if log time is not known yet.
     fn build_batch(&self, commands: Vec<Command>, authenticated_by: Vec<Option<String>>) -> Option<Batch> {
         let progress = self.replica.progress();
         let voters = Voters::current(&self.replica.raft);
@@ -246,11 +256,13 @@ impl Batcher {
             proposed,
             seed,
             version: match progress.version {
+                // Version 0 means that the cluster has not been initialized yet.
                 0 => self.replica.initial_version.load(Ordering::Relaxed),
                 active => active,
             },
             authenticated_by_node: authenticated_by,
             commands,
+            // The time on the voters' clocks is recorded only if log time is ahead of it.
             clock: (clock_time < proposed).then_some(clock_time),
         })
     }

@@ -27,6 +27,7 @@ const MAX_QUEUED_CALLS: usize = 4_096;
 pub(crate) struct ForwardQueue(Mutex<Option<ForwardSender>>);
 
 struct ForwardSender {
+    /// The Raft ID of the leader that the stream is connected to.
     leader: u64,
     connection: PeerConnection,
     calls: mpsc::Sender<Call>,
@@ -44,6 +45,7 @@ pub(crate) struct ForwardReceiver {
 /// An encoded command that is waiting for the leader's response.
 pub(crate) struct Call {
     pub command: Bytes,
+    /// The W3C trace context, which is empty if the call is not traced.
     pub traceparent: String,
     pub deadline: Instant,
     pub responder: oneshot::Sender<peer::ForwardResponse>,

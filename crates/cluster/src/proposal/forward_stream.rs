@@ -48,18 +48,21 @@ pub(crate) async fn run(submitter: Arc<Submitter>) {
 
 /// A stream to the leader and the calls that are waiting for a response on it.
 struct CallStream {
+    /// The leader's Raft ID.
     leader: u64,
     connection: PeerConnection,
     requests: mpsc::Sender<peer::ForwardCallsRequest>,
     responses: Streaming<peer::ForwardCallsResponse>,
     /// The calls that have been sent, by sequence number.
     in_flight: BTreeMap<u64, Call>,
+    /// The sequence number of the last call that was sent.
     last_number: u64,
 }
 
 impl CallStream {
     /// Opens a stream and waits for the leader to accept it, so that no call is lost on a stream
-    /// that the leader rejects.
+    /// that the leader rejects. Returns `None` if the leader rejects it or does not respond in
+    /// time.
     async fn open(peers: &Peers, leader: u64, member: &Member) -> Option<Self> {
         let connection = peers.pool.connection(member, TrafficClass::Calls);
         let (requests, outgoing) = mpsc::channel(1);
@@ -79,6 +82,8 @@ impl CallStream {
     /// Sends calls and delivers responses until the leader changes, the stream ends or the
     /// connection must be replaced. A background task then waits for the outstanding responses.
     async fn run(mut self, peers: &Peers, queue: &ForwardQueue, leader_changed: impl Future) {
+        // The generation changes with this node's TLS configuration, and the stream must then be
+        // opened again on a new connection.
         let generation = peers.pool.generation();
         let mut receiver = queue.open(self.leader, self.connection.clone());
         let (requests, mut unsent) = (self.requests.clone(), Vec::new());

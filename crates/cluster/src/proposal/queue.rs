@@ -24,8 +24,11 @@ pub(crate) struct QueuedCommand {
     /// The node that authenticated the command's principal.
     pub authenticated_by: String,
     pub responder: Responder,
+    /// The tracing context, if the command is traced.
     pub trace: Option<Context>,
+    /// The encoded size of the command.
     bytes: usize,
+    /// The command's share of the queue's capacity, which is released when this is dropped.
     _permit: Permit,
 }
 
@@ -39,7 +42,9 @@ pub(crate) struct Queue {
 
 /// The receiving side of a queue.
 pub(crate) struct QueueReceiver {
+    /// The commands that have been pushed, but not sorted by organization yet.
     incoming: mpsc::UnboundedReceiver<QueuedCommand>,
+    /// The commands that a batch can take. Those without an organization share the key `None`.
     ready: RoundRobinQueue<Option<OrganizationId>, QueuedCommand>,
 }
 
@@ -64,6 +69,7 @@ impl Queue {
         command: Command,
         bytes: usize,
     ) -> Result<oneshot::Receiver<Result<Reply, Unavailable>>, Unavailable> {
+        // The cluster's own commands have no principal, so they are charged to the node.
         let key = match command.by() {
             Some(by) => QuotaKey::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
             None => QuotaKey::new(None, &authenticated_by),
@@ -141,6 +147,7 @@ impl BatchBuilder {
     pub fn fill(&mut self, queue: &mut QueueReceiver, per_organization: usize) {
         queue.receive_available();
         queue.ready.tick();
+        // Each round takes one command from every organization that has one waiting.
         for _round in 0..per_organization {
             for _owner in 0..queue.ready.active_owners() {
                 let Some(next) = queue.ready.peek() else { return };

@@ -8,7 +8,7 @@ pub(crate) struct RoundRobinQueue<K, T> {
     queues: BTreeMap<K, OwnerQueue<T>>,
     /// The owners that have queued items, in the order in which they will be served.
     rotation: VecDeque<K>,
-    /// The number of calls to `tick`.
+    /// A logical clock, which counts the calls to `tick`. The batcher advances it once per batch.
     ticks: u64,
 }
 
@@ -65,6 +65,7 @@ impl<K: Ord + Clone, T> RoundRobinQueue<K, T> {
         self.queues.get(self.rotation.front()?)?.items.front()
     }
 
+    /// Removes the oldest item of the next owner, and moves that owner to the end of the rotation.
     pub fn pop(&mut self) -> Option<T> {
         let owner = self.rotation.pop_front()?;
         let queue = self.queues.get_mut(&owner)?;

@@ -69,8 +69,11 @@ impl Submitter {
                 Err(error) => error,
             };
             let is_retryable = match error {
+                // Wait for an election, unless there has been no leader for a long time.
                 Unavailable::NoLeader => !self.replica.leadership.is_leaderless(),
+                // The old leader may have committed the command already.
                 Unavailable::LeaderChanged => is_idempotent(&command),
+                // A new leader soon learns the other voters' clocks.
                 Unavailable::NoClock => true,
                 // The command was never queued, so a retry is safe.
                 Unavailable::Overloaded => priority == Priority::RetryIfFull,
@@ -93,6 +96,8 @@ impl Submitter {
         }
     }
 
+    /// Sends the command to the current leader, without retrying. `encoded` is the same command in
+    /// its wire format.
     async fn try_once(
         &self,
         command: &Command,
@@ -170,6 +175,8 @@ impl Submitter {
         }
         let leadership = &self.replica.leadership;
         match leadership.leader() {
+            // The published state is otherwise updated only periodically. Update it now, so that
+            // `lost` below does not return a state from before this node was elected.
             Leader::Local => leadership.publish(LeaderState::Active),
             Leader::Isolated => return Err(Unavailable::NoQuorum),
             Leader::Remote(..) | Leader::Unknown => return Err(Unavailable::NoLeader),
@@ -204,16 +211,18 @@ impl Submitter {
         priority: Priority,
         deadline: Instant,
     ) -> Result<Reply, Unavailable> {
-        let (class, streamed) = match priority {
+        // `stream_response` is the channel for the response if the stream has accepted the command,
+        // and `None` if the command needs a separate request.
+        let (class, stream_response) = match priority {
             Priority::Call | Priority::RetryIfFull => {
-                let streamed = self.forward_queue.send(raft_id, command, deadline)?;
-                (TrafficClass::Calls, streamed)
+                let stream_response = self.forward_queue.send(raft_id, command, deadline)?;
+                (TrafficClass::Calls, stream_response)
             }
             Priority::Urgent => (TrafficClass::Urgent, None),
         };
-        let is_streamed = streamed.is_some();
+        let is_streamed = stream_response.is_some();
         let response = async {
-            match streamed {
+            match stream_response {
                 Some(response) => response.await.ok(),
                 None => Box::pin(self.forward_unary(raft_id, leader, class, command.clone(), deadline)).await,
             }

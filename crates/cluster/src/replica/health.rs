@@ -72,6 +72,9 @@ pub(crate) struct DigestComparison {
 impl DigestComparison {
     /// Returns `None` if a majority of the compared nodes, including this one, has this node's
     /// state.
+    ///
+    /// If a majority differs from this node, this node has diverged. In a tie it is unknown which
+    /// side is correct, so the node is out of service only until a later comparison has a majority.
     pub fn out_of_service(self) -> Option<OutOfService> {
         let agreeing = self.same.saturating_add(1);
         let majority = agreeing.saturating_add(self.different) / 2 + 1;

@@ -19,6 +19,7 @@ use crate::raft_config::{Metrics, RaftNode};
 /// This node's knowledge of the leader.
 pub(crate) struct Leadership {
     raft: RaftNode,
+    /// The maximum election timeout.
     election_max: Duration,
     /// When the last append message from a leader arrived.
     last_contact: Mutex<Option<Instant>>,
@@ -106,6 +107,7 @@ impl Leadership {
         }
     }
 
+    /// Returns the time since this node first noticed that it is the leader in `term`.
     fn time_since_election(&self, term: u64) -> Duration {
         let mut elected = self.elected.lock();
         match *elected {
@@ -154,10 +156,12 @@ impl Leadership {
         since.is_some_and(|since| since.elapsed() > self.election_max * 2)
     }
 
+    /// Starts the timer behind `is_leaderless`, unless it is already running.
     pub fn mark_unreachable(&self) {
         self.leaderless_since.lock().get_or_insert_with(Instant::now);
     }
 
+    /// Clears the timer behind `is_leaderless`.
     pub fn mark_reachable(&self) {
         *self.leaderless_since.lock() = None;
     }

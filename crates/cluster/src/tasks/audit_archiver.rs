@@ -94,6 +94,7 @@ pub(crate) fn serve(
     Gap { from, to }: Gap,
     identity: PeerIdentity,
 ) -> impl Stream<Item = Result<peer::ReadArchiveResponse, Status>> + Send {
+    // `to` is the last entry of the next range to send, and it moves backward with each range.
     let ranges = stream::try_unfold(to, move |to| {
         let (archive, identity) = (archive.clone(), identity.clone());
         async move {

@@ -48,6 +48,7 @@ pub(crate) async fn run_timer_loop(submitter: Arc<Submitter>, clock: Arc<Cluster
             let started = Instant::now();
             // After a failure, the timers are still expired at the next poll.
             match submitter.propose_as_leader(Command::FireTimers).await {
+                // `true` means that more timers have expired than one command could fire.
                 Ok(Reply::TimersFired(true)) => {
                     tokio::time::sleep(started.elapsed() * TIMER_PAUSE_FACTOR).await
                 }
@@ -67,6 +68,7 @@ pub(crate) async fn run_seal_loop(
     let replica = &submitter.replica;
     let mut progress = replica.reader.progress();
     let mut key_changes = key.subscribe();
+    // The number of attempts to hand leadership to a trusted node since the last regular seal.
     let mut transfers = 0;
     while replica.is_running() {
         // Auditors trust a new key only after a trusted key has sealed its registration, so a node
@@ -104,7 +106,9 @@ pub(crate) async fn run_seal_loop(
     }
 }
 
-/// Signs and proposes the next seal, and returns the number of entries that it covers.
+/// Signs and proposes the next seal, and returns the number of entries that it covers. Returns
+/// `None` if this node is not the leader, has nothing that it can sign, or fails to propose the
+/// seal.
 async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submitter) -> Option<usize> {
     if !replica.leadership.is_leader() {
         return None;
@@ -118,6 +122,8 @@ async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submit
     Some(usize::try_from(entries).unwrap_or(usize::MAX))
 }
 
+/// Signs the oldest entries that have no seal. Returns `None` if there are none, if the key is
+/// unregistered or retired, or if reading or signing fails.
 fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal> {
     let chain = reader.chain().ok()??;
     if chain.sealed_to >= chain.head.sequence {
@@ -156,6 +162,7 @@ async fn register_key(replica: &Replica, submitter: &Submitter, signer: &Signer)
     if keys.is_ok_and(|keys| keys.signing(signer.key_id(), u64::MAX).is_ok()) {
         return true;
     }
+    // Wait until the cluster has been initialized, which creates the audit log.
     if !replica.reader.chain().is_ok_and(|chain| chain.is_some()) {
         return false;
     }
@@ -166,7 +173,7 @@ async fn register_key(replica: &Replica, submitter: &Submitter, signer: &Signer)
     match submitter.propose(command, Priority::Urgent, STEP_TIMEOUT).await {
         Ok(Reply::Done(_)) => true,
         Ok(Reply::Refused(refusal)) if refusal != Refusal::NotInitialized => {
-            tracing::error!(%refusal, "the signing key was refused, so this node cannot seal the audit log");
+            tracing::error!(%refusal, "the cluster refused this node's signing key, so this node cannot sign the audit log");
             true
         }
         Ok(_) | Err(_) => false,

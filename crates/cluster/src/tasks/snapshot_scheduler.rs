@@ -38,6 +38,7 @@ pub(crate) enum SnapshotState {
 pub struct SnapshotScheduler {
     replica: Arc<Replica>,
     pub(crate) store: Snapshots,
+    /// The state that this node reports to its peers.
     state: Mutex<SnapshotState>,
     failures: AtomicU64,
 }
@@ -62,6 +63,8 @@ impl SnapshotScheduler {
     pub async fn build(&self) -> Result<(), Unavailable> {
         let (is_long, previous) = (self.is_log_long(), self.replica.status().snapshot);
         self.store.build().await.map_err(Unavailable::storage)?;
+        // The store has built the snapshot. This trigger only makes openraft adopt it, which lets
+        // openraft purge the log.
         let trigger = self.replica.raft.trigger();
         trigger.snapshot().await.map_err(Unavailable::raft_stopped)?;
         if is_long && previous > 0 {
@@ -101,7 +104,8 @@ impl SnapshotScheduler {
     /// stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut last_failure: Option<Instant> = None;
-        // Starting from zero also reclaims the entries that were purged during startup.
+        // `reclaimed` is the last purged index whose disk space has been reclaimed. Starting from
+        // zero also reclaims the entries that were purged during startup.
         let mut reclaimed = 0;
         while self.replica.is_running() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -150,7 +154,8 @@ impl SnapshotScheduler {
         self.store.log_growth() >= options.log_bytes / 2 || self.store.age() >= options.log_age / 2
     }
 
-    /// Tries to become the only node that is building a snapshot.
+    /// Tries to become the only node that is building a snapshot. Returns `true` if this node may
+    /// build one now.
     ///
     /// The node sets its state to `Wanted` and polls its peers. It gives up if a peer is building a
     /// snapshot, or wants to and has a lower Raft ID. It then sets its state to `Building` and

@@ -1,4 +1,7 @@
 //! Applies the clock samples to the current set of voters, to obtain log time and clock skew.
+//!
+//! Log time is the timestamp that the leader writes into each log entry. The methods that return an
+//! `Option` return `None` until a majority of the voters has reported its clock.
 
 use std::sync::Arc;
 

@@ -19,9 +19,13 @@ const MAX_SKEW_NANOS: i64 = 2_000_000_000;
 
 /// Slows log time down while it is ahead of the clocks, which NTP calls slewing.
 ///
-/// Log time never moves backward, and stopping it would keep every timer from expiring. It
-/// therefore advances at 90% of the rate of the leader's monotonic clock until the clocks catch up.
-/// The field holds the log time and the monotonic time at which slewing began.
+/// Log time can be ahead if the clocks were too fast and have been corrected. It never moves
+/// backward, and stopping it would keep every timer from expiring. It therefore advances at 90% of
+/// the rate of the leader's monotonic clock until the clocks catch up. For example, a lead of 10
+/// seconds disappears after 100 seconds.
+///
+/// The field holds the log time and the monotonic time at which slewing began, or `None` if log
+/// time is not ahead.
 #[derive(Debug, Default)]
 pub(crate) struct Slew(Option<(Timestamp, Instant)>);
 
@@ -29,20 +33,21 @@ impl Slew {
     /// Returns the log time at `now`, given the time according to the clocks and the last applied
     /// log time.
     pub fn advance(&mut self, clock_time: Timestamp, applied: Timestamp, now: Instant) -> Timestamp {
-        let (from, since) = match self.0 {
-            Some((from, since)) => (from, since),
+        let (start_log_time, started_at) = match self.0 {
+            Some((start_log_time, started_at)) => (start_log_time, started_at),
             None if clock_time >= applied => return clock_time,
             None => (applied, now),
         };
-        let elapsed = nanos(now.saturating_duration_since(since)).nanos();
-        let slewed = from.plus(DurationNs::from_nanos(elapsed / 10 * 9));
+        let elapsed = nanos(now.saturating_duration_since(started_at)).nanos();
+        let slewed = start_log_time.plus(DurationNs::from_nanos(elapsed / 10 * 9));
         // Another leader has advanced log time further in the meantime.
-        let (from, since, slewed) = if applied > slewed {
+        let (start_log_time, started_at, slewed) = if applied > slewed {
             (applied, now, applied)
         } else {
-            (from, since, slewed)
+            (start_log_time, started_at, slewed)
         };
-        self.0 = (clock_time < slewed).then_some((from, since));
+        // Slewing ends once the clocks have caught up.
+        self.0 = (clock_time < slewed).then_some((start_log_time, started_at));
         clock_time.max(slewed)
     }
 }
@@ -77,7 +82,8 @@ impl Median {
     pub fn new(voters: usize, readings: &[Reading]) -> Option<Self> {
         let majority = voters / 2 + 1;
         // The lower bound assumes that all missing clocks are slow, and the upper bound that they
-        // are fast.
+        // are fast. For example, if two of three voters report 10 and 14, the median is 10 if the
+        // third clock is slow and 14 if it is fast.
         let lower_rank = readings.len().checked_sub(majority)?;
         let upper_rank = majority.checked_sub(1)?;
         let sorted = |time: fn(&Reading) -> Timestamp| {
@@ -103,6 +109,8 @@ impl Median {
     /// nanoseconds. A positive value means that the clock is ahead.
     pub fn skew(self, clock: Reading) -> i64 {
         let nanos = |duration: DurationNs| i64::try_from(duration.nanos()).unwrap_or(i64::MAX);
+        // `since` returns zero for a negative difference, so at most one of the two terms is
+        // nonzero, and the result is zero if the ranges overlap.
         nanos(clock.earliest.since(self.latest)).saturating_sub(nanos(self.earliest.since(clock.latest)))
     }
 }

@@ -136,6 +136,7 @@ impl Service<Request<Body>> for PeerConnection {
     }
 }
 
+/// The open connections of a pool.
 #[derive(Default)]
 struct Channels {
     /// The connector generation in which the connections were opened.

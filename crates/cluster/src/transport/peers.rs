@@ -25,6 +25,7 @@ pub(crate) const MEMBERSHIP_RETRY_INTERVAL: Duration = Duration::from_millis(200
 pub(crate) struct Peers {
     pub identity: LocalIdentity,
     pub pool: ConnectionPool,
+    /// This node's apply progress, whose index every `Hello` request includes.
     pub progress: watch::Receiver<Progress>,
 }
 

@@ -51,6 +51,7 @@ pub(crate) struct PeerRaftClient {
     peers: Peers,
     raft_id: u64,
     member: Member,
+    /// The stream for append messages, or `None` if the next message must open one.
     entries: Option<EntryStream>,
 }
 
@@ -130,14 +131,16 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
         let payload = encode(&rpc)?;
         let connection = self.connection();
         // The stream is put back only after a response, so a failure or a cancellation closes it.
-        let mut open = self.entries.take();
-        open = open.filter(|open| open.connection.is_same(&connection));
-        let exchange = self.exchange(&connection, &mut open, &payload);
+        // Otherwise, a late response would be mistaken for the response to the next message. A
+        // stream on a connection that the pool has replaced is not reused either.
+        let mut stream = self.entries.take();
+        stream = stream.filter(|stream| stream.connection.is_same(&connection));
+        let exchange = self.exchange(&connection, &mut stream, &payload);
         let response = self
             .await_response(RPCTypes::AppendEntries, option, &connection, exchange)
             .await;
         if response.is_ok() {
-            self.entries = open;
+            self.entries = stream;
         }
         decode(&response?)
     }
@@ -153,6 +156,7 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
     where
         S: Stream<Item = AppendEntriesRequest<Raft>> + Send + Unpin + 'static,
     {
+        // The state becomes `None` after an error or a rejection, which ends the response stream.
         let responses = stream::unfold(Some((self, requests.fuse())), move |state| {
             let option = option.clone();
             async move {
@@ -252,8 +256,9 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
     }
 }
 
-/// Returns the next request to send. A request without entries is skipped if another follows
-/// immediately, because the response to the later request covers both.
+/// Returns the next request to send, or `None` when there are no more. A request without entries,
+/// which only updates the commit index, is skipped if another follows immediately, because the
+/// response to the later request covers both.
 async fn next_request<S>(requests: &mut S) -> Option<AppendEntriesRequest<Raft>>
 where
     S: Stream<Item = AppendEntriesRequest<Raft>> + Unpin,
@@ -341,20 +346,20 @@ impl PeerRaftClient {
     async fn exchange(
         &self,
         connection: &PeerConnection,
-        open: &mut Option<EntryStream>,
+        saved_stream: &mut Option<EntryStream>,
         payload: &Bytes,
     ) -> Result<Bytes, Status> {
         let message = || peer::ReplicateRequest {
             sender: self.sender(),
             payload: payload.clone(),
         };
-        if let Some(stream) = open
+        if let Some(stream) = saved_stream
             && let Ok(response) = stream.send(message()).await
         {
             return Ok(response);
         }
         let (stream, response) = EntryStream::open(connection, message()).await?;
-        *open = Some(stream);
+        *saved_stream = Some(stream);
         Ok(response)
     }
 

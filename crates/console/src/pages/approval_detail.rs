@@ -107,7 +107,7 @@ async fn body(ctx: &PageContext, id: &str, edited_params: &str) -> Result<Html, 
     let open = is_open(approval);
     // Recompute the digest, so that the form confirms exactly the values that this page displays.
     if open && wire::admin::approval::info_digest(approval)?.as_bytes() != approval.info_digest.as_slice() {
-        let message = "info_digest does not match the approval request that the node returned; do not decide this request";
+        let message = "the approval request that the node returned does not match its hash (info_digest); do not decide this request";
         return Err(RpcError::new(Code::Internal, message));
     }
     let announcement = format!("{}: {}", approval.tool_name, status(approval));

@@ -18,15 +18,18 @@ use crate::html::{Html, html, tag, url};
 use crate::layout::{Notice, Refresh, incomplete_response};
 use crate::widgets::{link, paragraph, property_list, rows, styled_link, time};
 
+/// The number of entries on one page of the complete log.
 const PAGE_SIZE: u64 = 50;
 
 /// The number of recent entries that are searched for a session's entries.
 const SESSION_SEARCH_ENTRIES: u64 = 10_000;
-/// The maximum number of entries that one page displays.
-const DISPLAYED_ENTRIES_MAX: usize = 200;
+/// The maximum number of entries that are displayed for one session.
+const SESSION_ENTRIES_MAX: usize = 200;
 /// The number of recent entries that are verified.
 const VERIFY_ENTRIES: u64 = 1_000;
 
+/// Shows the entries of the session that the query parameter `of` names. Without that parameter, it
+/// shows one page of the complete log.
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let session = query_param(&query, "of");
     let body = match session.is_empty() {
@@ -108,8 +111,9 @@ async fn session_entries(ctx: &PageContext, session: &str) -> Result<Html, RpcEr
     let entries = entry_rows(ctx, from, log_size, |entry| entry.session_id == session).await?;
     let session_url = url("/console/sessions").segment(session);
     let summary = format!(
-        "Showing up to {DISPLAYED_ENTRIES_MAX} of this session's most recent entries from audit log entries {from} to {log_size}."
+        "This session's latest entries (at most {SESSION_ENTRIES_MAX}) between entries {from} and {log_size} of the audit log."
     );
+    // The first argument of `paragraph` is a CSS class. `path` is the class of breadcrumb links.
     Ok(html![
         paragraph("path", link(&session_url, "Back to the session")),
         tag("h1").children(session),
@@ -131,7 +135,7 @@ async fn entry_rows(
             && filter(&entry)
         {
             entries.push_front(row(&entry));
-            entries.truncate(DISPLAYED_ENTRIES_MAX);
+            entries.truncate(SESSION_ENTRIES_MAX);
         }
         Ok(())
     };

@@ -31,9 +31,10 @@ pub struct RequestContext {
     pub identity: Identity,
     pub caller: Arc<Caller>,
     pub rpc: Rpc,
+    /// The time at which the request was authorized. `completed` resets it.
     pub arrived: Instant,
     deadline: Instant,
-    /// The in-flight permit of an agent request.
+    /// The permit that counts an agent request against `Admission::in_flight` until it is dropped.
     pub permit: Option<Arc<Permit>>,
     /// The user's signature, if the request is a signed admin command.
     pub signature: Option<Box<Signature>>,
@@ -153,6 +154,8 @@ impl Admission {
             arrived,
             deadline: arrived + timeout,
         };
+        // The message has not been parsed yet, so this checks only that the role may call the RPC.
+        // The target is checked once it is known.
         self.check_role(&ctx, Target::CheckedLater)?;
         Ok(ctx)
     }

@@ -94,12 +94,16 @@ impl RevocationChecker {
         }
     }
 
+    /// Checks the expiry time and, if necessary, the chain of a certificate. `verified_at` is the
+    /// TLS generation in which the chain was last verified. Verification is expensive, so it is
+    /// repeated only after the generation has changed, for example because the CAs were reloaded.
     fn check_certificate(
         &self,
         not_after: i64,
         chain: &[CertificateDer<'static>],
         verified_at: &AtomicU64,
     ) -> Result<(), CredentialError> {
+        // `injected_bug!` is false unless a test has deliberately enabled that bug.
         if not_after < unix_now() && !injected_bug!(StreamNotRevalidated) {
             return Err(CredentialError::CertificateExpired);
         }
@@ -113,6 +117,8 @@ impl RevocationChecker {
         Ok(())
     }
 
+    /// Checks that the cluster still has a valid credential with this ID, and returns the error
+    /// `otherwise` if it does not.
     fn check_exists(&self, id: &CredentialId, otherwise: CredentialError) -> Result<(), CredentialError> {
         let credential = self.node.reader().at(|view| query::credential(view, id))??;
         credential.map(drop).ok_or(otherwise)

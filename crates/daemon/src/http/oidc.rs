@@ -66,7 +66,7 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 enum LoginError {
     #[error("this login was not started in this browser or has expired; sign in again")]
     StateMismatch,
-    #[error("the login response does not come from {0}")]
+    #[error("the login response does not come from the configured identity provider, {0}")]
     IssuerMismatch(String),
     #[error("{host} returned no authorization code: {error}")]
     NoCode { host: String, error: String },
@@ -181,9 +181,11 @@ struct Provider {
     http: Arc<HttpState>,
     section: OidcSection,
     client: HttpClient,
+    /// Limits the number of logins that wait for the provider.
     logins: Arc<QuotaPool>,
     /// The cached metadata and the time when it was fetched.
     metadata: Mutex<Option<(Instant, Arc<ProviderMetadata>)>>,
+    /// The time of the last audit entry for a callback that belonged to no login.
     unsolicited_audited_at: Mutex<Option<Instant>>,
 }
 
@@ -215,6 +217,7 @@ struct TokenResponse {
 }
 
 impl Provider {
+    /// Starts a login, or completes it if the request is the provider's callback.
     async fn handle(&self, request: &Parts) -> Result<Response, RpcError> {
         let state = &self.http.state;
         let reject = |error: LoginError| self.http.unauthenticated(error);
@@ -240,6 +243,8 @@ impl Provider {
     /// Redirects the browser to the provider.
     async fn start_login(&self) -> Result<Response, LoginError> {
         let (section, metadata) = (&self.section, self.metadata(METADATA_TTL).await?);
+        // This token is only used as a random secret. It is not a console session. The secret is
+        // the PKCE verifier, and its SHA-256 digest is the challenge.
         let login = ConsoleToken::generate();
         let challenge = Base64UrlUnpadded::encode_string(login.digest().as_bytes());
         let query = Serializer::new(String::new())

@@ -17,7 +17,7 @@ const ID_LENGTH: usize = 22;
 const SECRET_LENGTH: usize = 43;
 /// The number of hexadecimal digits (128 bits) of a token's digest that identify a console session.
 /// Authentication compares the full digest.
-const SESSION_ID_LENGTH: usize = 32;
+const CONSOLE_SESSION_ID_LENGTH: usize = 32;
 
 /// An API key, including its secret. The secret is revealed only once, to the user who issues the
 /// key, and `Debug` omits it.
@@ -31,6 +31,7 @@ impl ApiKey {
     pub fn generate() -> Self {
         loop {
             // Parsing cannot fail, because every alphanumeric string of this length is a valid ID.
+            // The loop runs once, and exists only to avoid an `unwrap`.
             if let Ok(id) = CredentialId::parse(&random_base62(ID_LENGTH)) {
                 let secret = Secret(random_base62(SECRET_LENGTH));
                 return Self { id, secret };
@@ -69,6 +70,7 @@ impl ConsoleToken {
     /// Generates a random token.
     pub fn generate() -> Self {
         loop {
+            // Parsing cannot fail here either, so this loop also runs once.
             if let Some(token) = Self::parse(&random_base62(SECRET_LENGTH)) {
                 return token;
             }
@@ -79,7 +81,7 @@ impl ConsoleToken {
     pub fn parse(text: &str) -> Option<Self> {
         let secret = Secret::parse(text)?;
         let digest = Digest::sha256(text.as_bytes()).to_string();
-        let id = CredentialId::parse(digest.get(..SESSION_ID_LENGTH)?).ok()?;
+        let id = CredentialId::parse(digest.get(..CONSOLE_SESSION_ID_LENGTH)?).ok()?;
         Some(Self { id, secret })
     }
 
@@ -141,6 +143,7 @@ mod tests {
         let read = ApiKey::parse(&text).unwrap();
         assert_eq!((&read.id, read.digest()), (&key.id, key.digest()));
         assert_ne!(ApiKey::generate().digest(), key.digest());
+        // The secret starts at byte 26, after `hg_`, the ID and `_`. The whole key has 69 bytes.
         assert!(!format!("{key:?}").contains(&text[26..]));
         for malformed in [
             "",

@@ -37,10 +37,14 @@ const STOP_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Limits the bytes and the commands that tenant users send.
 #[derive(Debug)]
 pub struct AdminRateLimiter {
+    /// The bytes per second of each user.
     users: RateLimiter<Arc<str>>,
+    /// The bytes per second of each organization.
     organizations: RateLimiter<OrganizationId>,
+    /// The commands per second of each user, excluding stop commands.
     commands: RateLimiter<Arc<str>>,
-    /// The key is the user and whether the command is a halt.
+    /// The stop commands per second of each user. The key is the user and whether the command is a
+    /// halt.
     stops: RateLimiter<(Arc<str>, bool)>,
 }
 

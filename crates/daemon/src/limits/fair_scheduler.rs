@@ -25,6 +25,8 @@ use tokio_util::sync::PollSemaphore;
 use crate::identity::caller::Caller;
 
 tokio::task_local! {
+    /// The queue and the bypass of the task that is being polled. Tasks that it spawns use the same
+    /// queue.
     static CURRENT: (FairQueue, Arc<Bypass>);
 }
 
@@ -38,6 +40,7 @@ pub struct FairQueues {
 
 #[derive(Debug, Default)]
 struct QueueMap {
+    /// The semaphore of each identity and organization, by name.
     queues: HashMap<Arc<str>, Arc<Semaphore>>,
     /// Unused queues are removed when the map reaches this size.
     sweep_threshold: usize,
@@ -48,10 +51,13 @@ struct QueueMap {
 #[derive(Debug, Clone, Default)]
 pub struct FairQueue(Vec<Arc<Semaphore>>);
 
-/// Allows a task to be polled once without waiting in its queue.
+/// Allows a task to be polled once without waiting in its queue. `FairExecutor` grants this to the
+/// task of a connection, and its comment explains why.
 #[derive(Debug, Default)]
 struct Bypass {
+    /// Whether the next poll may skip the queue. That poll clears the flag.
     is_granted: AtomicBool,
+    /// Wakes the task when the bypass is granted.
     task: AtomicWaker,
 }
 
@@ -79,9 +85,12 @@ impl FairQueues {
         }
     }
 
+    /// Returns the queue of the key's identity and organization, and creates their semaphores if
+    /// necessary.
     pub fn for_key(&self, key: &QuotaKey) -> FairQueue {
         let mut map = self.map.lock();
         if map.queues.len() >= map.sweep_threshold {
+            // A semaphore that only this map refers to is not used by any task.
             map.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
             map.sweep_threshold = map.queues.len().saturating_mul(2);
         }
@@ -117,6 +126,8 @@ impl FairQueue {
                 return Poll::Pending;
             }
             let polled = work.as_mut().poll(context);
+            // Release the slots after each poll, so that the task goes to the back of the queue. A
+            // task that used the bypass instead keeps its place.
             if has_slot {
                 slots.clear();
             }
@@ -149,14 +160,15 @@ pub struct FairExecutor;
 
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for FairExecutor {
     fn execute(&self, request: F) {
-        let Some((_, connection)) = current() else {
+        // Hyper calls this from the connection's task, so the current bypass is the connection's.
+        let Some((_, connection_bypass)) = current() else {
             return spawn(request);
         };
         let mut request = Box::pin(request);
         spawn(poll_fn(move |context| {
             let polled = request.as_mut().poll(context);
-            connection.is_granted.store(true, Ordering::Release);
-            connection.task.wake();
+            connection_bypass.is_granted.store(true, Ordering::Release);
+            connection_bypass.task.wake();
             polled
         }));
     }

@@ -6,6 +6,10 @@
 //! When that condition persists for several windows, the excess calls are rejected immediately. A
 //! burst or a single slow fsync ends sooner and is absorbed by the queues.
 //!
+//! For example, if 500 calls were decided in the previous window, a call that finds 500 others in
+//! flight exceeds the limit. It is still admitted, unless the limit was also exceeded in each of
+//! the five preceding windows.
+//!
 //! The leader serves organizations round-robin, so each organization has its own queue and is shed
 //! independently.
 
@@ -32,11 +36,14 @@ pub struct LoadShedder {
     queues: Mutex<HashMap<Option<OrganizationId>, Queue>>,
 }
 
+/// The load of one organization. It only counts the waiting calls and does not store them.
 #[derive(Debug)]
 struct Queue {
     in_flight: usize,
+    /// The number of calls in flight for each identity that has any.
     by_identity: HashMap<Arc<str>, usize>,
-    /// The in-flight limit, which is the number of calls decided in the previous window.
+    /// The in-flight limit, which is the number of calls decided in the previous window, but at
+    /// least `IN_FLIGHT_FLOOR`.
     max: usize,
     /// The number of consecutive windows in which the limit was exceeded.
     overloaded_windows: u32,
@@ -44,11 +51,13 @@ struct Queue {
     stats: WindowStats,
 }
 
+/// What has happened during the current window.
 #[derive(Debug, Default)]
 struct WindowStats {
     decided: usize,
     /// Whether any call was decided or abandoned.
     any_ended: bool,
+    /// Whether a call arrived while the queue was at or above its in-flight limit.
     limit_exceeded: bool,
 }
 
@@ -115,8 +124,13 @@ impl Queue {
         }
     }
 
-    /// Starts the next window if the current one is over. A window in which no call ended does not
-    /// count as overloaded.
+    /// Starts the next window if the current one is over, and updates `overloaded_windows`.
+    ///
+    /// - The count increases if the limit was exceeded and some call ended.
+    /// - It stays the same if the limit was exceeded but no call ended. That indicates a stall,
+    ///   such as a slow fsync, rather than too many calls.
+    /// - It is reset if the limit was not exceeded. It is also reset if the window began long ago.
+    ///   Only a new call advances the window, so that means that calls have stopped arriving.
     fn advance(&mut self, window: Duration, now: Instant) {
         let elapsed = now.duration_since(self.window_start);
         if window.is_zero() || elapsed < window {
@@ -134,6 +148,8 @@ impl Queue {
 }
 
 impl InFlightGuard<'_> {
+    /// Ends the call and counts it as decided. A call whose guard is simply dropped, for example
+    /// after a timeout, does not count toward the limit of the next window.
     pub fn mark_decided(mut self) {
         self.is_decided = true;
     }

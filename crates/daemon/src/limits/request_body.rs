@@ -31,13 +31,15 @@ pub struct LimitedRequestBody {
     body: Body,
     pool: Arc<QuotaPool>,
     quota_key: QuotaKey,
-    /// The quota of the current message, which is released with the message.
+    /// One permit for each chunk of the current message. On a stream, they are released when the
+    /// message is complete. Otherwise they are released when the body is dropped.
     permits: Vec<Permit>,
-    /// The time by which the current message must be complete.
+    /// The time by which the current message must be complete. It is `None` while a stream is idle
+    /// between messages.
     deadline: Option<Pin<Box<Sleep>>>,
     /// The progress of the current message, for streams only.
     progress: Option<FrameProgress>,
-    /// An optional check of the message's declared length.
+    /// The check of the message's declared length, if `check_length` has set one.
     unary: Option<UnaryLengthCheck>,
 }
 
@@ -45,13 +47,17 @@ pub struct LimitedRequestBody {
 struct UnaryLengthCheck {
     /// Runs once, when the frame header is complete.
     check: Option<LengthCheck>,
+    /// The bytes of the frame header that have arrived so far.
     header: Vec<u8>,
+    /// The number of bytes that have arrived so far, including the header.
     bytes: usize,
 }
 
 type LengthCheck = Box<dyn FnOnce(usize) -> Result<(), RpcError> + Send>;
 
 impl UnaryLengthCheck {
+    /// Consumes a chunk of the body. Fails if the declared length is rejected, or if the body
+    /// continues after the end of the message.
     fn take(&mut self, data: &[u8]) -> Result<(), RpcError> {
         self.bytes = self.bytes.saturating_add(data.len());
         self.header
@@ -72,7 +78,9 @@ impl UnaryLengthCheck {
 /// contains a flag byte and a four-byte length.
 #[derive(Debug, Default)]
 struct FrameProgress {
+    /// The bytes of an incomplete frame header. It is cleared once the header is complete.
     header: Vec<u8>,
+    /// The bytes that the current message still lacks, or 0 if a header is expected next.
     remaining: usize,
 }
 
@@ -87,6 +95,9 @@ fn length(header: &[u8]) -> Option<usize> {
 impl FrameProgress {
     /// Consumes a chunk. Returns how many of its bytes belong to an incomplete message, and whether
     /// it completed a message.
+    ///
+    /// For example, a chunk with the last 8 bytes of one message and the first 2 bytes of the next
+    /// returns `(2, true)`.
     fn take(&mut self, mut data: &[u8]) -> (usize, bool) {
         let (mut partial, mut ended) = (0_usize, false);
         while !data.is_empty() {
@@ -114,12 +125,14 @@ impl FrameProgress {
         (partial, ended)
     }
 
+    /// Returns whether a message has started to arrive but is not complete.
     fn is_partial(&self) -> bool {
         self.remaining > 0 || !self.header.is_empty()
     }
 }
 
 impl LimitedRequestBody {
+    /// Wraps a body. The timeout of a unary request starts now and covers the whole body.
     pub fn new(body: Body, pool: Arc<QuotaPool>, quota_key: QuotaKey, is_unary: bool) -> Self {
         Self {
             body,

@@ -26,7 +26,8 @@ pub struct LimitedResponseBody {
     body: Body,
     pool: Arc<QuotaPool>,
     quota_key: QuotaKey,
-    /// The permit of the call or stream.
+    /// The permit that counts the call or stream against its concurrency limit. Each chunk holds a
+    /// reference to it, so the call counts as in flight until its last chunk has been sent.
     permit: Option<Arc<Permit>>,
 }
 
@@ -88,6 +89,8 @@ impl http_body::Body for LimitedResponseBody {
         if let Some(charged) = self.charge(data) {
             return Poll::Ready(Some(Ok(Frame::data(charged))));
         }
+        // The quota is exhausted. Discard the rest of the response, and end it with an error status
+        // in the gRPC trailers.
         self.body = Body::empty();
         let reason = "too much unread response data for this identity or organization on this node; read the open responses and retry";
         let failure = RpcError::unavailable(reason).retry_after_ms(50);

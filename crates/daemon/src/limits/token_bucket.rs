@@ -47,7 +47,9 @@ impl<K> Default for BoundedSet<K> {
 /// not used since the previous rotation.
 #[derive(Debug)]
 struct Generations<K, V> {
+    /// The keys that have been used since the last rotation.
     young: HashMap<K, V>,
+    /// The keys from before the last rotation. Using one moves it back to `young`.
     old: HashMap<K, V>,
     keys_max: usize,
 }
@@ -82,6 +84,8 @@ struct Bucket {
     refilled_at: Instant,
 }
 
+/// One token, in the unit of `Bucket::tokens`. With this unit, a rate of N tokens per second adds
+/// exactly N units per nanosecond.
 const TOKEN: i64 = 1_000_000_000;
 
 impl<K: Hash + Eq> RateLimiter<K> {

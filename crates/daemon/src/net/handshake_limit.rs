@@ -1,8 +1,10 @@
 //! Limits concurrent TLS handshakes to defend against handshake floods.
 //!
-//! Clients are unauthenticated during the handshake, so the quota is shared by source network. An
-//! operator may be behind the same proxy as an attacker. When the quota is exhausted, a new
-//! handshake therefore evicts a stalled one instead of being rejected.
+//! Clients are unauthenticated during the handshake, so each source network gets its own share of
+//! the quota. An operator may be behind the same proxy as an attacker, and so have the same share.
+//! When a share is exhausted, a new handshake therefore evicts a stalled one from its network
+//! instead of being rejected. A network that has no handshake in progress can always evict the
+//! oldest one.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -34,8 +36,8 @@ const CLIENT_FINISHED_GRACE: Duration = Duration::from_millis(250);
 /// The handshakes in progress on one port.
 pub struct Handshakes {
     pool: Arc<QuotaPool>,
-    /// The queues for the two phases of a handshake. Handshakes share their threads with Raft and
-    /// must not starve it.
+    /// The queues for the two phases of a handshake. They limit the CPU time of handshakes, which
+    /// run on the same threads as Raft and must not starve it.
     queues: [FairQueues; 2],
     /// Ordered from oldest to newest.
     pending: VecDeque<PendingHandshake>,
@@ -52,6 +54,7 @@ struct PendingHandshake {
 #[derive(Default)]
 struct HandshakeProgress {
     hello_received: AtomicBool,
+    /// The time at which this node finished processing the ClientHello.
     responded: OnceLock<Instant>,
 }
 
@@ -63,16 +66,16 @@ pub struct HandshakePermit {
 }
 
 impl HandshakePermit {
-    /// Runs the two phases of a handshake. The first is `compute`, which processes the ClientHello.
-    /// The second is the future that `compute` returns, which completes the handshake.
+    /// Runs the two phases of a handshake. The first phase is `process_client_hello`. The second is
+    /// the future that it returns, which completes the handshake.
     ///
     /// The phases use separate queues so that the second phase never waits behind a flood of new
     /// ClientHellos. Otherwise, disconnected clients would keep their permits for a long time, and
     /// a legitimate handshake could be delayed until it counts as stalled.
-    pub async fn respond<F: Future>(&self, compute: impl FnOnce() -> F) -> F::Output {
+    pub async fn run_phases<F: Future>(&self, process_client_hello: impl FnOnce() -> F) -> F::Output {
         let [hello_queue, finish_queue] = self.queues.clone();
         self.progress.hello_received.store(true, Ordering::Relaxed);
-        let finish = hello_queue.run(futures::future::lazy(|_| compute())).await;
+        let finish = hello_queue.run(futures::future::lazy(|_| process_client_hello())).await;
         self.progress.responded.get_or_init(Instant::now);
         finish_queue.run(finish).await
     }
@@ -87,8 +90,10 @@ impl Handshakes {
         }
     }
 
-    /// Starts a handshake if a permit is free or can be obtained by eviction. Returns whether a
-    /// handshake was dropped, either this one or an evicted one.
+    /// Starts a handshake if a permit is free or can be obtained by eviction.
+    ///
+    /// Returns `true` if the quota was exhausted, which means that this handshake was rejected or
+    /// another one was evicted. Returns `false` if a permit was free.
     pub async fn start<F>(&mut self, from: IpAddr, handshake: impl FnOnce(HandshakePermit) -> F) -> bool
     where
         F: Future<Output = ()> + Send + 'static,
@@ -97,9 +102,9 @@ impl Handshakes {
         let network = quota_key::for_address(from);
         let mut permit = self.pool.try_acquire(&network, 1);
         let is_full = permit.is_none();
-        if is_full && let Some(stalled) = self.take_stalled(&network) {
-            stalled.task.abort();
-            let _ended = stalled.task.await;
+        if is_full && let Some(victim) = self.take_eviction_victim(&network) {
+            victim.task.abort();
+            let _ended = victim.task.await;
             permit = self.pool.try_acquire(&network, 1);
         }
         if let Some(permit) = permit {
@@ -119,10 +124,13 @@ impl Handshakes {
         is_full
     }
 
-    /// Removes the handshake to evict. A network that has no permit evicts the oldest handshake of
-    /// any network. Otherwise it evicts one of its own stalled handshakes, preferably one without a
-    /// ClientHello.
-    fn take_stalled(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
+    /// Removes and returns the handshake to evict in favor of a new one from `network`.
+    ///
+    /// If `network` has no handshake in progress, the victim is the oldest handshake of any
+    /// network, even if it has not stalled. Otherwise the victim is a stalled handshake from
+    /// `network`, preferably one without a ClientHello. Returns `None` if there is no such
+    /// handshake.
+    fn take_eviction_victim(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
         if !self.pool.is_used_by(network) {
             return self.pending.pop_front();
         }
@@ -163,7 +171,7 @@ mod tests {
         let handshake = |permit: super::HandshakePermit| async move {
             let _alive = alive;
             if sends_hello {
-                permit.respond(pending::<()>).await;
+                permit.run_phases(pending::<()>).await;
             }
             pending().await
         };
@@ -218,7 +226,7 @@ mod tests {
                 responded.send(()).unwrap();
                 pending()
             };
-            permit.respond(slowly).await
+            permit.run_phases(slowly).await
         };
         handshakes.start("192.0.2.1".parse().unwrap(), handshake).await;
         has_responded.await.unwrap();

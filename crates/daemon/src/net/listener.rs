@@ -73,6 +73,7 @@ impl Drop for ConnectionPermit {
     }
 }
 
+/// Binds a TCP listener to `address`.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -107,10 +108,15 @@ pub fn incoming(
 /// The reason why a connection was closed before its first request.
 #[derive(Clone, Copy)]
 enum Rejection {
+    /// The handshake took longer than `HANDSHAKE_TIMEOUT`.
     Timeout,
+    /// The handshake failed, for example because the certificate is not trusted.
     Tls,
+    /// The certificate or its identity is revoked or no longer valid.
     Revoked,
+    /// The certificate contains no valid Haltgate identity.
     NoIdentity,
+    /// A handshake quota, a connection quota or the accept queue was exhausted.
     Full,
 }
 
@@ -125,6 +131,8 @@ struct Acceptor {
 }
 
 impl Acceptor {
+    /// Accepts connections until `sender` is closed. Each handshake runs in its own task, which
+    /// passes the established connection to `sender`.
     async fn accept(
         self: Arc<Self>,
         listener: TcpListener,
@@ -153,7 +161,8 @@ impl Acceptor {
                     acceptor.count_failure(rejection);
                 }
             };
-            if handshakes.start(address.ip(), handshake).await {
+            let dropped_a_handshake = handshakes.start(address.ip(), handshake).await;
+            if dropped_a_handshake {
                 self.count_failure(Rejection::Full);
             }
         }
@@ -227,13 +236,17 @@ impl Acceptor {
 
 /// The connection quotas of one port, by kind of caller.
 struct ConnectionQuotas {
+    /// Agents, sidecars and HTTPS clients without a certificate.
     agents: Arc<QuotaPool>,
+    /// Tenant users, who are the users that belong to an organization.
     users: Arc<QuotaPool>,
     /// Cluster-wide users and nodes.
     cluster: Arc<QuotaPool>,
 }
 
 impl ConnectionQuotas {
+    /// Divides `max` connections between the pools. For example, a client port with 1,600
+    /// connections has 1,300 for agents, 200 for tenant users and 100 for cluster-wide users.
     fn new(port: Port, max: usize) -> Self {
         let part = |sixteenths| (max / 16).saturating_mul(sixteenths).max(1);
         let (users, cluster) = match port {
@@ -291,9 +304,11 @@ async fn handshake(
 ) -> io::Result<(TlsStream<TcpStream>, Arc<Caller>)> {
     tcp.set_nodelay(true)?;
     let hello = Box::pin(LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp)).await?;
+    // Read the generation before the configuration. If the certificate files are reloaded in
+    // between, the recorded generation is outdated, and the chain is verified again.
     let generation = tls.generation();
     let stream = handshake_permit
-        .respond(|| hello.into_stream(tls.server(port)))
+        .run_phases(|| hello.into_stream(tls.server(port)))
         .await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let (identity, credential, mut revocation_keys) = match chain.first() {

@@ -40,6 +40,7 @@ pub async fn dry_run(
         let call = PreExec {
             // A dry run must not return the stored reply of an earlier request.
             request: None,
+            // A dry run may omit the call number and the nonce, which are then 0.
             call_number: match original.call_number {
                 0 => view.session(&original.session)?.map_or(1, next),
                 given => given,
@@ -66,7 +67,7 @@ pub async fn dry_run(
 /// Returns the verdict of a call that was evaluated and applied against the same state, so that its
 /// rules cannot be stale.
 pub fn expect_verdict(outcome: PreExecOutcome) -> Result<VerdictReply, RpcError> {
-    outcome.map_err(|_| RpcError::internal("the policy rules changed during a speculative evaluation"))
+    outcome.map_err(|_| RpcError::internal("internal error: the policy rules changed while a simulated call was being evaluated"))
 }
 
 /// Evaluates the policy rules of a parsed request. If an inspector (an analyzer of tool arguments)
@@ -120,7 +121,11 @@ pub fn random_nonce() -> u64 {
     SystemEntropy.number().max(1)
 }
 
-/// Applies a command to an overlay. Dropping the overlay discards all changes.
+/// Applies a command to an overlay as if it were the Raft log entry at `index`. Dropping the
+/// overlay discards all changes.
+///
+/// The outer error means that the state could not be read. The inner error means that the state
+/// machine rejected the command.
 pub fn apply_speculatively<R: Rows, P: Proposal>(
     overlay: &mut Overlay<'_, R>,
     index: u64,

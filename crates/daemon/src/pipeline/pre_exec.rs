@@ -73,7 +73,9 @@ pub async fn pre_exec(
     Ok(response)
 }
 
-/// Applies load shedding to a unary call. Streams are slowed by backpressure instead.
+/// Applies load shedding to a unary call, and returns the guard that counts it as in flight. Fails
+/// if the call is shed. Returns `None` for a streamed call, because streams are slowed by
+/// backpressure instead.
 fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
     if ctx.rpc == Rpc::PreExecStream {
         return Ok(None);
@@ -95,6 +97,8 @@ async fn decide(
     ctx: &RequestContext,
     request: &ParsedPreExec<'_>,
 ) -> Result<VerdictReply, RpcError> {
+    // Until this node has seen a call to which rules apply, it assumes that there are none. If that
+    // is wrong, the state machine asks for an evaluation, as it does for stale rules.
     let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
         // This cached read is not a consistent snapshot. That is safe, because the state machine
         // rejects results that do not match the current rules.
@@ -107,6 +111,8 @@ async fn decide(
             rules,
             ..request.call.clone()
         };
+        // The inner `Err` is the request to evaluate the call again. It contains the log position
+        // that this node must apply in order to see the current rules.
         let position = match state.propose(ctx, call).await? {
             Ok(reply) => return Ok(reply),
             Err(position) => position,
@@ -133,8 +139,9 @@ async fn recheck_halts(
     request: &ParsedPreExec<'_>,
     mut reply: VerdictReply,
 ) -> Result<VerdictReply, RpcError> {
-    // A call with a request ID is proposed once more. It then gets a DENY, which is recorded in the
-    // audit log.
+    // If the ALLOW is withheld and the call has a request ID, the call is proposed once more. It
+    // then gets a DENY, which is recorded in the audit log. The loop runs at most twice, because
+    // that second verdict must be checked too. Any other withheld ALLOW becomes an error.
     for may_retry in [request.call.request.is_some(), false] {
         if reply.verdict != Verdict::Allow {
             return Ok(reply);
@@ -176,10 +183,13 @@ pub async fn revalidate(
     Ok(())
 }
 
-/// How long after a request's arrival the node trusts its local state for the final halt check. The
+/// How long after a request's arrival the node trusts its local state for the final halt check.
+/// After that time, it must catch up with the leader first.
+///
+/// This protects against a node that is suspended between committing an ALLOW and sending it. The
 /// handler that engages a halt waits longer than this for unresponsive nodes
-/// (`halts::CONFIRM_TIMEOUT_MIN`), so no such check can pass after the operator has received a
-/// response.
+/// (`halts::CONFIRM_TIMEOUT_MIN`). By the time the operator gets a response, every earlier request
+/// on such a node is therefore too old to use the local state, and its check finds the halt.
 pub const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
 
 /// Returns whether the session is stopped by a halt that was engaged after `epoch`, which is a
@@ -194,6 +204,7 @@ pub async fn halted_since(
     epoch: u64,
 ) -> Result<bool, RpcError> {
     if ctx.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
+        // An empty linearizable read returns once this node has caught up.
         state.cluster.read(ctx, |_| Ok(())).await?;
     }
     if state.node.progress().halt_epoch <= epoch {
@@ -206,12 +217,14 @@ pub async fn halted_since(
     })
 }
 
+/// Returns the error that replaces a withheld ALLOW.
 pub fn halted_in_flight() -> RpcError {
     RpcError::unavailable("a halt was engaged while the response was in flight; the call must not run")
 }
 
-/// Stores the parameters of a pending call outside the Raft log, so that approvers can see them. If
-/// they were lost, a retry of the call stores them again.
+/// Stores the parameters of a call that is waiting for approval outside the Raft log, so that
+/// approvers can see them. A retry of the call (`reply.replayed`) stores them again only if this
+/// node does not have them.
 async fn store_pending_params(node: &Node, ctx: &RequestContext, reply: &VerdictReply, params: &[u8]) {
     if let (Verdict::Hitl, Some(approval)) = (reply.verdict, &reply.approval_id)
         && let Some(organization) = ctx.identity.organization()

@@ -37,7 +37,7 @@ pub fn parse_reply<P: Proposal>(reply: Option<Reply>) -> Result<P::Output, RpcEr
         return Err(refusal.into());
     }
     // A mismatched reply is a bug. Fail closed.
-    let mismatch = || RpcError::internal("the state machine's reply does not match the command");
+    let mismatch = || RpcError::internal("internal error: the state machine's reply does not match the command");
     reply.and_then(P::output).ok_or_else(mismatch)
 }
 

@@ -31,8 +31,8 @@ const REASON: &str = "drill";
 const DRILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of one call to a node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of nodes for which the drill can generate distinct call numbers. Each node
-/// uses every 32nd number, starting from its own offset.
+/// The maximum number of nodes for which the drill can generate distinct call numbers. The first
+/// node uses the numbers 1, 33, 65 and so on, and the second node uses 2, 34, 66 and so on.
 const NODES_MAX: u64 = 32;
 /// The delay between two calls to the same node.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -61,6 +61,8 @@ pub async fn drill(
     task.await.map_err(RpcError::internal)?
 }
 
+/// Performs the steps of a drill. The nodes are probed while the halt is being engaged, so the
+/// measured times include committing the halt.
 async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::HaltsDrillResponse, RpcError> {
     let register = register_probe()?;
     let probe = register.by.clone();
@@ -169,6 +171,7 @@ pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
         registered => registered?.session,
     };
     let root = Principal::cluster_wide(format!("cluster/admin/{AGENT}"));
+    // In these results, the outer error is a storage fault and the inner one is a rejected command.
     apply_speculatively(&mut overlay, 0, engage(root, &session)?)??;
     let call = with_rules(&overlay, call(&probe, &session, 1)?)?;
     let reply = expect_verdict(apply_speculatively(&mut overlay, 0, call)??)?;
@@ -185,6 +188,8 @@ fn is_halted(reply: &machine::reply::VerdictReply) -> bool {
     reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_))
 }
 
+/// Converts a duration to microseconds. The result is at least 1, because a `denied_after_us` of 0
+/// means that the node never denied the call.
 fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX).max(1)
 }
@@ -202,7 +207,7 @@ fn engage(by: Principal, session: &SessionId) -> Result<Engage, RpcError> {
         scope: Scope::Session(session.clone()),
         reason: REASON.to_owned(),
         incident_id: String::new(),
-        request: request(session, "engage")?,
+        request: idempotency_key(session, "engage")?,
         mode: HaltMode::Halt,
         ttl: None,
         two_person: false,
@@ -214,11 +219,13 @@ fn release(by: Principal, session: &SessionId) -> Result<Release, RpcError> {
         by,
         scope: Scope::Session(session.clone()),
         justification: REASON.to_owned(),
-        request: request(session, "release")?,
+        request: idempotency_key(session, "release")?,
         incident_id: String::new(),
     })
 }
 
+/// Returns a call from the probe session that costs nothing. Its parameters differ for each
+/// `number`, so that it does not look like a repeated call.
 fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, RpcError> {
     Ok(PreExec {
         by: probe.clone(),
@@ -253,7 +260,7 @@ fn with_rules<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
 
 /// Returns an idempotency key for one step of a drill. It is unique because each drill has a new
 /// session.
-fn request(session: &SessionId, step: &str) -> Result<machine::command::Request, RpcError> {
+fn idempotency_key(session: &SessionId, step: &str) -> Result<machine::command::Request, RpcError> {
     let digest = Digest::sha256(format!("{session} {step}").as_bytes());
     let id = hex(digest.as_bytes().get(..16).unwrap_or_default());
     Ok(machine::command::Request {

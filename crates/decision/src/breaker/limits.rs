@@ -64,10 +64,13 @@ pub struct RateWindow(#[n(0)] Vec<RateSlot>);
 /// A group of calls that were allowed at about the same time.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq)]
 struct RateSlot {
+    /// The time of the first call in the slot.
     #[n(0)]
     first: Timestamp,
+    /// The time of the last call in the slot.
     #[n(1)]
     last: Timestamp,
+    /// The number of calls in the slot.
     #[n(2)]
     calls: u32,
 }
@@ -107,6 +110,7 @@ impl RateWindow {
     pub fn retry_after(&self, now: Timestamp, rate: Rate) -> DurationNs {
         let mut calls = self.calls_in_window(now, rate);
         let mut wait = DurationNs::ZERO;
+        // Let slots expire, oldest first, until the number of calls is below the limit.
         for slot in self.0.iter().filter(|slot| slot.is_live(now, rate)) {
             if calls < rate.calls {
                 break;
@@ -189,8 +193,9 @@ pub fn has_error_signal(error_text: &str) -> bool {
 /// Returns whether a call is denied at random because the budget is nearly exhausted (rule X).
 ///
 /// Once less than a fifth of the budget remains, calls are denied with the probability
-/// `jitter × (1 − available / initial)`. To avoid floating point, the function multiplies both
-/// sides of the comparison by all denominators. Every product is less than 2¹²⁷.
+/// `jitter × (1 − available / initial)`. The function therefore tests whether `random_number / 2³²`
+/// is below that probability. To avoid floating point, it multiplies both sides of the comparison
+/// by all denominators. Every product is less than 2¹²⁷.
 pub fn probabilistic_denial(available: NanoUsd, initial: NanoUsd, draw: ProbabilisticDraw) -> bool {
     let remaining = available.max(NanoUsd::ZERO);
     if !remaining.ratio_below(initial, PROBABILISTIC_DENIAL_THRESHOLD) {

@@ -1,8 +1,10 @@
 //! Detects agents that are stuck in a loop, using their tool calls and the results of those calls.
 //!
-//! A call *repeats* an earlier call if it has the same tool and arguments and their results are not
-//! known to differ. A call with new arguments is never treated as a loop. If a detector matches,
-//! the built-in rule Q6 denies the call.
+//! A call *was made before* if a call in the session's history has the same tool and arguments. It
+//! *repeats* that call if, in addition, their results are not known to differ. A call with new
+//! arguments is never treated as a loop. Two further detectors ignore the arguments: one counts
+//! failures, and the other counts calls whose outcome was not reported. If a detector matches, the
+//! built-in rule Q6 denies the call.
 //!
 //! Agents report their own results, so they could report false ones to avoid detection. An agent
 //! that invents a different result each time is still stopped by `max_repeats_any_result`.
@@ -131,7 +133,8 @@ pub struct LoopState {
     #[n(4)]
     pub denials: u32,
     /// The fingerprints of up to `LOOP_WINDOW` calls that are denied until a different call has
-    /// run.
+    /// run. A denial clears the history, so without this list the agent could resume the same loop
+    /// at once.
     #[n(5)]
     blocked: Vec<u64>,
 }
@@ -148,6 +151,7 @@ struct PastCall {
     /// The first eight bytes of the digest of the result, if one was reported.
     #[n(2)]
     result: Option<u64>,
+    /// Whether the tool is a polling tool, which is expected to be called repeatedly.
     #[n(3)]
     polling: bool,
 }
@@ -196,7 +200,9 @@ impl LoopState {
         !current.polling && reaches(self.failures, loops.failure_excess_threshold)
     }
 
-    /// Returns whether the recent calls only repeat earlier ones (`loop_detected`).
+    /// Returns whether the recent calls only repeat earlier ones (`loop_detected`). If
+    /// `result_aware` is false, results are ignored, so every call that was made before is a
+    /// repeat.
     pub fn is_looping(&self, loops: &Loops, result_aware: bool, current: CurrentCall) -> bool {
         if !current.polling && self.blocked.contains(&current.call) {
             return true;
@@ -204,6 +210,7 @@ impl LoopState {
         if !self.has_seen(current.call) {
             return false;
         }
+        // First detector: too many consecutive calls were made before, whatever their results.
         let consecutive_repeats = self.consecutive_repeats.saturating_add(1);
         let is_polling = current.polling || self.history.last().is_some_and(|last| last.polling);
         let consecutive_limit = if is_polling {
@@ -217,6 +224,7 @@ impl LoopState {
         if current.polling {
             return false;
         }
+        // The other two detectors examine the history as it would be if this call were allowed.
         let mut history = self.history.clone();
         history.push(PastCall {
             number: 0,
@@ -229,13 +237,15 @@ impl LoopState {
             rest.first()
                 .is_some_and(|call| earlier.iter().any(|old| is_repeated(old, call, result_aware)))
         };
+        // Second detector: too many of the last `LOOP_WINDOW` calls repeat a call in that window.
         let window = last_n(&history, LOOP_WINDOW);
         let repeats = (0..window.len()).filter(|index| repeats_earlier_call(window, *index));
         if reaches(u32::try_from(repeats.count()).unwrap_or(u32::MAX), loops.repeats) {
             return true;
         }
-        // The following scan is quadratic, so it runs only if enough consecutive calls were made
-        // before.
+        // Third detector: each of the last `max_repeats_same_result` calls repeats a call anywhere
+        // in the history. The scan is quadratic, so it runs only if enough consecutive calls were
+        // made before.
         if !reaches(consecutive_repeats, loops.max_repeats_same_result) {
             return false;
         }
@@ -329,6 +339,7 @@ pub(super) fn last_n<T>(items: &[T], count: usize) -> &[T] {
     items.get(items.len().saturating_sub(count)..).unwrap_or_default()
 }
 
+/// Returns whether `count` is at least `limit`. A disabled limit (`None`) is never reached.
 fn reaches(count: u32, limit: Option<u32>) -> bool {
     limit.is_some_and(|limit| count >= limit)
 }

@@ -181,6 +181,7 @@ impl Default for Storm {
 }
 
 impl Storm {
+    /// Combines two settings by taking the stricter value of each field.
     fn tightened(self, other: Storm) -> Storm {
         Storm {
             calls: self.calls.min(other.calls),
@@ -346,6 +347,7 @@ impl Breakers {
         let cycle = self
             .cycle
             .map_or(0, |cycle| cycle.longest.saturating_mul(cycle.rounds));
+        // `repeats` compares the results of the last two calls.
         let results = if self.result_aware { 2 } else { 0 };
         let needed = streak.max(storm).max(cycle).max(results);
         usize::try_from(needed).unwrap_or(RECENT_MAX).min(RECENT_MAX)
@@ -362,7 +364,8 @@ impl Breakers {
     /// plus one. Because of this, `recent` needs to contain only the last two calls.
     ///
     /// In result-aware mode, counting restarts at the most recent call whose result differed from
-    /// the result before it. An unknown result is not a difference.
+    /// the result before it. An unknown result is not a difference. For example, after identical
+    /// calls with the results A, A, B, B, the count is 2.
     pub fn repeats(&self, streak: u32, recent: &[RecentCall], call: &Candidate<'_>) -> u32 {
         if self.is_polling(call.tool) {
             return 0;
@@ -465,6 +468,9 @@ impl Breakers {
             .any(|period| self.completes_cycle(recent, call, period, cycle.rounds))
     }
 
+    /// Returns whether the recent calls end with `rounds` identical rounds of `period` calls each,
+    /// and `call` would start the next round. For example, with a period of 2 and 2 rounds, this is
+    /// true for the call A after A, B, A, B.
     fn completes_cycle(
         &self,
         recent: &[RecentCall],
@@ -535,6 +541,7 @@ impl Outcomes {
         }
     }
 
+    /// Returns whether at least `rate.ratio` of the last `rate.outcomes` outcomes are failures.
     fn reaches_error_rate(self, rate: ErrorRate) -> bool {
         if rate.outcomes == 0 || self.seen < rate.outcomes {
             return false;

@@ -50,7 +50,8 @@ impl Folder {
     }
 
     /// Appends the ASCII form of `word` to `folded`, and returns whether the whole word looks like
-    /// ASCII.
+    /// ASCII. If it does not, the caller must discard what was appended. Returns `None` if the fuel
+    /// runs out.
     fn fold_word(&mut self, word: &str, folded: &mut String, fuel: &mut Fuel) -> Option<bool> {
         let has_ascii = word.bytes().any(|byte| byte.is_ascii_alphanumeric());
         for c in word.chars() {
@@ -94,12 +95,15 @@ fn is_always_suspicious(c: char) -> bool {
     matches!(c, '\u{202d}' | '\u{202e}' | '\u{e0000}'..='\u{e007f}')
 }
 
+/// Looks up how a non-ASCII character can be mistaken for ASCII.
 fn classify(c: char) -> Confusable {
+    // Characters that look alike have the same skeleton. An invisible character has an empty one.
     let shape = |c: char| skeleton(c.encode_utf8(&mut [0; 4])).collect::<String>();
     if shape(c).is_empty() {
         return Confusable::Ascii(String::new());
     }
-    // Symbols such as `…` and `™` are common in ordinary text and are not folded.
+    // Symbols such as `…` and `™` are common in ordinary text and are not folded. The fullwidth
+    // forms of ASCII punctuation are the exception.
     if !c.is_alphanumeric() && !('\u{ff01}'..='\u{ff5e}').contains(&c) {
         return Confusable::None;
     }
@@ -111,6 +115,7 @@ fn classify(c: char) -> Confusable {
     // Many lowercase Cyrillic letters look like small versions of their capitals.
     let capital = c.to_uppercase().next().filter(|_| ('а'..='я').contains(&c));
     match letter(c).or_else(|| Some(letter(capital?)?.to_ascii_lowercase())) {
+        // `I` and `l` share the skeleton `l`, so the case of the character decides between them.
         Some('l') if c.is_uppercase() => Confusable::Letter('I'),
         Some(letter) => Confusable::Letter(letter),
         None => Confusable::None,

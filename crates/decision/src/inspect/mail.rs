@@ -1,8 +1,13 @@
 //! The email inspector, which checks recipients against an allowlist.
 //!
 //! Only plain addresses can be proven to be on the allowlist. Any syntax that a mail server might
-//! route to a different recipient is unresolved. The inspector also looks for recipients in other
-//! arguments, and for markup that leaks data by loading a remote resource.
+//! route to a different recipient, such as `ann%evil.example@acme.example`, is reported as
+//! `mail.unresolved`, which means that the analysis was inconclusive.
+//!
+//! Checking the declared recipient arguments is not enough, so `search` examines all arguments for
+//! two other ways to leak data. One is a recipient in an argument that the catalog does not
+//! declare, such as `bcc`. The other is markup, such as an image, that makes the mail client
+//! request a URL.
 
 use super::lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
 use crate::catalog::Inspect;
@@ -14,7 +19,8 @@ use crate::value::pattern::Pattern;
 /// The argument names that tools commonly use for the body of an email.
 const BODY_KEYS: &str = "body text html content message htmlbody textbody description";
 
-/// Inspects a comma-separated list of recipients.
+/// Inspects a comma-separated list of recipients. Returns `None` if an address is not plain or the
+/// fuel runs out, and the caller then adds `mail.unresolved`.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     for mailbox in text.split(',') {
         fuel.take(mailbox.len() + 48)?;
@@ -28,6 +34,9 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
 
 /// Searches all arguments for possible recipients, and for markup that would make a mail client
 /// load a remote resource. `is_recipient` is true if `value` is under a key such as `to` or `cc`.
+///
+/// Possible recipients are appended to `recipients`. The caller removes those that `inspect` has
+/// checked, and reports `mail.unresolved` if any remain. Returns `None` if the fuel runs out.
 pub(super) fn search<'v>(
     value: &'v Value<'v>,
     is_recipient: bool,
@@ -38,6 +47,7 @@ pub(super) fn search<'v>(
     fuel.take(8)?;
     match value {
         Value::Null | Value::Bool(_) => {}
+        // A number could be the ID of a contact, whose address is unknown.
         Value::Number(_) => found.insert_if(Signal::MailUnresolved, is_recipient),
         Value::String(text) => {
             fuel.take(text.len())?;
@@ -83,8 +93,12 @@ fn may_load_resource(text: &str) -> bool {
 
 /// Returns whether the text between `<` and `>` cannot load a resource. Apart from `style` and
 /// `script`, tags load resources only through their attributes.
+///
+/// Every attribute value must be in double quotes, and must either control presentation or be the
+/// target of a link. `tag` must be in lowercase.
 fn is_inert_tag(tag: &str) -> bool {
     let is_tag_name = |text: &str| text.starts_with(|c: char| c.is_ascii_alphabetic());
+    // Text such as `1 < 2` is not a tag.
     if !tag.split('<').any(is_tag_name) {
         return true;
     }
@@ -94,6 +108,7 @@ fn is_inert_tag(tag: &str) -> bool {
             return false;
         };
         let (_, name) = before.rsplit_once(' ').unwrap_or_default();
+        // `(` could start `url(…)` in CSS, and `\` or `&` could start an escaped form of it.
         let is_presentational =
             in_word_list(name, "style class align width border colspan") && !value.contains(['(', '\\', '&']);
         if !(is_presentational || name == "href" && tag.starts_with("a ")) {

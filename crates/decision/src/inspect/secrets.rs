@@ -27,6 +27,7 @@ const SECRET_FORMATS: [(&[&str], usize, Signal); 5] = [
 /// Returns the signals for the secrets in `text`.
 pub(super) fn detect(text: &str) -> Signals {
     let mut found = Signals::NONE;
+    // No recognized secret is shorter than 16 bytes.
     if text.len() < 16 {
         return found;
     }
@@ -45,6 +46,7 @@ pub(super) fn detect(text: &str) -> Signals {
                 let has_prefix = || prefixes.iter().any(|prefix| word.starts_with(prefix.as_bytes()));
                 found.insert_if(signal, word.len() >= min_length && has_prefix());
             }
+            // A random-looking word after `Bearer` is a token, whatever its prefix.
             found.insert_if(Signal::SecretToken, previous == b"Bearer");
         }
         previous = word;

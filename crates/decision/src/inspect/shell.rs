@@ -4,9 +4,18 @@
 //! as `rm`. It then checks each simple command against the allowlist and against known dangerous
 //! programs, and follows wrappers such as `sudo` and `sh -c` to the commands that they run.
 //!
+//! The analysis has four recursive levels:
+//!
+//! 1. `analyze_script` splits a script into simple commands and tracks pipes and subshells.
+//! 2. `analyze_command` expands one command's words, assignments and redirections.
+//! 3. `analyze_program` checks the resulting program and arguments.
+//! 4. `analyze_embedded` finds code in those arguments, as in `sh -c '…'`, and analyzes it in turn.
+//!
 //! Anything that depends on the state of the running shell produces the signal `shell.unresolved`,
 //! which means that the analysis was inconclusive. The analysis continues after that, so that risks
-//! are still reported. Each step consumes [`Fuel`], which limits the total work.
+//! are still reported. A value that cannot be determined, such as `$(date)`, is replaced with the
+//! placeholder `$`. Each step consumes [`Fuel`] in rough proportion to its cost, which limits the
+//! total work.
 
 mod expand;
 mod lex;
@@ -30,7 +39,10 @@ const SHELL_COMMANDS_MAX: usize = 256;
 /// The maximum nesting depth of commands that run other commands.
 const SHELL_DEPTH_MAX: u32 = 4;
 
-/// Inspects one shell script.
+/// Inspects one shell script and adds its signals to `found`.
+///
+/// Returns `None` if the fuel runs out or the script has too many commands. The caller then adds
+/// `shell.unresolved` and keeps the signals found so far.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     fuel.take(64)?;
     let mut shell = Shell {
@@ -42,6 +54,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
         prints_environment: false,
     };
     let result = shell.analyze_script(text, 0);
+    // Some risks are combinations of findings from different commands of the script.
     let has = |signal: Signal| shell.found.has(signal);
     let reads_secrets = has(Signal::ShellSecretPath) || shell.prints_environment;
     let leaks_secrets = reads_secrets && has(Signal::ShellEgress);
@@ -56,14 +69,22 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
 /// The data in a pipe, or `None` if it cannot be determined statically.
 type Stream = Option<String>;
 
-/// The state of the analysis of one script. Methods return `None` if a limit stops the analysis.
+/// The state of the analysis of one script.
+///
+/// Methods return `None` if a limit stops the analysis. In an `Option<Stream>`, `Some(None)`
+/// therefore means that the analysis continues but the command's output is unknown.
 struct Shell<'s> {
+    /// The patterns of the permitted commands.
     allowlist: &'s [Pattern],
     fuel: &'s mut Fuel,
+    /// The signals found so far. Each command adds `ShellListed` or `ShellUnlisted`, so both can be
+    /// present. The parent module removes `ShellListed` if any command was unlisted.
     found: Signals,
+    /// The number of simple commands analyzed so far, including nested ones.
     command_count: usize,
-    /// The working directory after the `cd` commands so far.
+    /// The working directory after the `cd` commands so far. It is empty before the first `cd`.
     directory: String,
+    /// Whether a command prints the environment variables, which often contain secrets.
     prints_environment: bool,
 }
 
@@ -79,6 +100,8 @@ impl Shell<'_> {
         self.fuel.take(script.token_count * 8)?;
         self.mark_unresolved_if(script.is_ambiguous);
         let mut scope = Scope::default();
+        // These hold the operator before the current command, the output of the previous command,
+        // and the name of the most recently defined function.
         let (mut previous_end, mut stream, mut function_name) = (Terminator::Sequence, None, None);
         // The working directory is restored when a subshell ends.
         let (initial_directory, mut directory_stack) = (self.directory.clone(), Vec::new());
@@ -86,6 +109,8 @@ impl Shell<'_> {
             let keywords = command.words.iter().take_while(|word| lex::is_keyword(word));
             let keyword_count = keywords.count();
             let words = command.words.get(keyword_count..)?;
+            // After a keyword such as `if` or `while`, a subshell or a background job, the
+            // inspector no longer knows which assignments have taken effect.
             scope.is_uncertain |= keyword_count > 0
                 || matches!(
                     command.end,
@@ -106,6 +131,8 @@ impl Shell<'_> {
                 | Terminator::Sequence
                 | Terminator::Condition => {}
             }
+            // The command's assignments are reliable only if it does not follow `&&` or `||`, is
+            // not part of a pipeline, and has no redirection that could fail.
             let always_runs = previous_end == Terminator::Sequence
                 && command.end != Terminator::Pipe
                 && command.redirects.is_empty();
@@ -127,7 +154,8 @@ impl Shell<'_> {
     }
 
     /// Analyzes a simple command and returns its output. `words` are its words without leading
-    /// keywords, and `always_runs` is true if it runs unconditionally in the current shell.
+    /// keywords, `input` is the data piped into it, and `always_runs` is true if it runs
+    /// unconditionally in the current shell.
     fn analyze_command(
         &mut self,
         command: &Command<'_>,
@@ -159,6 +187,7 @@ impl Shell<'_> {
                 input = Some(scope.text(word, self.fuel)?);
                 continue;
             }
+            // Any other redirection except a write may replace the piped input with unknown data.
             input = input.filter(|_| *redirect == Redirect::Write);
             for file in self.expand_words(std::slice::from_ref(word), scope)? {
                 self.check_redirect(*redirect, &file.text)?;
@@ -170,6 +199,8 @@ impl Shell<'_> {
                 self.assign(assignment, scope, false)?;
             }
         }
+        // A wildcard expands to unknown file names, and a file could be named like an option. A
+        // lone `[` is the `test` command and not a wildcard.
         let globs = || fields.iter().filter(|field| field.has_wildcard);
         if globs().any(|glob| glob.text != "[") {
             self.fuel.take(line.len() * 16)?;
@@ -178,9 +209,12 @@ impl Shell<'_> {
             self.mark_unresolved_if(line.iter().any(is_sensitive));
         }
         let output = self.analyze_program(&line, input, depth)?;
+        // The computed output is wrong if the shell would have expanded a wildcard.
         Some(output.filter(|_| globs().next().is_none()))
     }
 
+    /// Records the assignment `name=value`. If `is_certain` is false, the assignment might not take
+    /// effect, so later variable expansions make the script unresolved.
     fn assign(&mut self, assignment: &str, scope: &mut Scope, is_certain: bool) -> Option<()> {
         self.fuel.take(64)?;
         self.mark_unresolved_if(programs::is_sensitive_assignment(assignment));
@@ -207,8 +241,10 @@ impl Shell<'_> {
             self.fuel
                 .take(text.len().min(PATH_BYTES_MAX) * 2 + self.directory.len() * 2 + 40)?;
             self.found |= secrets::detect(text);
-            // Extract the path from forms such as `--data=@file`. Text with spaces but no slash is
-            // treated as prose and not as a path.
+            // Extract the path from forms such as `--data=@file`. Without a slash, it is the text
+            // after the last `=` or `@`. Otherwise, it is the text after the first one, unless that
+            // character is already inside the path. Text with spaces but no slash is treated as
+            // prose and not as a path.
             let path = text.rsplit(['=', '@']).next().filter(|_| !text.contains('/'));
             let path = path.unwrap_or_else(|| {
                 text.split_once(['=', '@'])
@@ -268,6 +304,7 @@ impl Shell<'_> {
     /// Analyzes a program with its arguments, including any commands that it runs, and returns its
     /// output.
     fn analyze_program(&mut self, line: &[&str], input: Stream, depth: u32) -> Option<Stream> {
+        // An empty command is harmless, but one that is nested too deeply is unresolved.
         let Some((program, rest)) = line.split_first().filter(|_| depth <= SHELL_DEPTH_MAX) else {
             self.mark_unresolved_if(!line.is_empty());
             return Some(None);
@@ -277,6 +314,8 @@ impl Shell<'_> {
         self.check_allowlist(line)?;
         let is_unusual = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && !"/._-+:~@".contains(c);
         self.mark_unresolved_if(*program != "[" && program.contains(is_unusual));
+        // A program without a directory is assumed to be installed. A program in any other
+        // directory than these is an arbitrary file, such as `./setup.sh`.
         let (directory, name) = program.rsplit_once('/').unwrap_or(("/bin", program));
         let is_installed = in_word_list(directory, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin");
         self.found.insert_if(Signal::ShellRunFile, !is_installed);
@@ -285,6 +324,8 @@ impl Shell<'_> {
         let args = Arguments(rest);
         self.found |= programs::risks(name, args, &self.directory);
         self.prints_environment |= name == "printenv" || matches!(name, "env" | "set") && rest.is_empty();
+        // For a wrapper such as `sudo` or `env`, continue with the command that it runs. `xargs` is
+        // always unresolved, because its input can add any arguments.
         if let Some((inner, is_understood)) = programs::wrapped_command(name, rest) {
             self.mark_unresolved_if(!is_understood || name == "xargs");
             let wrapper_args = rest.strip_suffix(inner)?;
@@ -300,7 +341,9 @@ impl Shell<'_> {
             let line: Vec<_> = inner.iter().copied().chain(appended).collect();
             return self.analyze_program(&line, None, depth + 1);
         }
-        // The output of the first four programs is computed, because it may be piped into a shell.
+        // The output of `echo`, `printf`, `cat` and `base64 -d` is computed, because it may be
+        // piped into a shell, as in `echo … | base64 -d | sh`. The output of all other programs is
+        // unknown.
         match (name, rest) {
             ("echo", ["-n", words @ ..] | words)
                 if Arguments(words).operands().next() == words.first().copied() =>
@@ -338,6 +381,8 @@ impl Shell<'_> {
     /// Checks an argument of curl or wget, which can be an address or can name files to upload.
     fn check_transfer_argument(&mut self, word: &str) -> Option<()> {
         self.fuel.take(word.len() + 128)?;
+        // Short words, such as the `30` in `--max-time 30`, would otherwise parse as IPv4
+        // addresses.
         let is_address = word.contains(['.', '/', ':']) && word.len() > 4 || word.len() > 8;
         if is_address && !word.starts_with('-') {
             self.found |= url::mention_signals(word) - Signal::UrlCredentials;
@@ -371,6 +416,7 @@ impl Shell<'_> {
                     option.starts_with('-') && option.chars().skip(1).all(|c| "celsuvx".contains(c))
                 };
                 self.mark_unresolved_if(!options.iter().all(is_harmless));
+                // The script is the argument of `-c`, a file, or the standard input, in that order.
                 match (operands.first(), input) {
                     (Some(script), _) if Arguments(options).has_option("c", &[]) => {
                         self.analyze_inline_script(script, depth)?
@@ -393,6 +439,8 @@ impl Shell<'_> {
                 self.mark_unresolved_if(true);
                 self.mark_script_file(args.0.first().unwrap_or(&""));
             }
+            // Code in other languages is not analyzed. Running a script file is reported as such,
+            // and inline code is unresolved.
             "python" | "pypy" | "perl" | "ruby" | "node" | "nodejs" | "php" | "lua" | "deno" | "bun"
             | "rscript" | "osascript" | "fish" | "csh" | "tcsh" => match args.0 {
                 ["--version" | "-V"] => {}
@@ -428,6 +476,7 @@ impl Shell<'_> {
                 self.mark_unresolved_if(args.contains_any("-fprint -fprint0 -fprintf -fls"));
                 let mut rest = args.0;
                 let is_exec = |word: &&str| matches!(*word, "-exec" | "-execdir" | "-ok" | "-okdir");
+                // Analyze the command of each `-exec … ;` or `-exec … {} +` action.
                 while let Some(index) = rest.iter().position(is_exec) {
                     rest = rest.get(index + 1..)?;
                     let end = rest
@@ -469,7 +518,8 @@ impl Shell<'_> {
         }
     }
 
-    /// Records that the command runs code which is not visible in its text.
+    /// Records that the command runs code which is not visible in its text. If the script has
+    /// already accessed the network, as in `curl … | sh`, the code may have been downloaded.
     fn mark_hidden_code(&mut self) {
         self.mark_unresolved_if(true);
         self.found
@@ -484,7 +534,9 @@ impl Shell<'_> {
 /// Returns whether a command line matches an allowlist pattern.
 ///
 /// A `*` that is a word of its own matches any number of arguments. A `*` inside a word matches
-/// within one argument, which must not contain `..`.
+/// within one argument, which must not contain `..`. For example, `git log *` matches `git log` and
+/// `git log -n 3`, but `cat logs/*` matches neither `cat logs/a /etc/passwd` nor
+/// `cat logs/../.env`.
 fn matches_command(pattern: &Pattern, line: &str) -> bool {
     let has_inner_wildcard = |word: &str| word != "*" && word.contains('*');
     let prefix = pattern.as_str().strip_suffix(" *");
@@ -492,6 +544,7 @@ fn matches_command(pattern: &Pattern, line: &str) -> bool {
     if !matches_as_text || !pattern.as_str().split(' ').any(has_inner_wildcard) {
         return matches_as_text;
     }
+    // Matching as text lets an inner `*` span several arguments, so also compare word by word.
     let mut words = line.split(' ');
     let all_words_match = prefix.unwrap_or(pattern.as_str()).split(' ').all(|expected| {
         let word = words

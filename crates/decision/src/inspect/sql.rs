@@ -2,7 +2,11 @@
 //!
 //! A statement is proven read-only if it starts like a query, contains no keyword that writes, and
 //! calls only functions that are known to have no side effects. Quotes and comments that databases
-//! parse differently are unresolved, because they could hide a second statement.
+//! parse differently could hide a second statement. They are reported as `sql.unresolved`, which
+//! means that the analysis was inconclusive.
+//!
+//! This module adds `sql.read_only` for every statement that starts like a query. The parent module
+//! removes that signal if `sql.write` or `sql.unresolved` is also present.
 
 use super::lookup::{in_word_list, is_allowlisted};
 use crate::catalog::{Dialect, Inspect};
@@ -26,6 +30,9 @@ const HARMLESS_CALLS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES 
 const CONDITION_KEYWORDS: &str = "TRUE FALSE NULL NOT IS IN LIKE BETWEEN SELECT EXISTS";
 
 /// Inspects a string that contains one or more SQL statements.
+///
+/// Returns `None` if the fuel runs out or a statement is too deeply nested or malformed to analyze.
+/// The caller then adds `sql.unresolved` and keeps the signals found so far.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     fuel.take(text.len() / 2)?;
     let text = text.to_ascii_uppercase();
@@ -49,7 +56,8 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     statements().try_for_each(|tokens| inspect_statement(tokens, &inspect.allowlist, fuel, found))
 }
 
-/// Splits SQL into words, quoted strings and punctuation.
+/// Splits SQL into words, quoted strings and punctuation, and appends them to `tokens`. Comments
+/// are dropped.
 ///
 /// Returns whether every database of the dialect would produce the same tokens, or `None` if a
 /// quote or comment is unterminated or there are too many tokens.
@@ -100,6 +108,7 @@ fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Op
 /// itself.
 fn is_client_command(line: &str) -> bool {
     match line.as_bytes() {
+        // `/*` starts a comment, and `/ x` continues a division from the previous line.
         [b'/', b'*', ..] | [b'/', b' ', b'(' | b'0'..=b'9' | b'A'..=b'Z', ..] => false,
         [b'/' | b'.', ..] | [b'!' | b':', b'!', ..] | [b':', b'R', b' ', ..] => true,
         _ => false,
@@ -124,11 +133,17 @@ fn is_unambiguous_token(token: &str, after: &str, dialect: Dialect) -> bool {
         [quote @ (b'\'' | b'"'), _] => dialect != Dialect::Generic || after.as_bytes().first() != Some(quote),
         [b'\'' | b'"', .., b'\\', _] => matches!(dialect, Dialect::Sqlite | Dialect::Mssql),
         [b'\'' | b'"', ..] => !token.contains('\0'),
+        // Only some databases treat backquotes and brackets as quotes, so the name must also be
+        // harmless without them.
         [b'`' | b'[', name @ .., _] => is_simple(name) && !after.starts_with(']'),
+        // `#` and `//` start comments in some databases, and `$` can start a dollar-quoted string
+        // unless it is a parameter such as `$1`.
         [b'#'] => dialect != Dialect::Generic,
         [b'$'] => after.starts_with(|c: char| c.is_ascii_digit()),
         [b'/'] => !after.starts_with('/'),
+        // A backslash starts a client command, and `{` starts an ODBC or JDBC escape sequence.
         [b'\\' | b'{' | 0..=0x1f] => false,
+        // Oracle's `Q'[…]'` strings choose their own delimiter.
         b"Q" | b"NQ" => !after.starts_with('\''),
         // `1E0INTO` is two tokens, and the dot in `p$1. f` is not part of a number.
         [b'0'..=b'9', ..] => !token.ends_with('.') && !after.bytes().next().is_some_and(is_word_byte),
@@ -163,6 +178,8 @@ fn inspect_statement(
         tokens,
         ["CREATE" | "DROP", "TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..] | ["TRUNCATE", ..]
     );
+    // At the top level of a statement without expressions, such as `CREATE TABLE t (…)`, a name
+    // before a parenthesis is not a function call.
     let has_expressions = is_row_statement || tokens.contains(&"AS") || tokens.contains(&"WHERE");
     let is_analyzed = is_row_statement || is_schema_statement || is_transaction_control;
     found.insert_if(Signal::SqlUnresolved, !is_analyzed);
@@ -174,13 +191,16 @@ fn inspect_statement(
         _ => None,
     };
     let (mut before, mut depth, mut rest) = ("", 0, tokens);
-    // A statement can start at any token, either inside WITH or because SQL Server needs no
-    // semicolons.
+    // Examine each token together with the token before it and the tokens after it. `depth` counts
+    // the open parentheses. A statement can start at any token, either inside WITH or because SQL
+    // Server needs no semicolons.
     while let [token, after @ ..] = rest {
         fuel.take(12)?;
         depth += depth_change(token);
         found.insert_if(Signal::SqlUnresolved, depth < 0);
         match (before, *token, after) {
+            // In `SHOW CREATE TABLE` and in a trigger's `BEFORE DELETE`, the keyword does not start
+            // a statement.
             ("SHOW", "CREATE", _) if first == "SHOW" => {}
             ("BEFORE" | "AFTER", "DELETE" | "UPDATE" | "TRUNCATE", _)
                 if first == "CREATE" && !is_schema_statement => {}
@@ -215,6 +235,8 @@ fn inspect_statement(
             ("WITH" | "RECURSIVE", _, _) => {}
             ("AS", _, _) if is_query => {}
             ("REFERENCES", _, _) if is_schema_statement => {}
+            // This is a function call. A qualified name, such as `app.count(…)`, could refer to a
+            // user-defined function, so it is never harmless.
             (_, name, ["(", ..])
                 if (has_expressions || depth > 0)
                     && is_name(name)
@@ -248,8 +270,13 @@ fn is_clause_keyword(before: &str, after: &[&str]) -> bool {
 }
 
 /// Returns whether field syntax could hide a function call. PostgreSQL treats `(1).f` as `f(1)`,
-/// and does the same for `p.f` if `p` is a function in the FROM clause.
+/// and does the same for `p.f` if `p` is the alias of a function in the FROM clause.
+///
+/// The check is conservative. It is true if a dot follows a value, or if the statement has both a
+/// dot and a function call in a FROM clause.
 fn may_call_by_field(tokens: &[&str]) -> bool {
+    // `enclosing` saves `is_in_from` for each open parenthesis. The closure first updates this
+    // state and then tests the window.
     let (mut is_in_from, mut enclosing) = (false, Vec::new());
     let is_call = |window: &[&str]| {
         match window {
@@ -303,6 +330,7 @@ fn has_unknown_effects(word: &str) -> bool {
     )
 }
 
+/// Returns 1 for an opening parenthesis, -1 for a closing one, and 0 for any other token.
 fn depth_change(token: &str) -> i32 {
     i32::from(token == "(") - i32::from(token == ")")
 }
@@ -327,7 +355,8 @@ fn split<'s, 't>(
 }
 
 /// Returns the signals of a DELETE or UPDATE, given the tokens after that keyword. They include
-/// `all` if there is no WHERE clause, and `tautology` if the clause matches every row.
+/// `all` if there is no WHERE clause, and `tautology` if the clause matches every row. Returns
+/// `None` if a limit stops the analysis.
 fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut Fuel) -> Option<Signals> {
     let ends = |token: &str| in_word_list(token, "RETURNING ORDER LIMIT SELECT DELETE UPDATE INSERT");
     let clauses = split(tokens, ends).next()?;
@@ -341,7 +370,10 @@ fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut
 }
 
 /// Returns whether a condition appears to be true for every row, because it refers to no column or
-/// compares a value with itself.
+/// compares a value with itself, as in `1 = 1` or `id = id`.
+///
+/// Returns `None` if the fuel runs out or parentheses are nested more than `depth_left` levels
+/// deep.
 fn is_tautology(condition: &[&str], depth_left: u32, fuel: &mut Fuel) -> Option<bool> {
     fuel.take(condition.len() * 4)?;
     for alternative in split(condition, |token| token == "OR") {
@@ -350,9 +382,11 @@ fn is_tautology(condition: &[&str], depth_left: u32, fuel: &mut Fuel) -> Option<
             let is_keyword = |token: &str| in_word_list(token, CONDITION_KEYWORDS);
             let mut sides = term.split(|token| *token == "=");
             is_always_true &= match term {
+                // The guard excludes `(a) = (b)`, in which the outer parentheses are not a pair.
                 ["(", inner @ .., ")"] if split(inner, |_| false).count() == 1 => {
                     is_tautology(inner, depth_left.checked_sub(1)?, fuel)?
                 }
+                // These terms refer to no column, but are common ways to write "false".
                 ["FALSE" | "0" | "NULL"] | ["1", "=", "0" | "2"] | ["0", "=", "1"] => false,
                 [_, "LIKE", "'%'"] => true,
                 _ => {

@@ -1,8 +1,9 @@
 //! The URL inspector, which checks hosts against an allowlist and detects targets of server-side
 //! request forgery (SSRF), such as private addresses and cloud metadata services.
 //!
-//! Host names are not resolved. A URL that different parsers would interpret differently is
-//! unresolved.
+//! Host names are not resolved. If different parsers would interpret a URL differently, the tool
+//! might contact another host than the one that was checked. Such a URL is reported as
+//! `url.unresolved`, which means that the analysis was inconclusive.
 
 use core::net::{Ipv4Addr, Ipv6Addr};
 
@@ -26,7 +27,8 @@ const METADATA_HOSTS: [&str; 4] = [
 /// The top-level domains that are used only in private networks.
 const PRIVATE_DOMAINS: [&str; 6] = ["localhost", "localdomain", "local", "internal", "svc", "lan"];
 
-/// Inspects one URL.
+/// Inspects one URL. Returns `None` if the fuel runs out, and the caller then adds
+/// `url.unresolved`.
 pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     fuel.take(text.len() + 96)?;
     let (signals, host) = parse(text);
@@ -72,7 +74,7 @@ pub(super) fn mention_signals(word: &str) -> Signals {
     parse(word).0 & MENTION_SIGNALS
 }
 
-/// Inspects the URLs that are embedded in a text.
+/// Inspects the URLs that are embedded in a text. Returns `None` if the fuel runs out.
 pub(super) fn scan_embedded(text: &str, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     if !text.contains("://") {
         return Some(());
@@ -109,7 +111,7 @@ fn is_http(scheme: &str) -> bool {
 }
 
 /// Returns the signals and the host of a URL. A URL without a scheme is assumed to start with the
-/// host.
+/// host. The host is empty if the scheme is not HTTP or HTTPS.
 fn parse(original: &str) -> (Signals, String) {
     let mut found = Signals::NONE;
     // Browsers remove surrounding whitespace and control characters, but other clients do not.
@@ -118,6 +120,7 @@ fn parse(original: &str) -> (Signals, String) {
     found.insert_if(Signal::UrlUnresolved, text.len() != original.len());
     let (rest, expected_slashes) = match scheme(&text) {
         Some((scheme, rest)) if is_http(scheme) => (rest, "//"),
+        // In `example.com:8080/x`, the text before the colon is a host and not a scheme.
         Some((_, rest)) if !begins_with_port(rest) => {
             if let Some(authority) = rest.strip_prefix("//").and_then(|rest| rest.split('/').next()) {
                 found |= parse_authority(authority).0 & MENTION_SIGNALS;
@@ -126,6 +129,8 @@ fn parse(original: &str) -> (Signals, String) {
         }
         Some(_) | None => (text.as_str(), ""),
     };
+    // Browsers accept any number of slashes and backslashes after the scheme, but other clients do
+    // not.
     let after_slashes = rest.trim_start_matches(['/', '\\']);
     found.insert_if(
         Signal::UrlUnresolved,
@@ -173,6 +178,8 @@ fn parse_authority(text: &str) -> (Signals, String) {
     }
     let top_level = host.rsplit('.').next().unwrap_or_default();
     let has_empty_label = host.split('.').any(str::is_empty);
+    // No top-level domain starts with a digit, so this could be an IP address in an unknown
+    // notation.
     let looks_numeric = top_level.starts_with(|c: char| c.is_ascii_digit());
     found.insert_if(Signal::UrlUnresolved, has_empty_label || looks_numeric);
     let is_metadata = METADATA_HOSTS.contains(&host.as_str());
@@ -196,7 +203,8 @@ fn normalize_host(host: &str) -> String {
 }
 
 /// Parses an IPv4 address as `inet_aton` does: one to four decimal, octal or hexadecimal numbers,
-/// of which the last fills the remaining bytes.
+/// of which the last fills the remaining bytes. For example, `127.1`, `0x7f.1` and `2130706433` all
+/// mean 127.0.0.1.
 fn parse_ipv4(host: &str) -> Option<Ipv4Addr> {
     host.starts_with(|c: char| c.is_ascii_digit()).then_some(())?;
     let number = |part: &str| match part.strip_prefix("0x") {
@@ -207,6 +215,7 @@ fn parse_ipv4(host: &str) -> Option<Ipv4Addr> {
     let numbers: Vec<u32> = host.split('.').take(5).map(number).collect::<Option<_>>()?;
     let (last, leading) = numbers.split_last().filter(|_| numbers.len() <= 4)?;
     let mut bytes = last.to_be_bytes();
+    // Each leading number takes one byte, which the last number must have left unused.
     for (byte, number) in bytes.iter_mut().zip(leading) {
         *byte = u8::try_from(*number).ok().filter(|_| *byte == 0)?;
     }
@@ -221,6 +230,8 @@ fn ipv4_signals(address: Ipv4Addr) -> Signals {
         | [100, 100, 100, 200]
         | [168, 63, 129, 16]
         | [192, 0, 0, 192] => Signal::UrlPrivate | Signal::UrlMetadata,
+        // The unspecified, private, loopback, multicast, reserved, carrier-grade NAT, link-local
+        // and benchmarking ranges.
         [0 | 10 | 127 | 224..=255, ..]
         | [100, 64..=127, ..]
         | [169, 254, ..]
@@ -237,7 +248,9 @@ fn ipv6_signals(address: Ipv6Addr) -> Signals {
         [0, 0, 0, 0, 0 | 0xffff, 0 | 0xffff, high, low]
         | [0x64, 0xff9b, .., high, low]
         | [0x2002, high, low, ..] => ipv4_signals((u32::from(high) << 16 | u32::from(low)).into()),
+        // The AWS metadata service.
         [0xfd00, 0xec2, ..] => Signal::UrlPrivate | Signal::UrlMetadata,
+        // The unique local, link-local and multicast ranges.
         [0xfc00..=0xffff, ..] => Signal::UrlPrivate.into(),
         _ => Signals::NONE,
     }

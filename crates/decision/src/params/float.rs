@@ -37,6 +37,8 @@ pub(crate) fn sort_key(text: &str) -> Option<i64> {
     let value: f64 = text.parse().ok()?;
     // Adding 0.0 turns -0.0 into 0.0, so both zeros have the same key.
     let bits = (value + 0.0).to_bits().cast_signed();
+    // The bits of a positive double sort like its value. A negative double stores a sign and a
+    // magnitude, so its key is the negated magnitude.
     value
         .is_finite()
         .then_some(if bits < 0 { i64::MIN - bits } else { bits })

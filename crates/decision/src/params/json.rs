@@ -102,7 +102,7 @@ pub enum JsonError {
     #[error("invalid JSON: an object contains a duplicate key")]
     DuplicateKey,
     /// A `\u` escape encodes only half of a UTF-16 surrogate pair.
-    #[error("invalid JSON: a string contains an unpaired surrogate")]
+    #[error("invalid JSON: a Unicode escape in a string is an unpaired UTF-16 surrogate")]
     LoneSurrogate,
     /// An integer exceeds the length limit.
     #[error("invalid JSON: an integer has more than {INTEGER_DIGITS_MAX} digits")]

@@ -88,6 +88,7 @@ impl<'a> Operand<'a> {
         }
     }
 
+    /// Orders two strings, two Booleans or two numbers.
     pub fn order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Text(left), Self::Text(right)) => Some(left.cmp(right)),
@@ -148,7 +149,9 @@ impl<'a> Operand<'a> {
         })
     }
 
-    /// Returns the fuel needed to create, copy or compare this value.
+    /// Returns the fuel needed to create, copy or compare this value. The amounts are rough
+    /// relative costs. A small integer is cheap, but any other number needs exact decimal
+    /// arithmetic.
     pub fn fuel_cost(&self) -> usize {
         match self {
             Self::Number(Cow::Borrowed(number)) | Self::ArgumentNumber(number)

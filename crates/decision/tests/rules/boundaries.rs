@@ -1,6 +1,8 @@
 //! Tests each built-in rule in isolation, with one table row per boundary case.
 //!
-//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
+//! The rule IDs are grouped by letter: K is the kill switch and session status, R the core rules of
+//! the SP/1.0 protocol, P permissions and policy, Q quotas, and X random denial. The variants of
+//! `decision::Rule` describe each rule.
 
 use decision::facts::{Facts, HitlRule, Status};
 use decision::value::money::{NanoUsd, PerBillion};

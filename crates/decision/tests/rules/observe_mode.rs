@@ -1,7 +1,9 @@
 //! Tests the two settings that soften a denial. With `hitl_mode = "on_deny"`, some denials become
 //! approval requests. In observe mode, some denials are only recorded and the call is allowed.
 //!
-//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
+//! The rule IDs are grouped by letter: K is the kill switch and session status, R the core rules of
+//! the SP/1.0 protocol, P permissions and policy, Q quotas, and X random denial. The variants of
+//! `decision::Rule` describe each rule.
 
 use decision::facts::{Facts, HitlRule, Mode, Status};
 use decision::verdict::HaltScope;
@@ -24,21 +26,21 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
         .with(Rule::Q2);
     let rows: Vec<Row<'_>> = vec![
         (
-            "R5b",
+            "budget overrun (R5b)",
             on_deny(budget(100, 10, 11)),
             Hitl,
             "budget_overrun",
             Rule::R5b,
         ),
         (
-            "not R5",
+            "exhausted budget (R5) is still denied",
             on_deny(budget(100, 0, 11)),
             Deny,
             "budget_exhausted",
             Rule::R5,
         ),
         (
-            "not with Q2",
+            "overrun with an exceeded organization quota (Q2)",
             Facts {
                 organization_exceeded: true,
                 ..on_deny(budget(100, 10, 11))
@@ -48,7 +50,7 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
             Rule::Q2,
         ),
         (
-            "not with a later denial",
+            "overrun with a later denial",
             Facts {
                 retry_storm: true,
                 ..on_deny(budget(100, 10, 11))
@@ -80,7 +82,7 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
             Rule::Q5,
         ),
         (
-            "never K1, even listed",
+            "kill switch (K1) denies even if listed",
             Facts {
                 on_deny_rules: listed,
                 halt: Some(HaltScope::Global),
@@ -91,7 +93,7 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
             Rule::K1,
         ),
         (
-            "never R2, even listed",
+            "open circuit breaker (R2) denies even if listed",
             Facts {
                 on_deny_rules: listed,
                 circuit_tripped: true,
@@ -102,7 +104,7 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
             Rule::R2,
         ),
         (
-            "never P1, even listed",
+            "failed delegation (P1) denies even if listed",
             Facts {
                 on_deny_rules: listed,
                 delegation_failed: Some("x"),
@@ -113,7 +115,7 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
             Rule::P1,
         ),
         (
-            "never Q2, even listed",
+            "organization quota (Q2) denies even if listed",
             Facts {
                 on_deny_rules: listed,
                 organization_exceeded: true,
@@ -155,7 +157,7 @@ fn observe_mode_allows_and_records_observable_rules() {
     assert_eq!(decision.also.len(), 10);
     let rows: Vec<(&str, Facts<'_>, Verdict, &str)> = vec![
         (
-            "P2",
+            "tool not allowed (P2)",
             Facts {
                 tool_not_allowed: true,
                 ..Facts::default()
@@ -164,7 +166,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "observe:escalation:tool_not_allowed",
         ),
         (
-            "P3",
+            "policy rule (P3)",
             Facts {
                 policy_denied: Some("p"),
                 ..Facts::default()
@@ -173,7 +175,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "observe:policy:p",
         ),
         (
-            "R7",
+            "approval for every call (R7)",
             Facts {
                 hitl: HitlRule::Always,
                 ..Facts::default()
@@ -181,9 +183,9 @@ fn observe_mode_allows_and_records_observable_rules() {
             Allow,
             "observe:hitl_all_calls",
         ),
-        ("X", with_random_draw(100, 19, 0), Allow, "observe:probabilistic"),
+        ("random denial (X)", with_random_draw(100, 19, 0), Allow, "observe:probabilistic"),
         (
-            "K1",
+            "kill switch (K1)",
             Facts {
                 halt: Some(HaltScope::Global),
                 ..Facts::default()
@@ -192,7 +194,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "run_halted:global",
         ),
         (
-            "K1 pause",
+            "kill switch in pause mode (K1)",
             Facts {
                 pause: Some(HaltScope::Global),
                 ..Facts::default()
@@ -201,7 +203,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "run_halted:global",
         ),
         (
-            "K2",
+            "inactive session (K2)",
             Facts {
                 status: Status::Terminated,
                 ..Facts::default()
@@ -210,7 +212,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "session_terminated",
         ),
         (
-            "R1",
+            "malformed arguments (R1)",
             Facts {
                 malformed: true,
                 ..Facts::default()
@@ -219,7 +221,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "policy_violation:malformed_input",
         ),
         (
-            "R2",
+            "open circuit breaker (R2)",
             Facts {
                 circuit_tripped: true,
                 ..Facts::default()
@@ -228,7 +230,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "circuit_open",
         ),
         (
-            "R3",
+            "reused nonce (R3)",
             Facts {
                 nonce_seen: true,
                 ..Facts::default()
@@ -236,9 +238,9 @@ fn observe_mode_allows_and_records_observable_rules() {
             Deny,
             "policy_violation:duplicate_nonce",
         ),
-        ("R4", paused(true, false), Hitl, "hitl_pending"),
+        ("waiting for approval (R4)", paused(true, false), Hitl, "hitl_pending"),
         (
-            "P1",
+            "failed delegation (P1)",
             Facts {
                 delegation_failed: Some("x"),
                 ..Facts::default()
@@ -247,7 +249,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "delegation:x",
         ),
         (
-            "Q1",
+            "parent account (Q1)",
             Facts {
                 ancestor_denied: Some("g"),
                 ..Facts::default()
@@ -256,7 +258,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             "parent_guard_denied:g",
         ),
         (
-            "Q2",
+            "organization quota (Q2)",
             Facts {
                 organization_exceeded: true,
                 ..Facts::default()

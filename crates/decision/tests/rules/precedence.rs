@@ -1,6 +1,8 @@
 //! Tests which rule determines the verdict if several rules match.
 //!
-//! Rule IDs such as K1 and R5b are defined in docs/internals/specification.md, section 7.
+//! The rule IDs are grouped by letter: K is the kill switch and session status, R the core rules of
+//! the SP/1.0 protocol, P permissions and policy, Q quotas, and X random denial. The variants of
+//! `decision::Rule` describe each rule.
 
 use decision::decide::decide;
 use decision::facts::{Facts, Status};
@@ -20,7 +22,7 @@ fn approval_overrides_only_session_limits() {
             "hitl_transition:approve",
         ),
         (
-            "K1",
+            "kill switch (K1)",
             Facts {
                 halt: Some(HaltScope::Session),
                 ..approved_call(&approval)
@@ -29,7 +31,7 @@ fn approval_overrides_only_session_limits() {
             "run_halted:session",
         ),
         (
-            "K1 pause",
+            "kill switch in pause mode (K1)",
             Facts {
                 pause: Some(HaltScope::Global),
                 ..approved_call(&approval)
@@ -38,7 +40,7 @@ fn approval_overrides_only_session_limits() {
             "run_halted:global",
         ),
         (
-            "K2",
+            "inactive session (K2)",
             Facts {
                 status: Status::Stale,
                 ..approved_call(&approval)
@@ -47,7 +49,7 @@ fn approval_overrides_only_session_limits() {
             "session_stale",
         ),
         (
-            "R1",
+            "malformed arguments (R1)",
             Facts {
                 malformed: true,
                 ..approved_call(&approval)
@@ -56,7 +58,7 @@ fn approval_overrides_only_session_limits() {
             "policy_violation:malformed_input",
         ),
         (
-            "R2",
+            "open circuit breaker (R2)",
             Facts {
                 circuit_tripped: true,
                 ..approved_call(&approval)
@@ -65,7 +67,7 @@ fn approval_overrides_only_session_limits() {
             "circuit_open",
         ),
         (
-            "R3",
+            "reused nonce (R3)",
             Facts {
                 nonce_seen: true,
                 ..approved_call(&approval)
@@ -74,7 +76,7 @@ fn approval_overrides_only_session_limits() {
             "policy_violation:duplicate_nonce",
         ),
         (
-            "P1",
+            "failed delegation (P1)",
             Facts {
                 delegation_failed: Some("x"),
                 ..approved_call(&approval)
@@ -83,7 +85,7 @@ fn approval_overrides_only_session_limits() {
             "delegation:x",
         ),
         (
-            "P2",
+            "tool not allowed (P2)",
             Facts {
                 tool_not_allowed: true,
                 ..approved_call(&approval)
@@ -92,7 +94,7 @@ fn approval_overrides_only_session_limits() {
             "escalation:tool_not_allowed",
         ),
         (
-            "P3",
+            "policy rule (P3)",
             Facts {
                 policy_denied: Some("p"),
                 ..approved_call(&approval)
@@ -101,7 +103,7 @@ fn approval_overrides_only_session_limits() {
             "policy:p",
         ),
         (
-            "P3 already approved",
+            "policy rule that requires approval (P3)",
             Facts {
                 policy_hitl: Some("p"),
                 ..approved_call(&approval)
@@ -110,7 +112,7 @@ fn approval_overrides_only_session_limits() {
             "hitl_transition:approve",
         ),
         (
-            "Q1",
+            "parent account (Q1)",
             Facts {
                 ancestor_denied: Some("g"),
                 ..approved_call(&approval)
@@ -119,7 +121,7 @@ fn approval_overrides_only_session_limits() {
             "parent_guard_denied:g",
         ),
         (
-            "Q2",
+            "organization quota (Q2)",
             Facts {
                 organization_exceeded: true,
                 ..approved_call(&approval)

@@ -9,6 +9,8 @@ use decision::verdict::Verdict;
 /// A description, the facts, and the expected verdict, reason and rule.
 pub type Row<'a> = (&'a str, Facts<'a>, Verdict, &'a str, Rule);
 
+/// Returns the facts of a call with this budget limit, remaining budget and estimated cost, all in
+/// nano-USD.
 pub fn budget(initial: i64, available: i64, estimate: i64) -> Facts<'static> {
     Facts {
         budget: Some(BudgetFacts {
@@ -40,7 +42,8 @@ pub fn amplified(max: u32, repeats: u32) -> Facts<'static> {
     }
 }
 
-/// Returns the facts of a call that is subject to random denial. `drawn` is the random number.
+/// Returns the facts of a call that is subject to random denial, with the maximum jitter. A lower
+/// `random_number` makes a denial more likely.
 pub fn with_random_draw(initial: i64, available: i64, random_number: u32) -> Facts<'static> {
     Facts {
         draw: Some(ProbabilisticDraw {
@@ -51,6 +54,8 @@ pub fn with_random_draw(initial: i64, available: i64, random_number: u32) -> Fac
     }
 }
 
+/// Returns the facts of a call in a paused session. `is_pending_call` means that this call is the
+/// one that awaits approval, and `decided` means that an approver has decided.
 pub fn paused(is_pending_call: bool, decided: bool) -> Facts<'static> {
     Facts {
         status: Status::Paused {
@@ -118,6 +123,7 @@ pub fn approval() -> Transition {
     }
 }
 
+/// Returns the facts of `identified_call` when it is retried after an approver's decision.
 pub fn approved_call(approval: &Transition) -> Facts<'_> {
     Facts {
         status: Status::Paused {

@@ -18,7 +18,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
-use crate::json_types::{Amount, Count, Price, Uint64String, non_empty, pairs, time};
+use crate::json_types::{Amount, Count, Price, Uint64String, deserialize_unique_map, non_empty, time};
 use crate::problem::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
@@ -43,7 +43,7 @@ pub struct Call {
     #[serde(default)]
     model: String,
     /// Up to 32 tags. Tags can only make the verdict stricter.
-    #[serde(default, deserialize_with = "pairs")]
+    #[serde(default, deserialize_with = "deserialize_unique_map")]
     tags: HashMap<String, String>,
     /// Evaluates the call without changing any state. A dry run never returns ALLOW.
     #[serde(default)]
@@ -77,7 +77,7 @@ pub struct Call {
     #[serde(default)]
     framework: String,
     /// Up to 32 key-value pairs that describe the session.
-    #[serde(default, deserialize_with = "pairs")]
+    #[serde(default, deserialize_with = "deserialize_unique_map")]
     metadata: HashMap<String, String>,
 }
 

@@ -10,7 +10,7 @@ use wire::proto::shackle::v1 as proto;
 use wire::{RpcError, ValidationError};
 
 use crate::extract::json::Body;
-use crate::json_types::{Amount, Uint64String, non_empty, pairs};
+use crate::json_types::{Amount, Uint64String, deserialize_unique_map, non_empty};
 use crate::problem::{Problem, ProblemDetails};
 use crate::rpc_client::CallerClient;
 
@@ -30,7 +30,7 @@ pub struct Run {
     /// The agent framework, such as `crewai` or `langgraph`.
     pub framework: String,
     /// Up to 32 key-value pairs that describe the session.
-    #[serde(deserialize_with = "pairs")]
+    #[serde(deserialize_with = "deserialize_unique_map")]
     pub metadata: HashMap<String, String>,
 }
 

@@ -5,6 +5,10 @@
 //! a [`RuleEvaluation`], which adds the conditions that depend on replicated state, such as the
 //! session's labels.
 //!
+//! Some guards also need the parameters to be inspected, for example as a shell command or as SQL.
+//! An inspection produces signals, which are named findings that rules can test. If no guard needs
+//! that, the first phase produces the final results.
+//!
 //! INVARIANT: a child guard never loosens the rules of its ancestors. Each guard can have a tool
 //! catalog, which describes tools, and a child could use its catalog to make a tool look safe. To
 //! prevent that, a guard's rules are first evaluated with only its own catalog and those of its
@@ -76,12 +80,17 @@ fn inspect<'p>(
     mut context: CallContext<'p>,
     inspectors: &mut Inspectors,
 ) -> Inspected {
+    // `tool` accumulates what the catalogs so far say about the tool. `inspected_catalog_rows` is
+    // the number of catalog entries that it had at the last inspection.
     let (mut tool, mut inspected_catalog_rows) = (Tool::default(), None);
     let mut inspection = input.params.map(|params| inspectors.begin(params));
     context.is_partial = inspection
         .as_ref()
         .is_some_and(|inspection| inspection.is_partial);
     let (mut enforcing, mut observing) = (Fuel::default(), Fuel::default());
+    // For each guard so far, `results` has the guard, whether its rules ignore `context`, and the
+    // rules that have matched. `tested_signals` retains the signals that made a rule match, in case
+    // a later inspection no longer reports them.
     let (mut results, mut tested_signals, mut needs_inspection) = (BTreeMap::new(), Signals::NONE, false);
     for (index, guard) in path.top_down() {
         tool.merge(guard.tools.as_ref(), input.tool);
@@ -166,6 +175,7 @@ pub struct RuleEvaluation {
     pub(crate) inspectors: u32,
     /// The matching rules of each guard, outermost first.
     pub(crate) hits: Vec<Hits>,
+    /// The effects of each guard's matching rules, such as a denial, in the same order.
     pub(crate) matched: Vec<Matched>,
     /// The labels that the matching rules add.
     pub(crate) rule_labels: BTreeSet<Keyword>,
@@ -199,6 +209,8 @@ impl RuleEvaluation {
         Ok(evaluation)
     }
 
+    /// Applies the conditions on the tool's catalog entries and on labels to the first phase's
+    /// results.
     fn evaluate_content(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
         (self.inspectors, self.findings.signals) = (inspected.version, inspected.signals);
         let mut tool = Tool::default();
@@ -206,6 +218,8 @@ impl RuleEvaluation {
             let before = (tool.types.len(), tool.operations.len());
             tool.merge(guard.tools.as_ref(), &call.tool);
             self.check_tool_type(guard, &tool);
+            // If this catalog gave the tool a new type or operation, the outer guards must allow
+            // that too.
             if before != (tool.types.len(), tool.operations.len()) {
                 path.top_down()
                     .take(depth)

@@ -63,6 +63,8 @@ impl GuardPath {
             }
         }
         let ceiling = rows.guard(&GuardScope::Ceiling)?;
+        // Combines all guards or, if `enforcing` is set, only those that are not in observe mode. A
+        // guard in observe mode only records what it would deny.
         let merged = |enforcing: bool| {
             if let ([(_, only)], None, false) = (guards.as_slice(), &ceiling, enforcing) {
                 return only.clone();

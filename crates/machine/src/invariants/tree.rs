@@ -127,6 +127,7 @@ impl Check<'_> {
     /// Checks that label sets are bounded and have positive counts, and that an agent's retained
     /// labels have expiry times and exactly one timer.
     pub(super) fn labels(&mut self) {
+        // A full set can have one more label, which stands for all those that did not fit.
         let is_valid =
             |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
         let (mut scheduled, mut with_labels) = (Vec::new(), Vec::new());

@@ -2,6 +2,10 @@
 //!
 //! An allocation is a sub-budget for a named guard. Its amount is reserved on the source account,
 //! which belongs to the guard's organization or to one of the guard's ancestors.
+//!
+//! For example, allocating $30 of an organization's $100 leaves $70 available to others. If the
+//! guard's sessions spend $10 and the allocation is then returned, the organization is charged $10
+//! and has $90 available.
 
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
@@ -35,6 +39,7 @@ pub(crate) fn allocate(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) ->
         {
             return Err(PreconditionError::AllocationTargetInUse(id).into());
         }
+        // `covers` checks the available amount, and `fits` checks that no sum overflows.
         if !covers(&source, amount) || !fits(&source, amount) {
             return Err(PreconditionError::InsufficientBudget(source.id, amount).into());
         }
@@ -97,6 +102,7 @@ pub(crate) fn return_to_source(ctx: &mut ApplyContext<'_>, request: &ReturnAlloc
         let overflow = || PreconditionError::ReturnOverflow(allocation.source.clone(), spent);
         source.spent = source.spent.checked_add(spent).ok_or_else(overflow)?;
         source.add_estimated(account.estimated.unwrap_or_default());
+        // Release the amount that the source had reserved for the allocation.
         source.add_allocated(NanoUsd::ZERO.saturating_sub(account.held_on_source()));
         source.held = source.held.saturating_add(held);
         let sequence = ctx.record(Entry {

@@ -13,8 +13,14 @@ use crate::row::{
 };
 use crate::step::credential::{console_sessions, end_console, organization_name, remove};
 
-/// Logs a user in to the console in two steps. A user with a certificate gets a single-use link,
-/// and the browser that opens the link exchanges it for a console session.
+/// Logs a user in to the console in two steps, both of which use this command:
+///
+/// 1. A user with a certificate gets a single-use link. `command.by.credential` is `None`.
+/// 2. The browser that opens the link exchanges it for a console session. `command.by.credential`
+///    is the link.
+///
+/// Links and sessions are both stored as a `Credential`. Its `expires_at` moves forward as a
+/// session is used, but never past the absolute limit `console.until`.
 pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyResult {
     if let Some(existing) = ctx.find::<Credential>(&command.id)? {
         // A request for a link is retried with the same ID if its reply was lost.
@@ -30,6 +36,7 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         None => (create_link(ctx, command)?, CONSOLE_LINK_TTL),
     };
     let expires_at = ctx.now().plus(ttl).min(console.until);
+    // Only the second step is audited. The sequence number 0 means that there is no audit entry.
     let mut sequence = 0;
     if !console.is_link {
         sequence = ctx.record(Entry {

@@ -1,4 +1,8 @@
-//! Records an approver's decision on a pending call. The first final decision wins.
+//! Records an approver's decision on a call that is waiting for approval.
+//!
+//! The first decision to approve, modify or reject the call wins. Deferring or escalating leaves
+//! the approval open for another decision. An approved call does not run until its agent retries
+//! it.
 
 use audit::{Entry, Kind};
 
@@ -49,6 +53,8 @@ fn record_decision(
     if ctx.now() >= approval.expires_at {
         return Err(ConflictError::ApprovalExpired(approval.id).into());
     }
+    // The digest covers the details that the approver was shown, so a decision cannot apply to
+    // anything else.
     if decide.info_digest != approval.info_digest {
         return Err(ConflictError::InfoDigestMismatch.into());
     }
@@ -79,6 +85,8 @@ fn record_decision(
     if approval.status == ApprovalStatus::Rejected {
         let mut session = ctx.require::<Session>(&approval.session)?;
         approval::cancel_call(ctx, &mut session, &approval)?;
+        // Remember the latest rejections, so that repeating the call does not ask an approver
+        // again.
         let rejected = session.rejected.get_or_insert_default();
         rejected.truncate(REJECTED_MAX.saturating_sub(1));
         rejected.insert(0, approval.id.clone());

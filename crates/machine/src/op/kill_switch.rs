@@ -1,5 +1,8 @@
-//! Engages and releases the kill switch (section 13 of the specification). An engaged kill switch
-//! is called a halt.
+//! Engages and releases the kill switch (section 13 of the specification).
+//!
+//! An engaged kill switch is called a halt. From the least to the most strict, its mode refuses new
+//! sessions (drain), requires approval for all calls (pause), or denies all calls (halt). Each
+//! scope has one halt row, so engaging a scope again updates that row.
 
 use audit::{Detail, Entry, Kind};
 use decision::HaltMode;
@@ -40,7 +43,11 @@ fn engage_once(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String
         Some(halt) if halt.engaged => merge_into(ctx, engage, halt),
         released => new_halt(ctx, engage, released),
     };
+    // Remember a drain separately from the mode, so that new sessions stay refused even if a
+    // stricter mode is also engaged.
     halt.drains |= engage.mode == HaltMode::Drain;
+    // A caller without an organization is a cluster operator. A tenant cannot release a halt that a
+    // cluster operator has engaged.
     if engage.by.organization.is_none() {
         halt.cluster_operator
             .get_or_insert_with(|| engage.by.name.clone());
@@ -99,7 +106,8 @@ fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Hal
     Record::new(engage.scope.clone(), halt)
 }
 
-/// Updates a halt that is engaged a second time. The stricter mode and the later expiry win.
+/// Updates a halt that is engaged a second time. The stricter mode wins. The halt expires only if
+/// both engagements are drains with a TTL, and it then expires at the later time.
 fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
     halts::cancel_timer(ctx, &halt);
     let is_drain = halt.mode == HaltMode::Drain && engage.mode == HaltMode::Drain;

@@ -4,6 +4,10 @@
 //! hold by replacing it with the actual cost (section 11 of the specification). A call can have
 //! several partial reports and one final report. If the hold has already expired, a late final
 //! report replaces the amount that was charged at expiry.
+//!
+//! For example, a call holds $10 and a partial report charges $3. The hold then expires, which
+//! charges the other $7. If a late final report says $2, the $7 is replaced by $2, so that report
+//! charges -$5 and the call has cost $5 in total.
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
@@ -31,6 +35,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
     }
     let requester = Requester::Session(report.session.clone());
     ctx.idempotent(requester, report.request.as_ref(), |ctx| {
+        // A report identifies its call either by number or by the request ID of its PreExec.
         let Some(request_id) = &report.call else {
             return settle_call(ctx, report, session);
         };
@@ -51,7 +56,7 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
     let call = call.ok_or(PreconditionError::CallNotAllowed(number))?;
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
     let guard = path.effective();
-    let before = own_available(ctx, &path, &session)?;
+    let available_before = own_available(ctx, &path, &session)?;
     let (is_late, charged_at_expiry) = match call.phase {
         Phase::Allowed => (false, NanoUsd::ZERO),
         Phase::Expired(charged) => (true, charged),
@@ -60,7 +65,7 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
         }
         // The call was already settled by an identical report.
         Phase::Settled { charged, .. } if !report.partial && call.phase == settled_phase(report, charged) => {
-            return Ok(reply(ctx, charged, before, 0).into_replayed());
+            return Ok(reply(ctx, charged, available_before, 0).into_replayed());
         }
         Phase::Settled { charged, .. } => {
             return Err(ConflictError::AlreadySettled(number, charged).into());
@@ -76,6 +81,8 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
 
     let mut hold = ctx.require::<Hold>(&id)?;
     let (charge, cost_source) = charge(report, &path, &hold, charged_at_expiry);
+    // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
+    // `uncharged`.
     let amount = charge.min(max_charge(guard, &hold));
     let usage = charge_accounts_and_meters(ctx, report, &mut hold, amount, charged_at_expiry, cost_source)?;
     let remaining = own_available(ctx, &path, &session)?;
@@ -99,7 +106,7 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
     let sequence = ctx.record(Entry {
         call_number: number,
         tool_name: call.tool.as_str().to_owned(),
-        budget_before: before.unwrap_or(NanoUsd::ZERO),
+        budget_before: available_before.unwrap_or(NanoUsd::ZERO),
         budget_after: remaining.unwrap_or(NanoUsd::ZERO),
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         reason: kind.to_owned(),
@@ -131,6 +138,8 @@ fn charge_accounts_and_meters<'r>(
         }
         false => (Settle::Close(amount), meters::Settlement::Final),
     };
+    // Accounts track how much of their spend is only an estimate. A reported cost is exact, so it
+    // removes the estimate that was charged at expiry.
     let estimated = match cost_source {
         CostSource::Reported => NanoUsd::ZERO.saturating_sub(charged_at_expiry),
         CostSource::Priced | CostSource::Held | CostSource::Expired => amount,
@@ -215,10 +224,12 @@ fn reply(ctx: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, s
     })
 }
 
-/// Returns the amount that this report adds to the call's charges, and how it was determined.
+/// Returns the amount that this report adds to the call's charges, and how it was determined. The
+/// amount is negative if a late report is lower than the charge at expiry.
 ///
-/// A final report adds to the partial ones and replaces what was charged at expiry. If the final
-/// cost is unknown, the rest of the hold is charged.
+/// A final report adds to the partial ones and replaces what was charged at expiry. The rest of the
+/// hold is charged instead if the final cost is unknown, or if it is lower and the guard requires
+/// that a call costs at least its hold (`at_least`).
 fn charge(
     report: &PostExec,
     path: &GuardPath,
@@ -261,7 +272,8 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// Prices the reported tokens, for a report without a cost.
+/// Prices the reported tokens, for a report without a cost. Returns `None` if the report has no
+/// model or no tokens, or if no guard has a price for the model.
 fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
@@ -270,7 +282,9 @@ fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
         cached: cached_tokens(report),
         output: report.tokens_out,
     };
-    // A tenant's model price must not undercut the ceiling's price for unlisted models.
+    // The ceiling is the cluster operator's guard for all tenants. If it sets a price for unlisted
+    // models, the cost according to the ceiling alone is a minimum. A tenant could otherwise lower
+    // the cost by listing a cheap price for such a model.
     let ceiling = path.ceiling().map(|ceiling| &ceiling.prices);
     let floor = ceiling.filter(|prices| prices.other_models != price::Prices::default().other_models);
     price::token_cost(prices, model, tokens).max(price::token_cost(floor.into_iter(), model, tokens))

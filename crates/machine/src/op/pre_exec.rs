@@ -1,10 +1,23 @@
 //! Handles PreExec, in which an agent requests permission to make one tool call.
 //!
-//! The handler loads the relevant state and passes it to `decision::decide`, which returns ALLOW,
-//! DENY or HITL (human approval required). It then writes the reserved budget, the counters, any
-//! approval request and the audit entry in one atomic change. A retry is answered from the stored
-//! call. Section 10 of the specification covers retries. Names such as `Rule::R5` are the
-//! specification's names for the built-in rules.
+//! The handler works in three steps:
+//!
+//! 1. It looks for a stored call that this command repeats. Most retries are answered by
+//!    `step::retry` (section 10 of the specification).
+//! 2. It loads the relevant state and passes it to `decision::decide`, which returns ALLOW, DENY or
+//!    HITL (human approval required).
+//! 3. It applies that verdict in one atomic change. ALLOW reserves the call's estimated cost, which
+//!    is called a hold. DENY can trip the session's circuit breaker. HITL opens an approval, and
+//!    the call is then *pending* until that approval is used, rejected, canceled or expires.
+//!
+//! Two kinds of retry go through steps 2 and 3 again, because their verdict may have changed:
+//!
+//! - An approver has decided on the pending call. For example, call 7 gets HITL, an approver
+//!   approves it, and the agent sends call 7 again and gets ALLOW.
+//! - The call got a *transient* denial, whose cause can go away, such as a rate limit or a halt.
+//!   Such a call is stored as `Phase::DeniedRetryable`. All other denials are final.
+//!
+//! Names such as `Rule::R5` are the specification's names for the built-in rules.
 
 use audit::Entry;
 use audit::facts::Bytes;
@@ -37,20 +50,33 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
     not_negative_or_unset("estimated_cost", &call.estimate)?;
     let call = &*with_number_and_nonce(ctx, &session, call)?;
-    let (pending, earlier) = match look_up(ctx, &mut session, call)? {
-        // The first retry after an approver's decision is evaluated like a new call.
-        CallLookup::Retry(earlier) if is_decided(ctx, &earlier)? => (Some(earlier), None),
-        CallLookup::Retry(earlier) => return answer_retry(ctx, &session, call, earlier),
-        CallLookup::New(earlier) => (None, earlier),
+    // `decided_call` is this call's own row, if it is pending and an approver has decided on it.
+    // `same_number_call` is any other stored row with this number. It is usually an attempt of this
+    // call that got a transient denial. At most one of the two is set.
+    let (decided_call, same_number_call) = match look_up(ctx, &mut session, call)? {
+        CallLookup::Retry(stored) if is_decided(ctx, &stored)? => (Some(stored), None),
+        CallLookup::Retry(stored) => return answer_retry(ctx, &session, call, stored),
+        CallLookup::New(stored) => (None, stored),
     };
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    // The call's parameters are not in the Raft log, so the node that received the call has already
+    // matched them against the policy rules. If a guard has changed since then, that node must
+    // match them again. The sequence number 0 means that no audit entry was written.
     if !is_evaluated(&path, call) {
         return Ok(Reply::Reevaluate(ctx.position(0)));
     }
+    // Complete that node's results with the conditions on replicated state, such as labels.
     let evaluation = &RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?;
     let hold = price(&path, call, &evaluation.matched);
     let accounts = Accounts::load(ctx, call, &session, &path, hold)?;
-    let approval = CallApproval::find(ctx, &session, call, pending, earlier.as_ref(), path.effective())?;
+    let approval = CallApproval::find(
+        ctx,
+        &session,
+        call,
+        decided_call,
+        same_number_call.as_ref(),
+        path.effective(),
+    )?;
     let nonces = nonces(ctx, &call.session, call.nonce)?;
     let [a, b, c, d, ..] = ctx.random();
     let mut facts = CallFacts {
@@ -67,26 +93,33 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         pending_limit_reached: false,
     };
     let (mut decision, mut inputs) = facts.decide();
+    // An ordinary session denies all new calls once too many are pending, which `decide` has
+    // already taken into account. A shared session serves many unrelated runs, so it denies only
+    // the calls that would need another approval. Only the first decision can identify those calls.
     let needs_new_approval = decision.verdict == Verdict::Hitl && approval.approval.is_none();
     if needs_new_approval && session.shared_session && has_max_pending(&session) {
         facts.pending_limit_reached = true;
         (decision, inputs) = facts.decide();
     }
-    let pending_decision = PendingDecision {
+    // A pending call added its labels when it got HITL.
+    let had_labels =
+        approval.is_call_pending() || same_number_call.as_ref().is_some_and(|stored| stored.labels_added);
+    let unapplied = UnappliedDecision {
         call,
         path: &path,
         decision,
         evaluation,
-        had_labels: approval.is_call_pending() || earlier.as_ref().is_some_and(|call| call.labels_added),
-        earlier: earlier.map(|earlier| earlier.row),
+        had_labels,
+        same_number_call: same_number_call.map(|record| record.row),
     };
-    pending_decision.execute(ctx, session, accounts, approval, nonces, inputs)
+    unapplied.execute(ctx, session, accounts, approval, nonces, inputs)
 }
 
 /// Determines whether the call is new or a retry.
 ///
-/// While the kill switch is in pause mode, every call creates an approval request. If the pause has
-/// since been released and such requests would block this call, they are withdrawn first.
+/// While the kill switch is in pause mode, every call needs an approval. Once the pause is
+/// released, no approver has a reason to decide on those approvals. If they could block this call,
+/// they are *withdrawn* first: each approval is canceled, and its call becomes a transient denial.
 fn look_up(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -102,9 +135,9 @@ fn look_up(
     let obsolete = approval::from_released_pause(ctx, session)?;
     let is_affected = match &found {
         CallLookup::New(_) => !obsolete.is_empty(),
-        CallLookup::Retry(earlier) => obsolete
+        CallLookup::Retry(stored) => obsolete
             .iter()
-            .any(|approval| approval.call_number == earlier.id.1),
+            .any(|approval| approval.call_number == stored.id.1),
     };
     // A call that must be reevaluated because its guards changed must not change any state.
     if !is_affected || !is_evaluated(&GuardPath::for_session(&*ctx.rows, session)?, call) {
@@ -115,8 +148,8 @@ fn look_up(
 }
 
 /// Returns whether the call is pending and an approver has decided on it.
-fn is_decided(ctx: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
-    let (Phase::AwaitingApproval, Some(id)) = (earlier.phase, &earlier.approval) else {
+fn is_decided(ctx: &ApplyContext<'_>, stored: &Call) -> Result<bool, Fault> {
+    let (Phase::AwaitingApproval, Some(id)) = (stored.phase, &stored.approval) else {
         return Ok(false);
     };
     let approval = ctx.find::<Approval>(id)?;
@@ -124,27 +157,28 @@ fn is_decided(ctx: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
 }
 
 /// A decision that has not been applied to the state yet.
-struct PendingDecision<'d> {
+struct UnappliedDecision<'d> {
     call: &'d PreExec,
     path: &'d GuardPath,
     decision: Decision,
     evaluation: &'d RuleEvaluation,
-    /// Whether an earlier attempt of this request already added the labels of its matching rules.
+    /// Whether an earlier attempt of this call already added the labels of its matching rules.
     had_labels: bool,
-    /// The stored call with the same number, unless that call is pending.
-    earlier: Option<Call>,
+    /// The stored row with this call's number, unless it is this call's own pending row.
+    same_number_call: Option<Call>,
 }
 
 /// The effect of a verdict on the call's row.
 struct Outcome {
     phase: Phase,
+    /// The approval that the call used (ALLOW) or is waiting for (HITL).
     approval: Option<ApprovalId>,
     ticket: Option<Ticket>,
     /// Whether the call remains pending, in which case its row is left unchanged.
     stays_pending: bool,
 }
 
-impl PendingDecision<'_> {
+impl UnappliedDecision<'_> {
     /// Applies the decision. `inputs` are its encoded inputs, for the audit entry.
     fn execute(
         self,
@@ -157,7 +191,7 @@ impl PendingDecision<'_> {
     ) -> ApplyResult {
         let (call, verdict) = (self.call, self.decision.verdict);
         let budget_before = accounts.own_available().unwrap_or(NanoUsd::ZERO);
-        let pending_request = approval.pending.as_ref().and_then(|call| call.request.clone());
+        let pending_request_id = approval.pending.as_ref().and_then(|call| call.request.clone());
         let denying_approval = self.denying_approval(&approval);
         record_activity(&mut session, ctx.now());
         let labels_added = self.add_labels(ctx, &mut session)?;
@@ -177,18 +211,19 @@ impl PendingDecision<'_> {
         let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
         if !outcome.stays_pending {
-            // A client without request IDs may reuse the number of a call that was not denied. That
-            // call's row must not be overwritten.
+            // If the number belongs to a call that was not denied, keep that row and do not store
+            // this call. Only clients without request IDs can cause this.
             let is_denied = |call: &Call| matches!(call.phase, Phase::Denied | Phase::DeniedRetryable);
-            let is_number_free = self.earlier.as_ref().is_none_or(is_denied);
-            // An earlier attempt that got a transient denial passes on its withdrawn approval
-            // request, which stays attached to the call for as long as the denial is transient.
-            let (denied_request, withdrawn_approval) = match self.earlier {
+            let is_number_free = self.same_number_call.as_ref().is_none_or(is_denied);
+            // If the previous attempt's approval was withdrawn (see `look_up`), the agent may still
+            // present that approval's ID. The row keeps the ID while the call remains retryable, so
+            // that `CallApproval::find` ignores it instead of denying the call for presenting it.
+            let (denied_request_id, withdrawn_approval) = match self.same_number_call {
                 Some(row) if row.phase == Phase::DeniedRetryable => (row.request, row.approval),
                 _ => (None, None),
             };
-            // Only the newest request ID of a call is remembered.
-            if let Some(request) = pending_request.or(denied_request) {
+            // A retry can have a new request ID. Only the newest ID of a call is remembered.
+            if let Some(request) = pending_request_id.or(denied_request_id) {
                 forget_request(ctx, &call.session, request);
             }
             let row = Call {
@@ -215,17 +250,19 @@ impl PendingDecision<'_> {
         Ok(Reply::Verdict(reply))
     }
 
-    /// Adds labels to the session: those of the matching rules, once per request, and those of the
-    /// tool if the call is allowed. Returns whether the rules' labels have now been added for this
-    /// request.
+    /// Adds labels to the session: those of the matching rules, once per call however often it is
+    /// retried, and those of the tool if the call is allowed. Returns whether the rules' labels
+    /// have now been added for this call.
     fn add_labels(&self, ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
         let rule_labels = &self.evaluation.rule_labels;
         let labels_if_allowed = &self.evaluation.labels_if_allowed;
         if rule_labels.is_empty() && labels_if_allowed.is_empty() {
             return Ok(false);
         }
-        // These built-in rules, such as those for halts and replayed nonces, are checked before the
-        // policy rules.
+        // These built-in rules take precedence over the policy rules: a halt (K1), an ended or
+        // stale session (K2), malformed arguments (R1), a tripped circuit breaker (R2), a reused
+        // nonce (R3), a paused session or an approver's decision (R4), a failed delegation check
+        // (P1) and a tool that is not allowed (P2).
         let reached_policy_rules = !matches!(
             (self.decision.verdict, self.decision.rule),
             (
@@ -248,7 +285,8 @@ impl PendingDecision<'_> {
         Ok(true)
     }
 
-    /// Returns the approval that caused a denial, so that the caller can look up its successor.
+    /// Returns the approval that caused a denial. If the approver edited the call's parameters, the
+    /// agent uses this ID to look up the edited call, which it may run instead.
     fn denying_approval(&self, approval: &CallApproval) -> Option<ApprovalId> {
         // R4 is the rule that matches a call against its approval.
         let is_by_approval = self.decision.verdict == Verdict::Deny && self.decision.rule == Rule::R4;
@@ -291,17 +329,21 @@ impl PendingDecision<'_> {
     ) -> Result<Outcome, Fault> {
         let number = self.call.call_number;
         let is_transient = self.is_transient(accounts);
-        // Q6 is loop detection, and R5 denies a call because the session's budget is exhausted.
+        // Q6 is loop detection.
         if self.decision.rule == Rule::Q6 {
             record_loop_denial(session, self.call, self.path.effective(), &self.decision.reason);
         }
-        let is_budget_only_reserved = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
-        let trips = !is_budget_only_reserved && self.trips(session, is_transient);
+        // R5 denies a call because no budget is available. That does not trip the circuit breaker
+        // if some of the budget is only held by other calls.
+        let budget_is_held_but_not_spent = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
+        let trips = !budget_is_held_but_not_spent && self.trips(session, is_transient);
         if trips {
             trip(ctx, session, self.decision.reason.clone(), number)?;
         }
+        // A trip makes even a transient denial final.
         let is_retryable = is_transient && !trips;
-        // R3 denies a reused nonce. A retransmitted request is not misbehavior.
+        // Count the denial toward the limit on consecutive denials. A reused nonce (R3) does not
+        // count, because the client has probably only sent a request twice.
         let is_retransmission = self.decision.rule == Rule::R3;
         if !is_retryable && !is_retransmission {
             session.denials = session.denials.saturating_add(1);
@@ -318,7 +360,8 @@ impl PendingDecision<'_> {
             },
             approval: None,
             ticket: None,
-            // A pending call that is denied, for example by a halt, stays pending.
+            // Denying a retry, for example because of a halt, does not close the call's approval.
+            // The agent can retry again later.
             stays_pending: approval.is_call_pending(),
         })
     }
@@ -410,6 +453,8 @@ impl PendingDecision<'_> {
     /// Returns whether the denial is transient, so that the same request may succeed after a halt
     /// or pause is lifted, a window or period ends, or another hold is settled.
     fn is_transient(&self, accounts: &Accounts) -> bool {
+        // A lack of budget is transient only if a meter caused it, because a new period will begin,
+        // or if other calls' holds did, because they may cost less than estimated.
         match &self.decision.reason {
             Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
             Reason::RateExceeded | Reason::WindowExceeded => true,
@@ -426,19 +471,24 @@ impl PendingDecision<'_> {
     /// never does.
     fn trips(&self, session: &Session, is_transient: bool) -> bool {
         let decision = &self.decision;
+        // These rules check the session's own account (R5 and R5b), the accounts of its guards and
+        // agent (Q1), and its organization's account (Q2).
         let is_budget_rule = matches!(decision.rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2);
         if is_transient && is_budget_rule {
             return false;
         }
         match self.path.guard_for_trips().trip_policy {
-            // A policy rule of an enforcing guard specifies whether it trips.
+            // P3 means that a policy rule denied the call, and each policy rule specifies whether
+            // it trips. Guards in observe mode never deny, so their rules are left out.
             TripPolicy::Behavior if decision.rule == Rule::P3 => {
-                let found = rule_results(self.path, &self.evaluation.matched, true);
+                let skip_observing_guards = true;
+                let found = rule_results(self.path, &self.evaluation.matched, skip_observing_guards);
                 let is_deciding =
                     |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
                 select_denial(found).is_some_and(|denied| denied.trips && is_deciding(denied))
             }
-            // The loop heuristics first deny with a warning that a model can act on.
+            // The first few denials by loop detection (Q6) are only warnings, which give the model
+            // a chance to change its behavior.
             TripPolicy::Behavior if decision.rule == Rule::Q6 => {
                 warnings_exhausted(session, self.path.guard_for_trips())
             }
@@ -450,15 +500,16 @@ impl PendingDecision<'_> {
             {
                 false
             }
-            // A session that is halted, ended, stale or already tripped does not need to trip, and
-            // a probabilistic denial is not misbehavior.
+            // A session that is halted (K1), ended or stale (K2), or already tripped (R2) does not
+            // need to trip, and a random denial (X) is not misbehavior.
             TripPolicy::EveryDenial => !matches!(decision.rule, Rule::K1 | Rule::K2 | Rule::R2 | Rule::X),
             TripPolicy::Never => false,
         }
     }
 }
 
-/// Creates the ticket for an allowed call, if the guard issues tickets.
+/// Creates the ticket for an allowed call, if the guard issues tickets. A ticket is a single-use
+/// authorization that is redeemed before the tool runs.
 fn issue_ticket(ctx: &mut ApplyContext<'_>, path: &GuardPath) -> Option<Ticket> {
     let ttl = path.effective().ticket_ttl?;
     Some(Ticket {

@@ -1,4 +1,5 @@
-//! Creates or replaces one guard, or a bundle of guards atomically.
+//! Creates or replaces one guard, or a bundle of guards atomically. A guard is a set of limits and
+//! policy rules.
 //!
 //! A guard is validated when it is written. Every call reads the current guards, so a change
 //! applies to existing sessions from the next command on.
@@ -61,6 +62,7 @@ pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> Ap
 /// been written, but signatures are checked against the policy keys from before the bundle.
 fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
     let signed = signed.map(|bundle| (PutBundle::signed_data(&bundle.guards), &bundle.signature));
+    // Many guards can list the same key, so cache the result of verifying the signature with it.
     let mut signed_by_key = BTreeMap::new();
     let mut has_signed = |key: &[u8; 32]| {
         let Some((bundle, signature)) = &signed else {
@@ -96,25 +98,29 @@ fn check_policy_signature(
     put: &PutGuard,
     has_signed: &mut impl FnMut(&[u8; 32]) -> bool,
 ) -> ApplyResult<()> {
-    for (scope, guard) in ancestors::guards_that_must_sign(rows, &put.scope, &put.guard)? {
-        let Some(keys) = &guard.policy_keys else { continue };
-        let its_ancestors = ancestors::on_path(rows, &scope, &guard)?;
-        let is_its_ancestor =
-            put.scope.named().is_some() && its_ancestors.iter().any(|(ancestor, _)| *ancestor == put.scope);
-        let is_required =
-            !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || is_its_ancestor));
-        if is_required && !keys.iter().any(&mut *has_signed) {
-            let error = AccessError::GuardSignatureMissing(put.scope.clone(), scope);
+    for (signer_scope, signer) in ancestors::guards_that_must_sign(rows, &put.scope, &put.guard)? {
+        let Some(keys) = &signer.policy_keys else { continue };
+        let signer_ancestors = ancestors::on_path(rows, &signer_scope, &signer)?;
+        let signer_is_descendant = put.scope.named().is_some()
+            && signer_ancestors.iter().any(|(ancestor, _)| *ancestor == put.scope);
+        let is_exempt =
+            put.by.name.starts_with("cluster/admin/") && (signer_scope == put.scope || signer_is_descendant);
+        if !is_exempt && !keys.iter().any(&mut *has_signed) {
+            let error = AccessError::GuardSignatureMissing(put.scope.clone(), signer_scope);
             return Err(Refusal::PermissionDenied(error).into());
         }
     }
     Ok(())
 }
 
+/// Validates one guard against the stored guards. `is_signed` is whether its bundle has a
+/// signature.
 fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     let earlier = rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
-    // A signature covers exactly one version, so it cannot be replayed to restore an old guard.
+    // The command names the version that it expects to replace, or 0 to replace any version. A
+    // signed command must always name the current version, so that it cannot be replayed to restore
+    // an old guard.
     if (put.guard.version != 0 || is_signed) && put.guard.version != version {
         let (scope, expected) = (put.scope.clone(), put.guard.version);
         return Err(ConflictError::GuardVersion {
@@ -168,6 +174,8 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fau
     Ok((guard, sequence))
 }
 
+/// Checks that the guard and its ancestors together use at most `LABELS_MAX` different labels. If
+/// the ancestors alone already use more, the guard is accepted as long as it adds no new label.
 fn check_label_count(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let ancestors = ancestors::on_path(rows, &put.scope, &put.guard)?;
     let mut labels: BTreeSet<_> = ancestors

@@ -23,6 +23,8 @@ use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::counters::trip;
 use crate::step::{accounts, session};
 
+/// Registers a session. `resume`, `reuse` and `open` each return the session's ID, its effective
+/// guard and the sequence number of the audit entry, which is 0 if none was written.
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult {
     let by = &register.by;
     if !by.may_act_as(&register.organization, &register.agent) {
@@ -89,7 +91,8 @@ fn resume(
     Ok((id.clone(), guard, sequence))
 }
 
-/// Returns the session that the request's session key refers to, if there is one.
+/// Returns the session that the request's session key refers to, if there is one. A session key is
+/// a name that the client chooses, so that it can find its session without storing the ID.
 fn session_by_key(ctx: &ApplyContext<'_>, register: &Register) -> ApplyResult<Option<Record<Session>>> {
     let Some(key) = register.session_key.clone() else {
         return Ok(None);
@@ -141,7 +144,7 @@ fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Session
     let id = new_session_id(ctx)?;
     if let Some(mut stale) = stale {
         session::release_session_key(ctx, &mut stale);
-        // Its holds are settled later by a timer, so that this registration stays cheap.
+        // The limit of 0 leaves its holds to a timer, so that this registration stays cheap.
         let reason = "evicted while stale to make room for a new session";
         session::terminate(ctx, stale, "", reason, 0)?;
     }
@@ -165,6 +168,8 @@ fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Session
             trip(ctx, &mut session, Reason::CircuitOpen, 0)?;
         }
     }
+    // Joining a halted named guard makes that halt apply to the agent's other sessions too, so an
+    // event must announce the change.
     let enters_a_halt = session.guard.is_some()
         && ActiveHalts::load_with_path(&*ctx.rows, &session, None, &path)?
             .blocking_scope()
@@ -217,8 +222,9 @@ fn check_required_guards(path: &GuardPath) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks drains and session limits. Returns the stale session to evict, if one must end to make
-/// room.
+/// Checks that no kill switch in drain mode refuses new sessions, and that the agent and its
+/// organization are below their session limits. Returns the stale session to evict, if one must end
+/// to make room.
 fn check_capacity(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
@@ -259,10 +265,10 @@ fn check_capacity(
 /// Many clients never end their sessions, and a busy agent can reach its limit within the hour that
 /// they take to expire. Only a sample is examined, starting at a random ID, because a full scan
 /// would let repeated registrations slow down every replica.
-fn find_stale_session(ctx: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option<Record<Session>>> {
+fn find_stale_session(ctx: &mut ApplyContext<'_>, new_session: &Session) -> ApplyResult<Option<Record<Session>>> {
     const SAMPLE_SIZE: usize = 64;
-    let index_key = |id| Key::SessionIndex(next.organization.clone(), next.agent.clone(), id);
-    let (first, last) = session_index_range(&next.organization, Some(&next.agent));
+    let index_key = |id| Key::SessionIndex(new_session.organization.clone(), new_session.agent.clone(), id);
+    let (first, last) = session_index_range(&new_session.organization, Some(&new_session.agent));
     let start = SessionId::parse(&ctx.generate_id("ses_")).map_or(first.clone(), index_key);
     let mut found = ctx.scan(&start, &last, SAMPLE_SIZE)?;
     let missing = SAMPLE_SIZE.saturating_sub(found.len());
@@ -280,7 +286,8 @@ fn find_stale_session(ctx: &mut ApplyContext<'_>, next: &Session) -> ApplyResult
     Ok(None)
 }
 
-/// Checks that the agent's sessions do not run under too many different guards.
+/// Checks that the agent's sessions do not run under too many different named guards, because every
+/// call checks each of those guards for a halt.
 fn check_guard_count(ctx: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
     if session.guard.is_none() {
         return Ok(());

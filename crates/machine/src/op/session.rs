@@ -40,6 +40,8 @@ pub(crate) fn end(ctx: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResult {
         // Ending a session again has no effect.
         SessionStatus::Terminated => 0,
         SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale => {
+            // The test version differs only in this text, so that tests can observe which state
+            // machine version is active.
             let reason = if ctx.version() >= version::TEST_VERSION {
                 "ended by its agent (test version)"
             } else {
@@ -102,6 +104,7 @@ fn apply_action(
             if action.by.organization.is_none() {
                 session.paused_by_cluster_operator = Some(action.by.name.clone());
             }
+            // Invalidate all tickets that have been issued so far.
             session.tickets_void_to = ctx.next_sequence();
             Kind::SessionPaused
         }
@@ -161,7 +164,8 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
     update_scopes(ctx, session, |_, state| state.reset_one())
 }
 
-/// Removes labels from a session and its agent. This is the only way for a session to lose a label.
+/// Removes labels from a session and its agent. An empty list removes all labels. This is the only
+/// way for a session to lose a label.
 pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> ApplyResult {
     let mut session = ctx.accessible_session(&clear.by, &clear.session)?;
     ctx.idempotent(Requester::identity(&clear.by), &clear.request, |ctx| {

@@ -48,6 +48,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
         let mut all = account.meters.take().unwrap_or_default();
         let earlier = all.iter().position(is_named).map(|index| all.remove(index));
         if let MeterChange::Put(meter) = &set.change {
+            // An existing meter keeps its ID, because open holds refer to the meter by that ID.
             let (id, usage) = match earlier {
                 Some(earlier) => (earlier.id, carry_over_usage(&earlier, meter)),
                 None => (ctx.cluster.unique_id(sequence), PeriodUsage::default()),
@@ -68,6 +69,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
     })
 }
 
+/// Validates a meter. `earlier` is the meter with the same name that it replaces, whose unit,
+/// period and time zone must not change. `others` is the number of other meters that count toward
+/// the same limit.
 fn check_meter(meter: &Meter, earlier: Option<&MeterState>, others: usize) -> Result<(), Refusal> {
     meter.check().map_err(InvalidError::Meter)?;
     let fixed_settings = |meter: &Meter| (meter.unit, meter.period, meter.offset_minutes);

@@ -1,5 +1,9 @@
 //! Revokes or reinstates an identity or certificate.
 //!
+//! A revocation key names what is revoked: an identity such as `org/acme/agent/bot-1` or `node/3`,
+//! a certificate's serial number (`serial/...`), or a public key (`spki/...`). A tenant is a caller
+//! that belongs to an organization, and a cluster operator is one that does not.
+//!
 //! The change increments the halt epoch, the counter that nodes already watch for kill switch
 //! changes. That is how they notice it.
 
@@ -45,17 +49,21 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> Appl
 fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let existing = ctx.rows.get::<Revoked>(&command.revocation_key)?;
     let is_tenant = command.by.organization.is_some();
-    let by_cluster_operator = existing.as_ref().is_some_and(is_by_cluster_operator);
+    let revoked_by_cluster_operator = existing.as_ref().is_some_and(is_by_cluster_operator);
     // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
     // needs no signature, so it must not be able to weaken a protection.
     let was_two_person = existing.as_ref().is_some_and(|revoked| revoked.two_person);
-    let adds_two_person = command.two_person && !was_two_person && !(is_tenant && by_cluster_operator);
+    let adds_two_person = command.two_person && !was_two_person && !(is_tenant && revoked_by_cluster_operator);
     // Revoking again has no effect, unless it adds the two-person rule or a cluster operator takes
     // over a tenant's revocation. The tenant can then no longer undo it.
-    if existing.is_some() && (is_tenant || by_cluster_operator) && !adds_two_person {
+    if existing.is_some() && (is_tenant || revoked_by_cluster_operator) && !adds_two_person {
         return Ok(Reply::Done(ctx.position(0)));
     }
     // INVARIANT: two concurrent node revocations never destroy the quorum together.
+    //
+    // Before a node's revocation is proposed, the proposer checks that a quorum would remain.
+    // `quorum_checked_at` is the halt epoch at that check. If another node has been revoked at a
+    // later epoch, the check is out of date.
     if command.quorum_checked_at.is_some() && ctx.cluster.node_revoked_at > command.quorum_checked_at {
         return Err(PreconditionError::ConcurrentNodeRevocation.into());
     }

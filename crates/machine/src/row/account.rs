@@ -12,14 +12,14 @@ decision::stored! {
         0 limit: Limit,
         /// The total that has been charged.
         1 spent: NanoUsd,
-        /// The total that is reserved for open holds and allocations.
+        /// The total that is reserved for running calls (holds) and for allocations.
         2 held: NanoUsd,
         /// The part of `spent` that was estimated rather than reported by an agent. `None` is zero.
         3 estimated: Option<NanoUsd>,
-        /// The account's meters, if it has any.
+        /// The account's meters, which are limits per calendar period, if it has any.
         4 meters: Option<Vec<MeterState>>,
-        /// The part of `held` that is reserved for allocations, including their overdrafts. `None`
-        /// is zero.
+        /// The part of `held` that is reserved for allocations, including any amount by which they
+        /// have exceeded their limits. `None` is zero.
         5 allocated: Option<NanoUsd>,
         /// Set if this account is itself an allocation.
         6 allocation: Option<Box<Allocation>>,
@@ -33,7 +33,7 @@ decision::stored! {
         /// A unique ID, derived from the sequence number of the audit entry that created the
         /// allocation. It distinguishes successive allocations of one guard.
         1 id: u64,
-        /// Whether a cluster-wide role created the allocation.
+        /// Whether a cluster-wide role created the allocation. If so, a tenant cannot return it.
         2 by_cluster_operator: bool,
     }
 }

@@ -1,7 +1,13 @@
-//! The state that an organization, agent or named guard shares across its sessions.
+//! The state that an organization, agent or named guard shares across its sessions. Each of these
+//! scopes is identified by the same `AccountId` as its budget account.
 //!
 //! When a session's circuit breaker trips, it can also block other sessions of its agent or guard
-//! until an operator resets it. Such a scope is called latched.
+//! until an operator resets it. Such a scope is called latched. An organization counts its tripped
+//! sessions too, but they never block it.
+//!
+//! A scope is latched in two cases. Either a tripped session still exists and tripped after the
+//! scope's last reset (`tripped` exceeds `unlatched`), or such a session has been deleted and its
+//! trip was saved in `latch`.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +44,8 @@ decision::stored! {
     pub struct RetainedLabels {
         /// The labels and their counts.
         0 labels: Labels,
-        /// The log time at which each label expires.
+        /// The log time at which each label expires. Log time is the time that the leader puts into
+        /// each Raft log entry.
         1 until: BTreeMap<Keyword, Timestamp>,
     }
 }
@@ -63,7 +70,7 @@ decision::stored! {
         0 stored: u32,
         /// The number of open sessions.
         1 open: u32,
-        /// The log time at which the last session ended.
+        /// The log time at which one of these sessions most recently ended.
         2 left_at: Option<Timestamp>,
     }
 }
@@ -76,7 +83,7 @@ impl GuardMembership {
 }
 
 decision::stored! {
-    /// The first trip that latched a scope.
+    /// The trip of a deleted session that still blocks a scope. Only the first such trip is saved.
     pub struct Latch {
         /// The reason for the trip.
         0 reason: Reason,

@@ -145,8 +145,11 @@ pub struct SignedCommandVerifier {
     /// The number of entries whose command is unsigned, so that only a node attests to the user's
     /// identity.
     pub unsigned: u64,
+    /// The CAs whose users can sign commands, as of the current entry.
     authorities: Option<TrustStore>,
+    /// The identities and certificates that are revoked as of the current entry.
     revoked: BTreeSet<String>,
+    /// The digests of the signed commands so far, to detect a replay.
     executed: BTreeSet<Digest>,
 }
 
@@ -190,6 +193,8 @@ impl SignedCommandVerifier {
         Ok(())
     }
 
+    /// Verifies an entry that has a proof. `recorded` is the command as reconstructed from the
+    /// entry.
     fn check_signed(
         &mut self,
         entry: &Entry,
@@ -197,7 +202,11 @@ impl SignedCommandVerifier {
         proof: &str,
     ) -> Result<(), SignedCommandError> {
         let proof = Proof::parse(proof).ok_or(SignedCommandError::Malformed)?;
+        // The last statement is the command itself. Any earlier ones are the steps of a console
+        // login.
         let (last, _) = proof.signed.last().ok_or(SignedCommandError::Malformed)?;
+        // A command that replaces the CAs must be valid under both the current ones and the next
+        // ones.
         let next = TrustStore::from_command(&last.command);
         let trust_stores = TrustStore::applicable(self.authorities.as_ref(), next.as_ref());
         let keys = trust_stores.map(|store| store.check(&proof)).reduce(Result::and);

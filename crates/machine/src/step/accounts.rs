@@ -5,9 +5,15 @@
 //! session, its named guards, its agent and its organization. The available amount is never stored;
 //! it is always computed as limit − spent − held.
 //!
+//! One of these accounts is the session's *own* account. The guard's `budget_scope` selects whether
+//! that is the account of the session, the agent or the organization.
+//!
 //! An account can also have meters, which are limits per calendar period, and allocations, which
 //! are sub-budgets for named guards. A call under such a guard is charged to the allocation instead
-//! of the source account.
+//! of the source account, because the source has already reserved the allocation's whole amount.
+//!
+//! Each check has a mode. In enforce mode, a failed check denies the call. In observe mode, the
+//! failure is only recorded.
 
 use audit::{Detail, Entry, Kind};
 use decision::facts::{Mode, Shortfall};
@@ -27,10 +33,12 @@ use crate::step::meters::MeterShortfall;
 /// The accounts that a call is charged to, innermost first, and the result of checking whether they
 /// cover it.
 pub(crate) struct Accounts {
+    /// The accounts that exist, except those for which an allocation pays.
     accounts: Vec<Record<Account>>,
     /// The index in `accounts` of the session's own account (selected by the guard's budget scope),
     /// or of the allocation that pays for it.
     own_index: Option<usize>,
+    /// The ID of the session's own account, which may not exist.
     own_id: AccountId,
     /// The first enforced guard or account below the organization that blocks the call.
     pub denied_ancestor: Option<String>,
@@ -40,6 +48,7 @@ pub(crate) struct Accounts {
     pub organization_exceeded: bool,
     /// The amount that the call holds if it is allowed.
     pub hold: NanoUsd,
+    /// The amounts that the call reserves on meters if it is allowed.
     metered: Metered,
     /// The meters that do not cover the call, each with the mode in which it applies.
     shortfalls: Vec<(MeterShortfall, Mode)>,
@@ -48,6 +57,7 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
+    /// Loads the call's accounts and checks whether each one covers `hold`. Nothing is written.
     pub fn load(
         ctx: &ApplyContext<'_>,
         call: &PreExec,
@@ -75,8 +85,10 @@ impl Accounts {
         for (id, mode) in charged_accounts(session, path, &own_id) {
             accounts.add_account(ctx, call, id, mode)?;
         }
-        // A tripped session blocks the sessions under its guard's descendants. It does not block
-        // the other sessions directly under that guard, so the session's own guard is skipped here.
+        // A named guard is latched if a session directly under it has tripped its circuit breaker
+        // and has not been reset. That blocks the sessions under the guard's descendants. It does
+        // not block the other sessions directly under the guard, so the session's own guard is
+        // skipped.
         let own_guard = session.guard.as_ref();
         for (id, guard) in path.named().rev().filter(|(id, _)| Some(*id) != own_guard) {
             let scope = AccountId::Guard(session.organization.clone(), id.clone());
@@ -84,7 +96,8 @@ impl Accounts {
                 accounts.block(id.to_string(), guard.mode);
             }
         }
-        // A claimed guard that is not on the path is treated like an exhausted one.
+        // A call can state which guard it expects to run under. If that guard does not apply to the
+        // session, the call is blocked as if the guard had no budget.
         if let Some(claimed) = &call.parent_guard
             && !path.contains(claimed)
         {
@@ -113,12 +126,14 @@ impl Accounts {
         let payer = self.paying_allocation(&account);
         let is_suspended = account.limit == Limit::Suspended;
         let is_insufficient = match payer {
-            // A second allocation from the same source must cover the call too, so that registering
-            // under a guard never loosens a limit.
+            // This account is a second allocation from the payer's source. It is not charged, but
+            // it must cover the call, so that registering under a guard never loosens a limit.
             Some(_) if account.allocation.is_some() => !covers(&account, self.hold),
-            // The source no longer covers its allocations if its limit was lowered or a report
-            // overdrew it.
+            // This account is the payer's source, so the money is already reserved here. The source
+            // blocks the call only if it is suspended or overdrawn, for example because its limit
+            // was lowered.
             Some(_) => is_suspended || account.overdraft() > NanoUsd::ZERO,
+            // This account pays for the call itself.
             None => !fits(&account, self.hold) || !(checked_by_decide || covers(&account, self.hold)),
         };
         if is_insufficient {
@@ -130,6 +145,8 @@ impl Accounts {
         }
         if account.meters.is_some() && !is_suspended {
             for meter in self.metered.plan(&account, call, self.hold, ctx.now()) {
+                // If the meter's sums would overflow (`fits` is false), neither observe mode nor an
+                // approver can allow the call.
                 let mode = if meter.fits { mode } else { Mode::Enforce };
                 if !(checked_by_decide && meter.fits) {
                     self.refuse(&id, meter_display_name(&meter), mode);
@@ -147,8 +164,12 @@ impl Accounts {
         Ok(())
     }
 
-    /// Returns the index of the allocation that pays in place of this account. It also pays in
-    /// place of other allocations from the same source, so that nothing is charged twice.
+    /// Returns the index of the already loaded allocation that pays in place of this account, or
+    /// `None` if the account pays for itself.
+    ///
+    /// An allocation pays in place of its source. If the path has several allocations from the same
+    /// source, the innermost one also pays in place of the others, so that nothing is charged
+    /// twice.
     fn paying_allocation(&self, account: &Record<Account>) -> Option<usize> {
         let source = account.source().unwrap_or(&account.id);
         let has_same_source = |candidate: &Record<Account>| candidate.source() == Some(source);
@@ -248,6 +269,9 @@ impl Accounts {
         path: &GuardPath,
     ) -> Result<(), Fault> {
         let guard = path.effective();
+        // `unsettled` determines whether an expired hold is charged or released. If the ceiling
+        // (the cluster operator's guard) requires that calls cost at least their hold, a tenant
+        // must not avoid that by letting holds expire, so the stricter of the two settings applies.
         let unsettled = match path.ceiling() {
             Some(ceiling) if ceiling.settle_at_least_hold => guard.unsettled.min(ceiling.unsettled),
             _ => guard.unsettled,
@@ -369,8 +393,9 @@ pub(crate) enum Settle {
     Close(NanoUsd),
 }
 
-/// Applies a settlement to all accounts of a hold. `estimated` is added to their estimated spend.
-/// Returns false, and changes nothing, if a sum would be out of range.
+/// Applies a settlement to all accounts of a hold. `estimated` is added to the part of their spend
+/// that is only an estimate. Returns `true` on success. Returns `false`, and changes nothing, if a
+/// sum would be out of range.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
@@ -384,6 +409,8 @@ pub(crate) fn settle(
     let mut updated = Vec::with_capacity(hold.accounts.len());
     for id in &hold.accounts {
         let mut account = ctx.require::<Account>(id)?;
+        // If the account was an allocation that has since been returned, its source has taken over
+        // the hold.
         if let Some(source) = hold.returned_to(id, &account) {
             account = ctx.require(source)?;
         }
@@ -405,8 +432,9 @@ pub(crate) fn settle(
         account.add_estimated(estimated);
         account.held = account.held.saturating_sub(released);
         if let Some(source) = account.source().filter(|_| account.overdraft() != overdraft) {
-            // An allocation may never be returned, so its overdraft is held on the source
-            // immediately.
+            // The allocation's overdraft has changed. Reserve the difference on the source now,
+            // because the source is otherwise charged only when the allocation is returned, which
+            // may never happen.
             let mut source = ctx.require::<Account>(source)?;
             let added_overdraft = account.overdraft().saturating_sub(overdraft);
             if source.held.checked_add(added_overdraft).is_none() {
@@ -439,6 +467,7 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, id: AccountId, budget: Option<Nan
 /// Returns whether a change makes more money available. A missing account counts as empty, or as
 /// unlimited if `was_unlimited` is set.
 fn is_raised(before: Option<&Account>, after: &Account, was_unlimited: bool) -> bool {
+    // The outer `Option` is whether the account exists. The inner one is `None` if it is unlimited.
     let before = before.map(|before| before.available());
     match (before.or(was_unlimited.then_some(None)), after.available()) {
         (Some(None), _) => false,

@@ -1,7 +1,9 @@
 //! The life cycle of approvals (section 15 of the specification).
 //!
-//! A HITL (human in the loop) verdict opens an approval request. Once it is granted, it allows one
-//! call to run once.
+//! A HITL (human in the loop) verdict opens an approval request, and the call is then pending.
+//! `op::decide_approval` records the approver's decision. A granted approval allows one call to run
+//! once. If the approver edited the parameters, it allows the edited call, which is called the
+//! successor, instead of the original.
 
 use audit::{Entry, Kind};
 use decision::labels::Findings;
@@ -21,6 +23,7 @@ use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, mark_nonce_used};
 
 /// Opens an approval for a call that got HITL, and pauses the session if its guard requires that.
+/// Returns `None` only if the generated ID is invalid, which does not happen in practice.
 pub(crate) fn open(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -46,6 +49,7 @@ pub(crate) fn open(
         policy_digest: path.digest(),
         opened_at: ctx.now(),
         expires_at: ctx.now().plus(guard.approval_ttl),
+        // This is a placeholder. The digest covers the other fields, so it is computed below.
         info_digest: Digest::sha256(&[]),
         status: ApprovalStatus::Pending,
         decided: None,
@@ -92,7 +96,8 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_>, mut approval: Record<Approval>,
 }
 
 /// Removes a call from the session's pending calls, and resumes the session unless something else
-/// pauses it. Its idle time restarts, because the agent was instructed to wait.
+/// pauses it. The session's idle timer restarts, because waiting for approval does not count as
+/// idle time.
 fn stop_waiting(ctx: &ApplyContext<'_>, session: &mut Session, call_number: u64) {
     session
         .waiting
@@ -105,7 +110,8 @@ fn stop_waiting(ctx: &ApplyContext<'_>, session: &mut Session, call_number: u64)
     }
 }
 
-/// Cancels a pending call permanently, and marks its nonce and its successor's as used.
+/// Cancels a pending call permanently. Marks its nonce as used, and also that of the successor if
+/// there is one, so that neither call can be allowed later.
 pub(crate) fn cancel_call(
     ctx: &mut ApplyContext<'_>,
     session: &mut Session,
@@ -125,8 +131,8 @@ pub(crate) fn cancel_call(
     Ok(())
 }
 
-/// Uses up an approval for an allowed call. If that is not the original call, the original is
-/// canceled.
+/// Uses up an approval for an allowed call. That call can have another number than the original, if
+/// it is the successor or a repetition of the original. The original is then canceled.
 pub(crate) fn consume(
     ctx: &mut ApplyContext<'_>,
     session: &mut Session,
@@ -142,8 +148,8 @@ pub(crate) fn consume(
     Ok(())
 }
 
-/// Returns the undecided approval requests that were caused by the kill switch's pause mode. The
-/// result is empty while a pause or halt still applies to the session.
+/// Returns the undecided approval requests that the kill switch's pause mode caused, once that
+/// pause has been released. The result is empty while a pause or halt still applies to the session.
 pub(crate) fn from_released_pause(
     ctx: &ApplyContext<'_>,
     session: &Record<Session>,
@@ -210,6 +216,8 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), 
         return Ok(());
     };
     let mut session = ctx.require::<Session>(&approval.session)?;
+    // If only the kill switch's pause mode required the approval, the call may run once the pause
+    // is released, so it must remain retryable.
     if approval.is_waiting_on_pause() {
         make_retryable(ctx, &mut session, &approval)?;
     } else {

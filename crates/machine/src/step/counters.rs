@@ -1,7 +1,12 @@
 //! A session's counters and its circuit breaker (section 12 of the specification).
 //!
 //! Allowed calls and reports update the counters. The counters determine the warnings on an ALLOW
-//! and whether the circuit breaker trips.
+//! and whether the circuit breaker trips. A session that has tripped denies all calls until an
+//! operator resets it.
+//!
+//! Two mechanisms detect loops. The pattern detectors compare a call with the list
+//! `session.recent`. Result-aware loop detection, which also considers what the calls returned, has
+//! its own state in `session.loop_state`.
 
 use audit::{Entry, Kind};
 use decision::breaker::loops::CurrentCall;
@@ -75,6 +80,8 @@ pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, guard: &
     remember_recent(session, call, breakers.recent_needed());
 }
 
+/// Counts the call in its tool's time window. If too many tools have windows, the windows that have
+/// ended are dropped first.
 fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
     let Some(window) = guard.window_for(&call.tool) else {
         return;
@@ -224,7 +231,7 @@ pub(crate) fn record_loop_denial(session: &mut Session, call: &PreExec, guard: &
     let current_call = current_call(session, call, &guard.breakers);
     if let Some(loops) = &mut session.loop_state {
         loops.record_denial(current_call, *reason == Reason::LoopDetected);
-        // A warning resets all counts.
+        // Clear the recent calls, so that the agent starts afresh after the warning.
         if guard.breakers.has_pattern_detectors() {
             session.recent.clear();
             session.recent_numbers.clear();
@@ -232,8 +239,9 @@ pub(crate) fn record_loop_denial(session: &mut Session, call: &PreExec, guard: &
     }
 }
 
-/// Returns whether loop detection has used up its warnings, so that its next denial trips the
-/// circuit breaker.
+/// Returns whether loop detection has denied more calls than the guard tolerates as warnings, so
+/// that the circuit breaker must trip. Call this after `record_loop_denial`. A session without loop
+/// detection state gets no warnings.
 pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
     let loops = session.loop_state.as_ref();
     loops.map_or(u32::MAX, |loops| loops.denials) > guard.breakers.warnings()
@@ -254,6 +262,7 @@ pub(crate) fn trip(
         reason: reason.to_string(),
         ..ctx.session_entry(Kind::CircuitTripped, session)
     });
+    // Invalidate all tickets that have been issued so far.
     session.tickets_void_to = ctx.next_sequence();
     session.trip = Some(Trip {
         reason,

@@ -24,7 +24,8 @@ pub(crate) enum CallLookup {
     New(Option<Record<Call>>),
 }
 
-/// Looks up a call by its request ID, or else by its number.
+/// Looks up a call by its request ID, or else by its number. Fails with a conflict if the request
+/// ID or the number belongs to a different call.
 pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<CallLookup> {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
@@ -35,6 +36,8 @@ pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResul
             return Ok(classify_retry(ctx.require(&(call.session.clone(), number))?));
         }
     }
+    // The request ID is unknown or absent. `earlier` is the stored call with the same number, and
+    // `digest` is the digest of a call's parameters.
     let Some(earlier) = ctx.find::<Call>(&(call.session.clone(), call.call_number))? else {
         return Ok(CallLookup::New(None));
     };
@@ -51,6 +54,7 @@ pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResul
     if required_approval && earlier.nonce == call.nonce && is_identical {
         return Ok(classify_retry(earlier));
     }
+    // Otherwise, a number can be reused only without a request ID and with the same nonce.
     let conflict = ConflictError::CallNumberReused(call.call_number);
     if call.request.is_some() || earlier.nonce != call.nonce {
         return Err(conflict.into());
@@ -169,7 +173,8 @@ pub(crate) fn store_call(ctx: &mut ApplyContext<'_>, call: &PreExec, row: Call) 
 /// increase by one, and a scan costs as much as several lookups.
 const POINT_LOOKUPS_MAX: u64 = 4;
 
-/// Advances the window to include a call number, and deletes the calls that fall below it.
+/// Advances the window of remembered call numbers to include `number`, and deletes the calls that
+/// fall below it.
 pub(crate) fn move_window(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -201,8 +206,8 @@ pub(crate) fn move_window(
     Ok(())
 }
 
-/// Deletes a call and its idempotency records. An open or pending call is deleted when it closes
-/// instead.
+/// Deletes a call and its idempotency records. A call that is still running or waiting for approval
+/// is kept, and `close_call` deletes it later.
 fn forget_call(ctx: &mut ApplyContext<'_>, call: Record<Call>) {
     if matches!(call.phase, Phase::Allowed | Phase::AwaitingApproval) {
         return;

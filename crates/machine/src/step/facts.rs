@@ -1,5 +1,11 @@
 //! Collects the facts, which are the inputs from which `decision::decide` computes the verdict for
-//! a call. Names such as R4 are the specification's names for the built-in rules.
+//! a call.
+//!
+//! `CallApproval` finds the approval that applies to the call, and `CallFacts` combines it with the
+//! rest of the loaded state. `decide` sees an approval as a `Transition`, which has the approver's
+//! decision and the nonce and parameter digest to which that decision is bound. The built-in rule
+//! R4 allows a call only if it has that nonce and digest. If the approver edited the parameters,
+//! the edited call is called the successor, and has its own nonce and digest.
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::limits::{timed_out, total_calls_reached};
@@ -42,11 +48,13 @@ pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> Na
 
 /// The approval that applies to a call. Rule R4 checks that the call is the one that was approved.
 pub(crate) struct CallApproval {
+    /// The stored approval, or `None` if none applies or the presented ID is not valid for this
+    /// session.
     pub approval: Option<Record<Approval>>,
     /// The approval's state in the form that `decide` uses. It is set if the approval has been
     /// decided or does not belong to the session.
     pub transition: Option<Transition>,
-    /// The stored row of this call, if it was pending.
+    /// The stored row of this call, if it is being retried after an approver's decision.
     pub pending: Option<Record<Call>>,
     /// Whether the session is paused only for other calls that have all been decided, so that this
     /// call can proceed.
@@ -61,8 +69,12 @@ impl CallApproval {
     ///
     /// 1. the approval that this call is already waiting for;
     /// 2. the approval whose ID the call presents;
-    /// 3. the approval for which the session is paused;
-    /// 4. the approval of an earlier call with the same number.
+    /// 3. an approval for the same tool and parameters, if the call sets `follow_approval`;
+    /// 4. the approval for which the session is paused;
+    /// 5. the approval of an earlier call with the same number.
+    ///
+    /// `pending` is the call's own row if it is waiting for approval. `earlier` is any other stored
+    /// row with the same number.
     pub fn find(
         ctx: &ApplyContext<'_>,
         session: &Session,
@@ -73,6 +85,7 @@ impl CallApproval {
     ) -> Result<Self, Fault> {
         let paused = session.status == SessionStatus::Paused;
         let awaited = session.waiting.first().filter(|_| paused);
+        // This is candidate 3, which serves clients that repeat a call with a new number and nonce.
         if pending.is_none()
             && call.approval.is_none()
             && call.follow_approval
@@ -81,7 +94,8 @@ impl CallApproval {
         {
             return Ok(Self::for_matching_call(ctx, call, approval));
         }
-        // A withdrawn approval has no effect, even if the call presents it.
+        // An approval is withdrawn if the kill switch pause that required it has been released. The
+        // call no longer needs it, so it is ignored even if the call presents it.
         let withdrawn = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
         let withdrawn = withdrawn.and_then(|earlier| earlier.approval.as_ref());
         let presented = call.approval.as_ref();
@@ -142,6 +156,7 @@ impl CallApproval {
     fn for_matching_call(ctx: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
         let successor = approval.successor.as_ref();
         let is_successor = successor.is_some_and(|successor| Some(successor.digest) == call.digest);
+        // Bind the decision to this call's nonce, so that rule R4 accepts the call.
         let rebound = Transition {
             original_nonce: Some(call.nonce).filter(|_| !is_successor),
             successor_nonce: Some(call.nonce).filter(|_| is_successor),
@@ -261,6 +276,10 @@ pub(crate) struct CallFacts<'a> {
 
 impl CallFacts<'_> {
     /// Returns the decision and the encoded facts for its audit entry.
+    ///
+    /// If some guard is in observe mode, there are two sets of facts. `enforced` comes from the
+    /// other guards and determines the verdict. `observed` comes from all guards, and shows what
+    /// would happen if they were all enforced.
     pub fn decide(&self) -> (Decision, Bytes) {
         let (effective, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
@@ -286,11 +305,14 @@ impl CallFacts<'_> {
         }
     }
 
+    /// Builds one set of facts from the limits in `guard`. If `budget_off` is set, the session's
+    /// own budget is not enforced.
     fn facts(&self, guard: &Guard, mode: Mode, budget_off: bool) -> Facts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
-        let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
-        let applies = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
-        let matched = || rule_results(self.path, &self.evaluation.matched, enforcing);
+        let skip_observing_guards = mode == Mode::Enforce && self.path.enforced().is_some();
+        // `Mode::Enforce` sorts first, so the first element of a set of modes is the strictest.
+        let applies = |strictest: &Mode| !skip_observing_guards || *strictest == Mode::Enforce;
+        let matched = || rule_results(self.path, &self.evaluation.matched, skip_observing_guards);
         let approval_rule = matched().find_map(|found| found.approval_rule.as_ref());
         let denied = select_denial(matched());
         let needs_params = guard.require_params || matched().any(|found| found.params_needed);
@@ -317,7 +339,7 @@ impl CallFacts<'_> {
             nonce_seen: self.nonces.has(call.nonce),
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
-            tool_not_allowed: !self.path.allows(&call.tool, enforcing),
+            tool_not_allowed: !self.path.allows(&call.tool, skip_observing_guards),
             type_not_allowed: self.evaluation.type_refused.first().is_some_and(applies),
             operation_not_allowed: self.evaluation.operation_refused.first().is_some_and(applies),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
@@ -383,6 +405,7 @@ pub(crate) fn decide_on(inputs: &DecisionInputs<'_>, call: &PreExec) -> (Decisio
 /// Returns the metadata that every verdict's audit entry has about its call and guards.
 pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c> {
     CallMetadata {
+        // With a single guard, the entry's policy digest is already that guard's digest.
         guards: match path.guards() {
             [_] => Vec::new(),
             many => many.iter().map(|(_, guard)| guard.digest()).collect(),
@@ -452,7 +475,8 @@ pub(crate) fn has_max_pending(session: &Session) -> bool {
     session.waiting.len() >= OPEN_APPROVALS_MAX
 }
 
-/// Returns the session's status as it applies to one call.
+/// Returns the session's status as it applies to one call. `decided` is whether an approver has
+/// decided on that call.
 pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Status {
     let is_pending_call = session.waiting.iter().any(|call| call.call_number == call_number);
     let has_too_many_pending = !decided && has_max_pending(session) && !session.shared_session;

@@ -31,6 +31,8 @@ pub(crate) fn record(ctx: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Gua
 /// Records the next batch of restored guards, and schedules a timer for the rest. Returns the
 /// number of rows that it read.
 pub(crate) fn record_restored(ctx: &mut ApplyContext<'_>) -> Result<usize, Fault> {
+    // `unrecorded_from` is the first guard, in key order, that has not been recorded since the
+    // restore. It is `None` once all have been.
     let Some(from) = ctx.cluster.unrecorded_from.take() else {
         return Ok(0);
     };

@@ -14,7 +14,8 @@ use crate::step::counters::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::meters;
 
-/// Settles a hold according to its `unsettled` policy. Returns whether it was still open.
+/// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
+/// that is still reserved. Returns `false`, and changes nothing, if the hold was no longer open.
 pub(crate) fn expire_hold(
     ctx: &mut ApplyContext<'_>,
     session: &SessionId,

@@ -23,6 +23,8 @@ pub(crate) fn add_to_session<'l>(
     if labels.clone().next().is_none() {
         return Ok(());
     }
+    // `add` increments the counts in one set of labels and returns the labels that it stored. It is
+    // applied first to the session's set and then to the agent's.
     let add = |target: &mut Labels| labels.clone().map(|label| target.add(label)).collect();
     add(session.labels.get_or_insert_default());
     retain_on_agent(ctx, session, path.effective().label_hold, add)
@@ -54,6 +56,7 @@ fn retain_on_agent(
     let Some(duration) = duration else { return Ok(()) };
     let (organization, agent, until) = (&session.organization, &session.agent, ctx.now().plus(duration));
     let mut state = ctx.find_or_default::<ScopeState>(&session.agent_scope())?;
+    // An agent has one timer for all of its labels, which exists whenever it has any.
     if state.labels.is_none() {
         ctx.schedule(until, Timer::LabelsExpiry(organization.clone(), agent.clone()));
     }

@@ -1,6 +1,14 @@
 //! Checks and charges meters, which limit an account's cost, tokens or calls per calendar period.
 //! This module also records their alerts and the ends of their periods (section 11.1 of the
 //! specification).
+//!
+//! A call passes through three stages. `Metered::plan` computes what it would reserve on each
+//! meter, `Metered::hold` reserves that amount if the call is allowed, and `settle` replaces it
+//! with the actual use. Each `MeterCharge` tracks the amount that is still reserved (`open`) and
+//! the amount that has been charged.
+//!
+//! All of a call's use belongs to the period in which it was allowed. If that period has ended by
+//! the time of the report, the use is only noted in the audit log.
 
 use audit::{Entry, Kind};
 use decision::facts::Shortfall;
@@ -41,6 +49,8 @@ impl Metered {
         let counts_tool = |state: &&MeterState| state.meter.counts_tool(&call.tool);
         for state in account.meters().iter().filter(counts_tool) {
             let (meter, usage) = (&state.meter, state.at(now));
+            // A meter for other models reserves nothing. It still gets a charge, because the report
+            // may name one of its models.
             let counts = meter.counts_model(call.model.as_deref().unwrap_or_default());
             let open = match meter.unit {
                 _ if !counts => 0,
@@ -72,7 +82,7 @@ impl Metered {
         shortfalls
     }
 
-    /// Reserves the computed charges on their meters.
+    /// Reserves the computed charges on their meters. No model has been reported yet.
     pub(crate) fn hold(&mut self, ctx: &mut ApplyContext<'_>) -> Result<(), Fault> {
         self.update_each(ctx, "", |_, state, charge| {
             state.usage.held = state.usage.held.saturating_add(charge.open);
@@ -99,6 +109,7 @@ impl Metered {
                     continue;
                 }
                 change(id, state, charge);
+                // Equal start times mean that the call's period is still the current one.
                 if charge.start == state.usage.start {
                     mark_used(ctx, id, state);
                     alert(ctx, id, state)?;
@@ -141,7 +152,8 @@ pub(crate) fn settle(
         .saturating_add_unsigned(tokens)
         .min(CALL_TOKENS_MAX);
     let (held, reported) = (metered.tokens_held, metered.tokens_reported);
-    // As with money, unreported tokens are charged at the amount that was held.
+    // As with money, the held amount is charged if a final report has no tokens, if the guard
+    // requires that a call costs at least its hold (`at_least`), or if expired holds are charged.
     let tokens = match settlement {
         Settlement::Final if reported == 0 || hold.at_least => held.max(reported),
         Settlement::FailedWithoutCost if hold.at_least => held.max(reported),
@@ -151,6 +163,7 @@ pub(crate) fn settle(
         }
     };
     metered.update_each(ctx, model, |id, MeterState { meter, usage, .. }, charge| {
+        // `charged` is the call's total so far, and `added` is the part that is new.
         let charged = match meter.unit {
             Unit::Usd => hold.charged.nanos(),
             Unit::Tokens => tokens,

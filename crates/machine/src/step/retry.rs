@@ -1,4 +1,9 @@
 //! Answers the retry of a call that already has a verdict (section 10 of the specification).
+//!
+//! A stored verdict cannot simply be repeated. For example, an ALLOW must not be replayed after the
+//! kill switch has been engaged. The retry is therefore decided again, but only on the facts that
+//! can invalidate a verdict, such as halts and the session's status. Budgets and policy rules are
+//! not checked again. Throughout this module, `earlier` is the call's stored row.
 
 use audit::Entry;
 use audit::facts::DecisionInputs;
@@ -92,6 +97,7 @@ fn facts(
         Some(id) => ctx.find::<Approval>(id)?,
         None => None,
     };
+    // A transition is the approval's state in the form that `decide` uses.
     let transition = approval.as_ref().map(|approval| approval.transition(ctx.now()));
     let is_postponed = matches!(
         approval.map(|approval| approval.status),
@@ -110,11 +116,13 @@ fn facts(
         ..Facts::default()
     };
     Ok(match earlier.phase {
-        // An ALLOW is not replayed under a pause, because the call would now require approval.
+        // An ALLOW is not replayed while the kill switch is in pause mode, because the call would
+        // now require approval. The pause is therefore treated as a halt.
         Phase::Allowed => Facts {
             halt: halts.blocking_scope().cloned(),
             ..facts
         },
+        // The call is over. Reporting its nonce as used makes `decide` deny the retry.
         Phase::Denied | Phase::DeniedRetryable | Phase::Settled { .. } | Phase::Expired(_) => Facts {
             nonce_seen: true,
             ..facts
@@ -126,7 +134,8 @@ fn facts(
             ..facts
         },
         Phase::Cancelled => Facts {
-            // If the approval has been deleted, it must have finished.
+            // Finished approvals are deleted after a while. If this one is gone, substitute a
+            // canceled approval for this call, which also leads to a denial.
             transition: transition.or(Some(Transition {
                 original_nonce: Some(earlier.nonce),
                 original_digest: call.digest,

@@ -1,5 +1,9 @@
 //! The life cycle of sessions: creation, idle timeout, termination and deletion (section 14 of the
 //! specification).
+//!
+//! An ended session is retained for a while, for late reports and queries, and is then deleted. A
+//! session can have too many holds and rows for one command, so the functions that settle or delete
+//! them take a `limit` and schedule a timer for the rest.
 
 use audit::{Entry, Kind};
 use decision::{GuardId, RequestId, SessionId, Timestamp};
@@ -63,7 +67,8 @@ pub(crate) fn release_session_key(ctx: &mut ApplyContext<'_>, session: &mut Sess
 }
 
 /// Applies a change to the agent's membership in the session's named guard and each of its
-/// ancestors.
+/// ancestors. A membership counts the agent's sessions under a guard, so that halting the guard can
+/// halt all of the agent's sessions.
 fn update_memberships(
     ctx: &mut ApplyContext<'_>,
     session: &Session,
@@ -142,7 +147,7 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize
         }
         SessionStatus::Stale => end,
         // The session was active in the meantime, has a pending call, or is within a new leader's
-        // grace period.
+        // grace period. Wait at least `SESSION_STALE_AFTER`, because `end` may already have passed.
         SessionStatus::Active | SessionStatus::Paused => end.max(now.plus(SESSION_STALE_AFTER)),
     };
     ctx.schedule(next_check.max(now.just_after()), Timer::SessionIdle(id));
@@ -224,6 +229,7 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
 /// Returns whether this ended session is the reason why a guard's halt applies to its agent.
 /// Deleting the session would free the agent, so its rows must stay until the halt is released.
 fn ties_agent_to_halt(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
+    // Build the membership that the agent would have if this were its only session.
     let membership = GuardMembership {
         left_at: session.ended_at,
         ..GuardMembership::default()

@@ -25,6 +25,9 @@ pub(crate) fn check_signature(ctx: &mut ApplyContext<'_>, command: &Command) -> 
     let (Some(by), Some(text)) = (command.by(), signed_command::from_command(command)) else {
         return Ok(());
     };
+    // A trust store lists the CAs whose users can sign commands. A command that replaces the trust
+    // store must be valid under both the current one and the next one. If there is no trust store,
+    // signatures are not checked.
     let current = ctx.rows.get::<TrustStore>(&())?;
     let next = TrustStore::from_command(&text);
     let trust_stores = Vec::from_iter(TrustStore::applicable(current.as_ref(), next.as_ref()));
@@ -58,7 +61,9 @@ const fn unsigned_error(verb: CommandKind) -> ProofError {
     }
 }
 
-/// Verifies a signature, and returns the proof in the form in which the audit log stores it.
+/// Verifies a signature, and returns the proof in the form in which the audit log stores it. The
+/// inner error means that the signature is not acceptable, and the outer one that the rows cannot
+/// be read.
 fn verify(
     ctx: &ApplyContext<'_>,
     by: &Principal,
@@ -70,6 +75,9 @@ fn verify(
     if at.since(now).max(now.since(at)) > SIGNATURE_VALIDITY {
         return Ok(Err(ProofError::ClockSkew(at, now)));
     }
+    // A proof is a certificate chain followed by signed statements. A user with a certificate
+    // starts a new proof. A console session has no certificate, so it extends the proof that was
+    // stored when the user logged in.
     let mut proof = match &by.credential {
         None => Proof {
             signed: Vec::new(),

@@ -312,6 +312,8 @@ impl Generator {
             .session(&session)
             .unwrap()
             .map_or(0, |session| session.highest_call);
+        // In a step, 0 selects the default: the next call number, and a nonce of 100 plus the
+        // number. In a command, 0 asks the state machine to assign the value.
         let (number, nonce) = match (call.number, call.nonce) {
             _ if call.unnumbered && call.request.is_some() => (0, 0),
             (0, 0) => (highest + 1, 101 + highest),
@@ -391,6 +393,7 @@ impl Generator {
         if changed {
             call.digest = Some(digest(7));
         }
+        // Find the sample arguments that have this digest. Number 7 stands for the changed ones.
         let arguments = (0..3).find(|number| call.digest == Some(digest(*number)));
         call.rules = rule_results(rows, &call, arguments.unwrap_or(7), false);
         call.request = request.map(|id| call_request(&call, id));
@@ -555,6 +558,7 @@ impl Generator {
         })
     }
 
+    /// Returns one of `ACCOUNTS`, or a session's account if the index is past the end of that list.
     fn account(&self, index: usize) -> Option<AccountId> {
         match ACCOUNTS.get(index) {
             Some(account) => Some(account.parse().unwrap()),
@@ -564,6 +568,7 @@ impl Generator {
         }
     }
 
+    /// Returns one of `SCOPES`, or a session's scope if the index is past the end of that list.
     fn scope(&self, index: usize) -> Option<Scope> {
         match SCOPES.get(index) {
             Some(scope) => Some(scope.parse().unwrap()),

@@ -20,6 +20,7 @@ pub struct Harness {
     pub rows: Rows,
     pub entries: Vec<Entry>,
     log: Vec<Batch>,
+    /// The simulated time in nanoseconds.
     now: u64,
     generator: Generator,
     oracle: Oracle,

@@ -2,6 +2,9 @@
 //!
 //! The oracle builds its own model of halts, nonces, approvals and spending from the audit entries
 //! and replies, and checks the state machine's verdicts and rows against that model.
+//!
+//! Throughout this module, `before` is the state before a batch and `rows` is the state after it. A
+//! halt is an engaged kill switch, and its modes are ordered by strictness: drain, pause, halt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +30,7 @@ type CallKey = (String, u64);
 
 #[derive(Default)]
 pub struct Oracle {
+    /// The end of the audit chain so far, or `None` before the first entry.
     head: Option<ChainHead>,
     /// The scopes that have an engaged halt, with its mode.
     halts: BTreeMap<String, HaltMode>,
@@ -34,7 +38,10 @@ pub struct Oracle {
     allowed: BTreeSet<(String, u64)>,
     /// The session IDs and nonces of calls that must never be allowed.
     forbidden: BTreeSet<(String, u64)>,
+    /// The approval requests by ID.
     approvals: BTreeMap<String, ApprovalModel>,
+    /// The calls whose ticket has been redeemed. `mark_adjustment_counted` also stores its markers
+    /// here, under a key that is not a session ID.
     redeemed: BTreeSet<CallKey>,
     /// The amount charged for each call.
     charged: BTreeMap<CallKey, NanoUsd>,
@@ -42,7 +49,7 @@ pub struct Oracle {
     holds: BTreeMap<CallKey, Hold>,
     /// The accounts that have ever received a budget allocation from another account.
     allocated: BTreeSet<AccountId>,
-    /// The meter periods that have been closed.
+    /// The meter periods that have been closed, each as the meter's name and the period's start.
     closed: BTreeSet<(String, String)>,
     /// The sum of the adjustments to each account.
     adjusted: BTreeMap<AccountId, i128>,
@@ -52,6 +59,7 @@ pub struct Oracle {
 struct ApprovalModel {
     session: String,
     nonce: u64,
+    /// The digest of the call's arguments.
     arguments: Vec<u8>,
     tool: String,
     state: ApprovalState,
@@ -100,6 +108,8 @@ impl Oracle {
         })
     }
 
+    /// Checks one audit entry and adds it to the model. `scopes` are those whose halts apply to the
+    /// entry's session.
     fn check_entry(&mut self, rows: &Rows, entry: &Entry, scopes: &[String]) -> Checked {
         let detail = Detail::from_entry(entry).unwrap();
         let call_key = (entry.session_id.clone(), entry.call_number);
@@ -156,6 +166,7 @@ impl Oracle {
                     .insert(entry.detail.split(' ').next().unwrap().parse().unwrap()),
             ),
             Kind::PeriodClosed => {
+                // The detail reads "<account>#<meter> spent ... since <start>".
                 let fields = Vec::from_iter(entry.detail.split(' ').map(str::to_owned));
                 ensure(
                     self.closed
@@ -295,8 +306,10 @@ impl Oracle {
         modes.find(|mode| **mode >= min_mode).copied()
     }
 
-    /// Checks an ALLOW reply, whether new or replayed. The session must not have been tripped,
-    /// halted or paused for the entire batch.
+    /// Checks an ALLOW reply, whether new or replayed. It is wrong if the session was tripped,
+    /// halted or paused from the start of the batch to its end. A reply does not show where in the
+    /// batch a reset or release came, so any such change excuses it. `halts` are the halts before
+    /// the batch.
     fn check_allow_reply(
         &self,
         before: &Rows,
@@ -314,6 +327,7 @@ impl Oracle {
         ensure(old.trip.is_none() || reset, || {
             "a tripped session received an ALLOW".into()
         })?;
+        // Build a stand-in entry, because `scopes` reads the session's IDs from one.
         let entry = Entry {
             session_id: verdict.session.to_string(),
             organization_id: old.organization.to_string(),
@@ -366,7 +380,8 @@ impl Oracle {
     }
 
     /// Checks that each account's spending equals the charges in the audit log plus its
-    /// adjustments.
+    /// adjustments. If the model cannot attribute some charge to its accounts, the whole check is
+    /// skipped.
     fn check_spending(&mut self, rows: &Rows) -> Checked {
         for (key, row) in rows {
             if let (Key::Hold(id, number), Row::Hold(hold)) = (key, row) {
@@ -481,7 +496,7 @@ fn budget_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option
 }
 
 /// Returns the scopes that contain the entry's session. Guard scopes are included only if no guard
-/// changed in the batch.
+/// changed in the batch, because the guards at the time of the entry are otherwise unknown.
 fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
     let (organization, agent) = (&entry.organization_id, &entry.agent_id);
     let mut scopes = vec![

@@ -31,7 +31,7 @@ pub struct Archive {
     db: Arc<dyn KvStore>,
     ctx: StoreContext,
     /// The number of recent entries that stay in the state.
-    recent: u64,
+    recent_entries: u64,
     /// Serializes changes, because each one reads and rewrites the list of gaps.
     write_lock: Arc<Mutex<()>>,
     /// The number of missing entries at the last check.
@@ -42,6 +42,7 @@ pub struct Archive {
 struct Copied {
     /// The first entry that was not copied.
     next: u64,
+    /// The total size of the copied entries and seals.
     bytes: usize,
     /// The keys of the copied seals.
     seals: Vec<Vec<u8>>,
@@ -66,14 +67,15 @@ const SEALS_PER_WRITE: usize = 16;
 const STEP_BYTES: usize = 64 << 20;
 
 impl Archive {
-    pub(crate) fn open(ctx: StoreContext, db: Arc<dyn KvStore>, recent: u64) -> Result<Self, StoreError> {
+    pub(crate) fn open(ctx: StoreContext, db: Arc<dyn KvStore>, recent_entries: u64) -> Result<Self, StoreError> {
         let archive = Self {
             db,
             ctx,
-            recent,
+            recent_entries,
             write_lock: Arc::default(),
             missing_count: Arc::default(),
         };
+        // Initialize `missing_count`.
         archive.newest_gap()?;
         Ok(archive)
     }
@@ -169,13 +171,14 @@ impl Archive {
         let _guard = self.write_lock.lock();
         let state = self.ctx.current.state();
         let view = state.db.view();
-        let chain = DbRows(view.as_ref()).chain().map_err(StoreError::corrupt)?;
-        let (Some(chain), Some(first)) = (chain, first_sequence(view.as_ref())?) else {
+        let audit_head = DbRows(view.as_ref()).chain().map_err(StoreError::corrupt)?;
+        let (Some(audit_head), Some(first)) = (audit_head, first_sequence(view.as_ref())?) else {
             return Ok(false);
         };
-        let until = chain.head.sequence.saturating_sub(self.recent);
-        // Every range tombstone slows down later reads, so archive rarely and in bulk.
-        if until < first.saturating_add(self.recent) {
+        let until = audit_head.head.sequence.saturating_sub(self.recent_entries);
+        // Every range deletion leaves a tombstone that slows down later reads, so wait until at
+        // least `recent_entries` entries can be archived at once.
+        if until < first.saturating_add(self.recent_entries) {
             return Ok(false);
         }
         let copied = self.copy(view.as_ref(), first, until, STEP_BYTES)?;
@@ -202,27 +205,30 @@ impl Archive {
         Ok(has_more)
     }
 
-    /// Durably copies the sealed entries in `first..=until`, stopping after about `bytes_max`
-    /// bytes.
+    /// Durably copies the sealed entries in `first..=until` from `state` to the archive, stopping
+    /// after about `bytes_max` bytes.
     fn copy(
         &self,
-        recent: &dyn Read,
+        state: &dyn Read,
         first: u64,
         until: u64,
         bytes_max: usize,
     ) -> Result<Copied, StoreError> {
         let (mut next, mut bytes, mut seals) = (first, 0, Vec::new());
-        let mut ops = vec![put_gaps(&self.gaps(recent)?)];
+        // Record the gaps with the first write. The gap between the archive and the state is
+        // otherwise derived from the archive's last entry, which this copy changes.
+        let mut ops = vec![put_gaps(&self.gaps(state)?)];
         while bytes < bytes_max {
+            // The key of a seal is the last sequence number that it covers.
             let (start, end) = (Key::Seal(next), Key::Seal(until.saturating_add(1)));
-            let found = DbRows(recent).scan(&start, &end, SEALS_PER_WRITE);
+            let found = DbRows(state).scan(&start, &end, SEALS_PER_WRITE);
             let found = found.map_err(StoreError::corrupt)?;
             let Some((Key::Seal(to), _)) = found.last() else {
                 break;
             };
-            let (from, until) = (keys::number(next), keys::number(to.saturating_add(1)));
+            let (from_key, until_key) = (keys::number(next), keys::number(to.saturating_add(1)));
             next = to.saturating_add(1);
-            recent.visit(Keyspace::Audit, &from, Some(&until), &mut |key, value| {
+            state.visit(Keyspace::Audit, &from_key, Some(&until_key), &mut |key, value| {
                 bytes = value.len().saturating_add(bytes);
                 ops.push(Op::Put(Keyspace::Audit, key.to_vec(), value.to_vec()));
                 true
@@ -240,6 +246,10 @@ impl Archive {
         Ok(Copied { next, bytes, seals })
     }
 
+    /// Stores entries from a peer and shrinks the newest gap accordingly.
+    ///
+    /// The peer is not trusted. The entries must form a hash chain that leads to the stored entry
+    /// after the gap, and the seal must be signed with a registered key.
     fn verify_and_store(&self, seal: &Seal, entries: &[Entry]) -> Result<(), StoreError> {
         let _guard = self.write_lock.lock();
         let state = self.ctx.current.state();
@@ -281,9 +291,9 @@ impl Archive {
 
     /// Returns all gaps, oldest first. These are the recorded gaps, plus any gap that installing a
     /// snapshot has left between the archive and the state.
-    fn gaps(&self, recent: &dyn Read) -> Result<Vec<Gap>, StoreError> {
+    fn gaps(&self, state: &dyn Read) -> Result<Vec<Gap>, StoreError> {
         let db = self.db.as_ref();
-        let decode = |bytes: &[u8]| codec::exact::<Vec<(u64, u64)>>(bytes);
+        let decode = |bytes: &[u8]| codec::decode_exact::<Vec<(u64, u64)>>(bytes);
         let name = "archive's list of gaps";
         let recorded = codec::read(db, Keyspace::StateMeta, keys::MISSING, name, decode)?;
         let recorded = recorded.unwrap_or_default().into_iter();
@@ -291,7 +301,7 @@ impl Archive {
         let newest = db.last(Keyspace::Audit)?.map(|(key, _)| keys::read_number(&key));
         let newest = newest.transpose().map_err(StoreError::corrupt)?;
         let from = newest.map_or(1, |newest| newest.saturating_add(1));
-        if let Some(to) = first_sequence(recent)?.map(|first| first.saturating_sub(1))
+        if let Some(to) = first_sequence(state)?.map(|first| first.saturating_sub(1))
             && from <= to
         {
             gaps.push(Gap { from, to });
@@ -299,6 +309,7 @@ impl Archive {
         Ok(gaps)
     }
 
+    /// Returns a view of the whole audit log. `recent` is a view of the state.
     fn chain<'v>(&'v self, recent: &'v dyn Read) -> ChainView<'v> {
         ChainView {
             recent,
@@ -306,12 +317,14 @@ impl Archive {
         }
     }
 
+    /// Writes to the archive without syncing, unless the disk is almost full.
     fn write(&self, ops: &[Op]) -> Result<(), StoreError> {
-        let fits = self.ctx.data_dir.disk_monitor().fits(0);
+        let fits = self.ctx.data_dir.disk_monitor().check_space_for(0);
         fits.map_err(StoreError::io("archiving audit entries"))?;
         Ok(self.db.write(ops, Durability::Unsynced)?)
     }
 
+    /// Runs `job` on a thread that may block.
     async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,

@@ -1,4 +1,9 @@
 //! Reads the audit log across the state, which has the recent entries, and the archive.
+//!
+//! Entries are numbered from 1. A seal contains the signatures for a range of entries. A node that
+//! has installed a snapshot may lack some old entries until it has fetched (backfilled) them from a
+//! peer. A read that starts in such a gap fails with `NotBackfilled`, and a read that runs into one
+//! returns the part before it.
 
 use audit::{Entry, Seal};
 use machine::row::{Fault, Key, Row, Rows as _};
@@ -26,6 +31,7 @@ impl ChainView<'_> {
         };
         match found {
             Some(bytes) => decode(sequence, &bytes).map(Some),
+            // The entry is older than those in the state, so it exists, but not on this node.
             None if sequence > 0 && first_sequence(self.recent)?.is_some_and(|first| sequence < first) => {
                 Err(StoreError::NotBackfilled(sequence))
             }
@@ -38,22 +44,25 @@ impl ChainView<'_> {
         let from = from.max(1);
         let mut recent = entries(self.recent, from, None, max)?;
         let recent_start = recent.first().map(|entry| entry.sequence);
+        // The archive is needed only if the state starts after `from`.
         let Some(recent_start) = recent_start.filter(|recent_start| *recent_start > from) else {
             return Ok(recent);
         };
-        let mut found = entries(self.archive, from, Some(recent_start), max)?;
-        let consecutive = found.iter().zip(from..);
+        let mut archived = entries(self.archive, from, Some(recent_start), max)?;
+        let consecutive = archived.iter().zip(from..);
         let consecutive = consecutive.take_while(|(entry, expected)| entry.sequence == *expected);
-        found.truncate(consecutive.count());
-        match found.last() {
+        archived.truncate(consecutive.count());
+        match archived.last() {
             None => return Err(StoreError::NotBackfilled(from)),
+            // The archived entries reach the ones in the state, so the two parts can be joined.
             Some(last) if last.sequence.saturating_add(1) == recent_start => {
-                recent.truncate(max.saturating_sub(found.len()));
-                found.append(&mut recent);
+                recent.truncate(max.saturating_sub(archived.len()));
+                archived.append(&mut recent);
             }
+            // A gap or the limit `max` ended the read within the archive.
             Some(_) => {}
         }
-        Ok(found)
+        Ok(archived)
     }
 
     /// Returns up to `max` consecutive seals, starting with the one that covers `sequence`.
@@ -64,26 +73,27 @@ impl ChainView<'_> {
         if recent_start.is_some_and(|recent_start| recent_start <= sequence) {
             return Ok(recent);
         }
-        let mut found = seals(self.archive, sequence, recent_start.unwrap_or(u64::MAX), max)?;
+        let mut archived = seals(self.archive, sequence, recent_start.unwrap_or(u64::MAX), max)?;
         let mut next = sequence;
-        let consecutive = found.iter().take_while(|seal| {
+        let consecutive = archived.iter().take_while(|seal| {
             let is_consecutive = seal.from <= next;
             next = seal.to.saturating_add(1);
             is_consecutive
         });
-        let (archived, consecutive) = (found.len(), consecutive.count());
-        found.truncate(consecutive);
-        match found.last() {
+        let (archived_count, consecutive) = (archived.len(), consecutive.count());
+        archived.truncate(consecutive);
+        match archived.last() {
             // Neither this entry nor any later one has been sealed yet.
-            None if recent.is_empty() && archived == 0 => {}
+            None if recent.is_empty() && archived_count == 0 => {}
             None => return Err(StoreError::NotBackfilled(sequence)),
             Some(last) if Some(last.to.saturating_add(1)) == recent_start => {
-                recent.truncate(max.saturating_sub(found.len()));
-                found.append(&mut recent);
+                recent.truncate(max.saturating_sub(archived.len()));
+                archived.append(&mut recent);
             }
+            // A gap, the limit `max` or the newest seal ended the read within the archive.
             Some(_) => {}
         }
-        Ok(found)
+        Ok(archived)
     }
 }
 
@@ -115,5 +125,5 @@ fn seals(db: &dyn Read, from: u64, until: u64, max: usize) -> Result<Vec<Seal>, 
 }
 
 fn decode(sequence: u64, bytes: &[u8]) -> Result<Entry, StoreError> {
-    codec::exact(bytes).map_err(|error| StoreError::Corrupt(format!("audit entry {sequence}: {error}")))
+    codec::decode_exact(bytes).map_err(|error| StoreError::Corrupt(format!("audit entry {sequence}: {error}")))
 }

@@ -53,20 +53,22 @@ struct Inner {
     dir: Option<PathBuf>,
     /// The configured threshold, which overrides the one derived from the size of the disk.
     configured_min_free: Option<u64>,
+    /// The most recent measurement.
     space: Mutex<DiskSpace>,
+    /// Whether the node is shutting down, in which case writes stop waiting for free space.
     closing: AtomicBool,
 }
 
 /// By default, the minimum free space is a fifth of the disk and at most 2 GiB. That is enough for
 /// several minutes of full load and for the compactions that run meanwhile.
 const MIN_FREE_DISK_DIVISOR: u64 = 5;
-const MIN_FREE_BYTES_MAX: u64 = 2 << 30;
+const DEFAULT_MIN_FREE_CAP_BYTES: u64 = 2 << 30;
 /// The reserve file is a quarter of the minimum free space and at most 96 MiB, which is enough for
 /// the tables that RocksDB writes at startup.
 const RESERVE_DIVISOR: u64 = 4;
 const RESERVE_BYTES_MAX: u64 = 96 << 20;
 /// The name of the reserve file.
-pub(crate) const RESERVE: &str = "reserve";
+pub(crate) const RESERVE_FILE_NAME: &str = "reserve";
 /// The delay before retrying a write that failed because the disk was full.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -98,7 +100,8 @@ impl DiskMonitor {
         *self.0.space.lock()
     }
 
-    /// Measures the disk, and releases the reserve if the free space is smaller than the reserve.
+    /// Measures the disk, and deletes the reserve file if less space is free than the file
+    /// occupies.
     pub fn refresh(&self) -> DiskSpace {
         let Some(dir) = &self.0.dir else {
             return DiskSpace::default();
@@ -117,7 +120,7 @@ impl DiskMonitor {
                 ?disk_pressure,
                 free_bytes,
                 min_free_bytes,
-                "disk pressure changed"
+                "free disk space crossed a threshold, which changes the writes that this node accepts"
             );
         }
         *space = DiskSpace {
@@ -127,7 +130,7 @@ impl DiskMonitor {
             min_free_bytes,
         };
         if free_bytes < reserve_bytes(min_free_bytes) {
-            release_reserve(&dir.join(RESERVE));
+            release_reserve(&dir.join(RESERVE_FILE_NAME));
         }
         *space
     }
@@ -137,14 +140,14 @@ impl DiskMonitor {
     pub fn create_reserve(&self) {
         let space = self.space();
         let Some(dir) = &self.0.dir else { return };
-        let (path, bytes) = (dir.join(RESERVE), reserve_bytes(space.min_free_bytes));
+        let (path, bytes) = (dir.join(RESERVE_FILE_NAME), reserve_bytes(space.min_free_bytes));
         let needed = with_hysteresis(space.min_free_bytes).saturating_add(bytes);
         let exists = fs::metadata(&path).is_ok_and(|file| file.len() >= bytes);
         if exists || space.disk_pressure != DiskPressure::Normal || space.free_bytes < needed {
             return;
         }
         if let Err(error) = allocate(&path, bytes) {
-            tracing::warn!(%error, "could not create the disk space reserve");
+            tracing::warn!(%error, "could not create the file that reserves disk space for emergencies");
             release_reserve(&path);
         }
     }
@@ -153,7 +156,7 @@ impl DiskMonitor {
     ///
     /// # Errors
     /// Returns `StorageFull` if it would not.
-    pub(crate) fn fits(&self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn check_space_for(&self, bytes: u64) -> io::Result<()> {
         if !self.is_bounded() {
             return Ok(());
         }
@@ -172,7 +175,7 @@ impl DiskMonitor {
     /// write should be retried.
     pub(crate) fn wait_for_space(&self) -> bool {
         if let Some(dir) = &self.0.dir {
-            release_reserve(&dir.join(RESERVE));
+            release_reserve(&dir.join(RESERVE_FILE_NAME));
         }
         std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
         !self.0.closing.load(Ordering::Acquire)
@@ -183,8 +186,9 @@ impl DiskMonitor {
         self.0.closing.store(true, Ordering::Release);
     }
 
-    /// Limits `bytes` to the size of the disk divided by `divisor`.
-    pub(crate) fn scaled(&self, bytes: u64, divisor: u64) -> u64 {
+    /// Limits `bytes` to the size of the disk divided by `divisor`. If the size is unknown, `bytes`
+    /// is returned unchanged.
+    pub(crate) fn cap_to_disk_fraction(&self, bytes: u64, divisor: u64) -> u64 {
         match self.space().total_bytes {
             0 => bytes,
             total => bytes.min(total / divisor),
@@ -215,7 +219,7 @@ fn with_hysteresis(threshold: u64) -> u64 {
 }
 
 fn min_free(total: u64, configured: Option<u64>) -> u64 {
-    configured.unwrap_or_else(|| (total / MIN_FREE_DISK_DIVISOR).min(MIN_FREE_BYTES_MAX))
+    configured.unwrap_or_else(|| (total / MIN_FREE_DISK_DIVISOR).min(DEFAULT_MIN_FREE_CAP_BYTES))
 }
 
 fn reserve_bytes(min_free: u64) -> u64 {
@@ -236,9 +240,9 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
 
 fn release_reserve(path: &Path) {
     match fs::remove_file(path) {
-        Ok(()) => tracing::warn!("released the disk space reserve because the disk is almost full"),
+        Ok(()) => tracing::warn!("the disk is almost full; released the disk space that was reserved for emergencies"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(%error, "could not release the disk space reserve"),
+        Err(error) => tracing::warn!(%error, "could not release the disk space that was reserved for emergencies"),
     }
 }
 

@@ -26,10 +26,12 @@ use crate::testing::fail_point;
 #[derive(Debug)]
 pub(crate) struct FsDataDir {
     dir: PathBuf,
+    /// The node's memory budget, of which each database gets a share.
     cache_bytes: usize,
     identity: Mutex<Identity>,
-    /// The number of the active state database.
+    /// The number N of the active state database, which is in the directory `state-N`.
     state: Mutex<u64>,
+    /// The current snapshot.
     snapshot: Mutex<Option<SnapshotData>>,
     pending_params: PendingParams,
     disk_monitor: DiskMonitor,
@@ -283,8 +285,8 @@ impl DataDir for FsDataDir {
     }
 }
 
-/// A snapshot is synced every 2 MiB, because a sync of the Raft log may have to wait for all data
-/// that is queued for the disk.
+/// A snapshot is synced after this many chunks (2 MiB), because a sync of the Raft log may have to
+/// wait for all data that is queued for the disk.
 const CHUNKS_PER_SYNC: u64 = 4;
 
 #[derive(Debug)]
@@ -297,7 +299,7 @@ struct FileSnapshotWriter {
 impl SnapshotWriter for FileSnapshotWriter {
     fn append(&mut self, chunk: Chunk) -> io::Result<()> {
         // Give up before the snapshot uses the space that the databases need.
-        self.disk_monitor.fits(0)?;
+        self.disk_monitor.check_space_for(0)?;
         self.file.write_all(&chunk.sha256)?;
         self.file.write_all(&chunk.bytes)?;
         if chunk.number % CHUNKS_PER_SYNC == CHUNKS_PER_SYNC - 1 {

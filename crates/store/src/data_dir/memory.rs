@@ -23,6 +23,7 @@ struct Disks {
     identity: Identity,
     log: MemoryDisk,
     state: MemoryDisk,
+    /// The state that a snapshot is being loaded into, until it is activated.
     new_state: Option<MemoryDisk>,
     archive: MemoryDisk,
     snapshot: Option<SnapshotData>,
@@ -136,6 +137,8 @@ impl DataDir for MemoryNode {
         let current = &mut self.0.lock().snapshot;
         match current {
             Some(current) if current.info().applied >= data.info().applied => Ok(current.clone()),
+            // A received snapshot holds a permit that blocks further transfers, so the stored copy
+            // must not keep it.
             Some(_) | None => Ok(current.insert(data.without_permit()).clone()),
         }
     }

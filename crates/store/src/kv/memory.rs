@@ -35,22 +35,26 @@ type Keyspaces = BTreeMap<Keyspace, Records>;
 struct DiskImage {
     /// The data that readers see, including unsynced writes.
     visible: Arc<Keyspaces>,
+    /// The data that survives any crash.
     durable: Keyspaces,
     /// The batches that were written since the last sync.
     unsynced: Vec<Vec<Op>>,
     /// The number of crashes. A handle that was opened before the last crash can no longer read or
     /// write.
     generation: u64,
+    /// The number of successful syncs.
     syncs: u64,
     /// The number of syncs that will succeed before one fails.
     fail_after: Option<u64>,
     /// Whether a sync has failed since the last crash.
     broken: bool,
+    /// Whether writes to the Raft log are queued in `waiting` instead of being performed.
     stalled: bool,
     /// The writes that a stall has blocked, oldest first.
     waiting: VecDeque<Deferred>,
 }
 
+/// A write that can be performed later.
 pub(crate) type Deferred = Box<dyn FnOnce() + Send>;
 
 impl MemoryDisk {

@@ -108,14 +108,14 @@ impl RocksStore {
         wal_check::check(path, kind.durability())?;
         let (cache_divisor, buffer_divisor) = kind.memory_divisors();
         let buffer_bytes = u64::try_from(cache_bytes / buffer_divisor).unwrap_or(u64::MAX);
-        let buffer_bytes = usize::try_from(disk_monitor.scaled(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
+        let buffer_bytes = usize::try_from(disk_monitor.cap_to_disk_fraction(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
             .unwrap_or(usize::MAX);
         let mut options = Options::default();
         options.create_if_missing(missing == Missing::Create);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
         options.set_max_open_files(OPEN_FILES_MAX);
-        options.set_max_total_wal_size(disk_monitor.scaled(WAL_BYTES_MAX, WAL_DISK_DIVISOR));
+        options.set_max_total_wal_size(disk_monitor.cap_to_disk_fraction(WAL_BYTES_MAX, WAL_DISK_DIVISOR));
         options.set_bytes_per_sync(TABLE_BYTES_PER_SYNC);
         // Delete obsolete files in the background, and not on the thread that closes an iterator.
         options.set_avoid_unnecessary_blocking_io(true);
@@ -168,6 +168,9 @@ impl RocksStore {
 
     /// Runs a write, and retries it for as long as the disk is full and the node is running.
     /// RocksDB recovers from a full disk automatically once space is available.
+    ///
+    /// The outer error of `write` is a failure to prepare the write, which is never retried. The
+    /// inner error comes from RocksDB.
     fn retry_while_full(
         &self,
         write: impl Fn() -> Result<Result<(), rocksdb::Error>, DiskError>,
@@ -306,6 +309,7 @@ impl KvStore for RocksStore {
 struct RocksView<'a> {
     store: &'a RocksStore,
     snapshot: SnapshotWithThreadMode<'a, DB>,
+    /// Whether the blocks that a scan reads are added to the block cache.
     fills_cache: bool,
 }
 

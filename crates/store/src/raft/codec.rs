@@ -48,7 +48,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 /// # Errors
 /// Fails if `bytes` is not exactly one valid entry.
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
-    let record: EntryRecord<'_> = exact(bytes)?;
+    let record: EntryRecord<'_> = decode_exact(bytes)?;
     let payload = match record.payload {
         PayloadRecord::Blank => EntryPayload::Blank,
         PayloadRecord::Batch(bytes) => EntryPayload::Normal(Payload::from_bytes(bytes)),
@@ -66,7 +66,7 @@ impl Payload {
     /// # Errors
     /// Fails if the payload is not exactly one encoded batch.
     pub fn decode(&self) -> Result<machine::Batch, DecodeError> {
-        exact(self.bytes())
+        decode_exact(self.bytes())
     }
 }
 
@@ -119,7 +119,7 @@ fn encode_vote(vote: &Vote) -> Vec<u8> {
 }
 
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
-    let record: VoteRecord = exact(bytes)?;
+    let record: VoteRecord = decode_exact(bytes)?;
     Ok(match record.committed {
         true => Vote::new_committed(record.term, record.node),
         false => Vote::new(record.term, record.node),
@@ -131,7 +131,7 @@ pub(crate) fn encode_log_id(log_id: &LogId) -> Vec<u8> {
 }
 
 pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeError> {
-    Ok(exact::<LogIdRecord>(bytes)?.value())
+    Ok(decode_exact::<LogIdRecord>(bytes)?.value())
 }
 
 fn encode_membership(membership: &StoredMembership) -> Vec<u8> {
@@ -139,11 +139,11 @@ fn encode_membership(membership: &StoredMembership) -> Vec<u8> {
 }
 
 pub(crate) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, DecodeError> {
-    exact::<StoredMembershipRecord>(bytes)?.value()
+    decode_exact::<StoredMembershipRecord>(bytes)?.value()
 }
 
 /// Decodes a value that must occupy all of `bytes`.
-pub(crate) fn exact<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, DecodeError> {
+pub(crate) fn decode_exact<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, DecodeError> {
     let mut decoder = minicbor::Decoder::new(bytes);
     let value = decoder.decode()?;
     if decoder.position() == bytes.len() {

@@ -3,6 +3,13 @@
 //! The cache makes an entry readable as soon as it is appended, before it has been written. It also
 //! lets the node apply and replicate recent entries without reading from disk. An entry is evicted
 //! only after it has been written.
+//!
+//! Three indexes divide the log:
+//!
+//! ```text
+//!            log_start        first_cached          first_unwritten
+//!   purged   | on disk only   | on disk and cached  | cached only, up to `last`
+//! ```
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,15 +23,18 @@ use crate::raft::type_config::{Entry, LogId};
 pub(crate) struct LogCache {
     entries: VecDeque<Entry>,
     /// The index of the first cached entry, or of the next entry if the cache is empty.
-    first: u64,
+    first_cached: u64,
+    /// The approximate total size of `entries`.
     bytes: usize,
+    /// The size above which written entries are evicted.
     bytes_max: usize,
     /// Entries below this index are on disk.
-    written: u64,
+    first_unwritten: u64,
+    /// The last entry that has been removed from the start of the log.
     purged: Option<LogId>,
     /// The index of the first entry of the log, whether it is cached or not.
-    begin: u64,
-    /// The last entry of the log, whether it is cached or not.
+    log_start: u64,
+    /// The last entry of the log, whether it is cached or not, or `None` if the log is empty.
     last: Option<LogId>,
 }
 
@@ -47,17 +57,17 @@ pub(crate) struct ReadPlan {
 }
 
 impl LogCache {
-    /// Creates an empty cache for a stored log that starts at index `begin` and ends with `last`.
-    pub fn new(purged: Option<LogId>, begin: u64, last: Option<LogId>, bytes_max: usize) -> Self {
+    /// Creates an empty cache for a stored log that starts at `log_start` and ends with `last`.
+    pub fn new(purged: Option<LogId>, log_start: u64, last: Option<LogId>, bytes_max: usize) -> Self {
         let next = last.or(purged).map_or(0, |id| id.index.saturating_add(1));
         Self {
             entries: VecDeque::new(),
-            first: next,
+            first_cached: next,
             bytes: 0,
             bytes_max,
-            written: next,
+            first_unwritten: next,
             purged,
-            begin,
+            log_start,
             last,
         }
     }
@@ -87,10 +97,11 @@ impl LogCache {
                     )));
                 }
                 Some(_) => {}
+                // The log has never had an entry, so this one determines where it starts.
                 None => {
-                    self.begin = index;
-                    self.first = index;
-                    self.written = index;
+                    self.log_start = index;
+                    self.first_cached = index;
+                    self.first_unwritten = index;
                 }
             }
             self.bytes = self.bytes.saturating_add(size(entry));
@@ -101,83 +112,85 @@ impl LogCache {
     }
 
     /// Returns the index of the first entry that is not on disk yet.
-    pub fn unwritten(&self) -> u64 {
-        self.written
+    pub fn first_unwritten(&self) -> u64 {
+        self.first_unwritten
     }
 
     /// Records that the entries below `until` are on disk, and evicts entries if the cache is too
     /// large.
     pub fn mark_written(&mut self, until: u64) {
-        self.written = self.written.max(until);
-        while self.bytes > self.bytes_max && self.first < self.written {
+        self.first_unwritten = self.first_unwritten.max(until);
+        while self.bytes > self.bytes_max && self.first_cached < self.first_unwritten {
             let Some(entry) = self.entries.pop_front() else {
                 break;
             };
             self.bytes = self.bytes.saturating_sub(size(&entry));
-            self.first = self.first.saturating_add(1);
+            self.first_cached = self.first_cached.saturating_add(1);
         }
     }
 
-    /// Removes all entries after `last`.
+    /// Removes all entries after `last`, or all entries if `last` is `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
-        let next = last.or(self.purged).map_or(0, |id| id.index.saturating_add(1));
+        let first_removed = last.or(self.purged).map_or(0, |id| id.index.saturating_add(1));
         // INVARIANT: New entries at the truncated indexes must not be considered written.
-        self.written = self.written.min(next);
-        if self.last.is_none_or(|current| current.index < next) {
+        self.first_unwritten = self.first_unwritten.min(first_removed);
+        if self.last.is_none_or(|current| current.index < first_removed) {
             return;
         }
-        while self.next() > next.max(self.first) {
+        while self.cache_end() > first_removed.max(self.first_cached) {
             let Some(entry) = self.entries.pop_back() else {
                 break;
             };
             self.bytes = self.bytes.saturating_sub(size(&entry));
         }
         if self.entries.is_empty() {
-            self.first = next;
+            self.first_cached = first_removed;
         }
+        // If the truncation reaches back to the purged entries, the log is now empty.
         self.last = if last > self.purged { last } else { None };
     }
 
     /// Removes all entries up to and including `upto`.
     pub fn purge(&mut self, upto: LogId) {
-        let next = upto.index.saturating_add(1);
-        while self.first < next {
+        let first_kept = upto.index.saturating_add(1);
+        while self.first_cached < first_kept {
             let Some(entry) = self.entries.pop_front() else {
                 break;
             };
             self.bytes = self.bytes.saturating_sub(size(&entry));
-            self.first = self.first.saturating_add(1);
+            self.first_cached = self.first_cached.saturating_add(1);
         }
-        if self.entries.is_empty() && self.first < next {
-            self.first = next;
+        if self.entries.is_empty() && self.first_cached < first_kept {
+            self.first_cached = first_kept;
         }
         if self.last.is_some_and(|last| last.index <= upto.index) {
             self.last = None;
-            self.first = next;
+            self.first_cached = first_kept;
         }
-        self.written = self.written.max(next);
+        self.first_unwritten = self.first_unwritten.max(first_kept);
         self.purged = self.purged.max(Some(upto));
-        self.begin = self.begin.max(next);
+        self.log_start = self.log_start.max(first_kept);
     }
 
     /// Plans a read of the part of `from..until` that the log contains.
     pub fn plan(&self, from: u64, until: u64, bytes_max: usize) -> ReadPlan {
-        let end = self.last.map_or(self.begin, |id| id.index.saturating_add(1));
-        let (from, until) = (from.max(self.begin), until.min(end));
+        let end = self.last.map_or(self.log_start, |id| id.index.saturating_add(1));
+        let (from, until) = (from.max(self.log_start), until.min(end));
         if from >= until {
             return ReadPlan {
                 on_disk: 0..0,
                 memory: Vec::new(),
             };
         }
-        let on_disk = from..until.min(self.first).max(from);
-        let skip = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let on_disk = from..until.min(self.first_cached).max(from);
+        let skip = usize::try_from(from.saturating_sub(self.first_cached)).unwrap_or(usize::MAX);
         let mut bytes = 0_usize;
         let memory = self
             .entries
             .iter()
             .skip(skip)
             .take_while(|entry| {
+                // The first entry is returned even if it exceeds the size limit.
                 let fits = bytes == 0 || bytes.saturating_add(size(entry)) <= bytes_max;
                 bytes = bytes.saturating_add(size(entry));
                 entry.log_id.index < until && fits
@@ -187,8 +200,9 @@ impl LogCache {
         ReadPlan { on_disk, memory }
     }
 
-    fn next(&self) -> u64 {
-        self.first
+    /// Returns the index that follows the last cached entry.
+    fn cache_end(&self) -> u64 {
+        self.first_cached
             .saturating_add(u64::try_from(self.entries.len()).unwrap_or(u64::MAX))
     }
 }

@@ -1,6 +1,11 @@
 //! Stores the Raft log entries, the vote, and the committed and purged log IDs.
 //!
-//! Entries, votes, truncations and purges are acknowledged only after they have been synced.
+//! Entries, votes, truncations and purges are acknowledged only after they have been synced. A
+//! truncation removes conflicting entries from the end of the log, and a purge removes entries that
+//! a snapshot covers from its start.
+//!
+//! Every change to the entries is made in `LogCache` first, so that readers see it immediately, and
+//! is then queued on the `Writer`. Reads use the cache, and use the database for older entries.
 
 use std::fmt;
 use std::io;
@@ -45,7 +50,9 @@ const READ_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Clone)]
 pub(crate) struct LogGrowth {
     db: Arc<dyn KvStore>,
+    /// The number of bytes that have been appended since the last snapshot.
     bytes: Arc<AtomicU64>,
+    /// The time at which the log was opened.
     opened: SystemTime,
 }
 
@@ -89,6 +96,7 @@ impl LogGrowth {
     }
 }
 
+/// The state that `LogStore` and all `LogReader`s share.
 #[derive(Debug)]
 struct Log {
     // Fields are dropped in order: the writer stops, the database is closed, and the directory is
@@ -126,18 +134,19 @@ impl LogStore {
         if !data_dir.identity().cluster_id.is_empty() {
             let snapshot_applied = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
             let log_ends = [last, purged, snapshot_applied];
-            let durable = log_ends.iter().flatten().map(|id| id.index).max();
+            let last_durable = log_ends.iter().flatten().map(|id| id.index).max();
             let applied = current.progress.borrow().applied_index;
             // The state may legitimately be ahead: a node can apply an entry that other nodes
-            // committed before its own log write finishes. The state then records where the durable
-            // log ended, and the log must reach at least that far.
-            let next = durable.map_or(0, |last| last.saturating_add(1));
-            let is_ahead_of_log = current
+            // committed before its own log write finishes. The state then has a marker with the
+            // index of the first entry that was not synced, and the log must contain every entry
+            // before that one. The `state_machine` module has an example.
+            let log_end = last_durable.map_or(0, |last| last.saturating_add(1));
+            let is_legitimately_ahead = current
                 .ahead_of_log_marker()?
-                .is_some_and(|missing| missing <= next);
-            if applied > durable.unwrap_or(0) && !is_ahead_of_log {
+                .is_some_and(|first_unsynced| first_unsynced <= log_end);
+            if applied > last_durable.unwrap_or(0) && !is_legitimately_ahead {
                 return Err(StoreError::Corrupt(format!(
-                    "the state has applied entry {applied}, but the log ends at {durable:?}: synced entries are missing"
+                    "the state has applied entry {applied}, but the log ends at {last_durable:?}: synced entries are missing"
                 )));
             }
             if vote.is_none() && last.is_some() {
@@ -147,7 +156,7 @@ impl LogStore {
             }
         }
         let cache = LogCache::new(purged, begin, last, cache_bytes);
-        current.set_first_unwritten(cache.unwritten());
+        current.set_first_unwritten(cache.first_unwritten());
         Ok(Self(Arc::new(Log {
             writer,
             cache: Arc::new(Mutex::new(cache)),
@@ -273,7 +282,7 @@ impl RaftLogStorage<Raft> for LogStore {
                 fail_point!(EntriesSynced);
                 let mut cache = cache.lock();
                 cache.mark_written(until);
-                current.set_first_unwritten(cache.unwritten());
+                current.set_first_unwritten(cache.first_unwritten());
             }
             callback.io_completed(result.map_err(io::Error::from));
         };
@@ -357,11 +366,12 @@ impl RaftLogReader<Raft> for LogReader {
 }
 
 impl Log {
-    /// Modifies the cache, and publishes the resulting written index to the state machine.
+    /// Modifies the cache, and tells the state machine which entries are on disk. The state machine
+    /// needs this for its ahead-of-log marker.
     fn update_cache(&self, update: impl FnOnce(&mut LogCache)) {
         let mut cache = self.cache.lock();
         update(&mut cache);
-        self.ctx.current.set_first_unwritten(cache.unwritten());
+        self.ctx.current.set_first_unwritten(cache.first_unwritten());
     }
 
     /// Writes a batch and waits until it is synced.
@@ -384,6 +394,8 @@ impl Log {
         let view = self.db.view();
         drop(cache);
         let mut entries = read_entries(view.as_ref(), on_disk.clone(), bytes_max)?;
+        // The cached entries may be added only if the size limit did not cut the disk read short.
+        // Otherwise, the result would have a hole.
         let is_complete = entries.last().map(|last| last.log_id.index.saturating_add(1)) == Some(on_disk.end);
         if is_complete {
             let mut bytes = entries.iter().map(log_cache::size).fold(0, usize::saturating_add);
@@ -430,6 +442,7 @@ fn read_entries(view: &dyn Read, range: std::ops::Range<u64>, bytes_max: usize) 
             }
         },
     )?;
+    // If neither an error nor the size limit ended the scan early, the last entries are missing.
     if failure.is_none() && bytes <= bytes_max && expected < range.end {
         failure = Some(StoreError::Corrupt(format!("log entry {expected} is missing")));
     }

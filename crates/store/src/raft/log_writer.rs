@@ -17,7 +17,8 @@ pub(crate) type Callback = Box<dyn FnOnce(Result<(), DiskError>) + Send>;
 /// Performs writes in the order in which they were submitted.
 #[derive(Debug)]
 pub(crate) enum Writer {
-    /// A dedicated thread performs the writes.
+    /// A dedicated thread performs the writes. Both fields are `None` only while the writer is
+    /// being dropped.
     Thread {
         queue: Option<Sender<Request>>,
         thread: Option<JoinHandle<()>>,
@@ -81,6 +82,8 @@ impl Writer {
     }
 }
 
+/// Runs the writer thread until the queue is closed. A combined write is synced if any of its
+/// requests asks for that.
 fn write_groups(db: &dyn KvStore, requests: &Receiver<Request>) {
     let mut failed = None;
     while let Ok(first) = requests.recv() {

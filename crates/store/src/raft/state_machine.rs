@@ -7,6 +7,18 @@
 //! Normally, the batch is written first, then progress and events are published, and then the
 //! replies are sent. If a group only decides calls and records their costs, its replies are sent
 //! before the write to reduce latency.
+//!
+//! # The ahead-of-log marker
+//!
+//! An entry is committed once a quorum has synced it, and that quorum need not include this node.
+//! This node can therefore apply an entry that is missing from its own log after a crash. A disk
+//! that has lost synced log entries produces the same symptom, but the node must then refuse to
+//! start, because it has acknowledged entries that it no longer has.
+//!
+//! The marker distinguishes the two cases. If a batch applies entries that this node has not synced
+//! yet, it also stores the index of the first unsynced entry. For example, if the log is synced
+//! through entry 10 and the batch applies entry 12, the marker is 11. At startup, `LogStore::open`
+//! then accepts a log that ends at entry 10, but not one that ends at entry 9.
 
 use std::collections::VecDeque;
 use std::io;
@@ -39,16 +51,21 @@ pub struct StateMachine {
     // Fields are dropped in order, so the database is closed before the directory is unlocked.
     rows: Arc<StateDb>,
     ctx: StoreContext,
-    rows_max: usize,
+    /// The capacity of the row cache, which is needed again when a snapshot replaces the database.
+    row_cache_capacity: usize,
+    /// The ID of the last applied log entry.
     applied: Option<LogId>,
     membership: StoredMembership,
     /// The log ID of the last snapshot that was handed to openraft.
     last_reported_snapshot: Option<LogId>,
-    /// Substitutes for a snapshot if, at startup, none covered the purged part of the log.
+    /// A snapshot without contents, which is reported to openraft if no real snapshot covered the
+    /// purged part of the log at startup. It is marked as corrupt, so it is never sent to a
+    /// follower, and the snapshot scheduler builds a real one.
     placeholder: Option<SnapshotData>,
-    /// Whether the database may contain the marker that the state is ahead of the durable log.
-    is_ahead_of_log: bool,
+    /// Whether the database may contain the ahead-of-log marker (see the module documentation).
+    may_have_marker: bool,
     archive: Archive,
+    /// The stage at which tests abort a snapshot installation.
     #[cfg(feature = "testing")]
     stop_install_at: Option<snapshot::InstallStage>,
 }
@@ -71,29 +88,29 @@ impl StateMachine {
         ctx: StoreContext,
         archive: Archive,
         last_purged: Option<LogId>,
-        rows_max: usize,
+        row_cache_capacity: usize,
     ) -> Result<Self, StoreError> {
         let (rows, data_dir) = (ctx.current.state(), &ctx.data_dir);
         let (applied, membership) = read_meta(rows.db.view().as_ref())?;
-        let built = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
+        let snapshot_log_id = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
         // openraft stops if no snapshot covers the purged log. Building one here could fail on a
         // full disk, so a placeholder is used until the next build.
         let info = SnapshotInfo::empty(data_dir.identity().cluster_id, applied, membership.clone());
-        let placeholder = (built < last_purged).then(|| SnapshotData::placeholder(info));
+        let placeholder = (snapshot_log_id < last_purged).then(|| SnapshotData::placeholder(info));
         check_version(&rows)?;
         Ok(Self {
             rows,
-            rows_max,
+            row_cache_capacity,
             ctx,
             applied,
             membership,
-            last_reported_snapshot: placeholder.as_ref().map_or(built, |_| applied),
+            last_reported_snapshot: placeholder.as_ref().map_or(snapshot_log_id, |_| applied),
             placeholder,
             archive,
             #[cfg(feature = "testing")]
             stop_install_at: None,
             // The marker may exist, so the next write must update or delete it.
-            is_ahead_of_log: true,
+            may_have_marker: true,
         })
     }
 
@@ -107,7 +124,7 @@ impl StateMachine {
     fn apply_group(&mut self, group: &mut VecDeque<EntryResponder<Raft>>) -> Result<(), io::Error> {
         let elapsed = self.ctx.executor.stopwatch();
         let mut overlay = Overlay::over(&*self.rows);
-        let mut chain = GroupEntries {
+        let mut audit_entries = GroupAuditEntries {
             state: self.ctx.current.state(),
             created: Vec::new(),
         };
@@ -117,6 +134,7 @@ impl StateMachine {
         let mut audit_ops = Vec::new();
         let mut events: Vec<Event> = Vec::new();
         let mut responses: Vec<(ApplyResponder<Raft>, ApplyResponse)> = Vec::new();
+        // The hash of the state after each log entry. Nodes compare these to detect divergence.
         let mut fingerprints = Vec::new();
         while elapsed() < GROUP_TIME_MAX
             && let Some((entry, responder)) = group.pop_front()
@@ -134,13 +152,13 @@ impl StateMachine {
                     let input = ApplyInput {
                         at: position(&log_id),
                         members: &members,
-                        entries: &chain,
+                        entries: &audit_entries,
                     };
                     let output = apply_payload(&mut overlay, input, &payload)?;
                     response.replies = output.replies;
                     events.extend(output.events);
                     audit_ops.extend(output.entries.iter().map(codec::put_audit_entry));
-                    chain.created.extend(output.entries);
+                    audit_entries.created.extend(output.entries);
                 }
                 EntryPayload::Membership(changed) => {
                     let changed = StoredMembership::new(Some(log_id), changed);
@@ -149,8 +167,8 @@ impl StateMachine {
                 }
             }
             applied = Some(log_id);
-            let chain = overlay.chain().map_err(io::Error::other)?;
-            fingerprints.push((log_id.index, chain.map_or([0; 32], |chain| chain.fingerprint())));
+            let audit_head = overlay.chain().map_err(io::Error::other)?;
+            fingerprints.push((log_id.index, audit_head.map_or([0; 32], |audit_head| audit_head.fingerprint())));
             responses.extend(responder.map(|responder| (responder, response)));
         }
         let send = |(responder, response): (ApplyResponder<Raft>, ApplyResponse)| {
@@ -160,13 +178,13 @@ impl StateMachine {
                 ..response
             });
         };
-        // Replies to agent calls can be sent before the write, because the log has already made
-        // them durable. An agent may read from a lagging follower anyway, so it cannot rely on
-        // seeing the write.
+        // Replies to agent calls can be sent before the write, because the entries are committed:
+        // they are durable in the logs of a quorum, even if this node crashes now. An agent may
+        // read from a lagging follower anyway, so it cannot rely on seeing the write.
         //
-        // The replies must wait if the group also contains an admin command, a tripped circuit
-        // breaker or a change to an approval. Those must be visible on this node before the caller
-        // continues.
+        // The replies must wait if the group also contains an admin command, or an event that
+        // streaming RPCs watch for, such as a tripped circuit breaker or a change to an approval.
+        // Those must be visible on this node before the caller continues.
         let mut replies = responses.iter().map(|(_, response)| response.replies.as_slice());
         if replies.all(are_call_replies) && !events.iter().any(Event::is_watched) {
             responses.drain(..).for_each(send);
@@ -178,14 +196,15 @@ impl StateMachine {
         if !crate::injected_bug!(AuditOutsideBatch) {
             ops.append(&mut audit_ops);
         }
-        ops.extend(applied.iter().flat_map(|applied| self.position_ops(applied)));
+        ops.extend(applied.iter().flat_map(|applied| self.applied_log_id_ops(applied)));
         if let Some(membership) = &membership {
             ops.push(codec::put_membership(membership));
             fail_point!(BeforeMembership);
         }
         fail_point!(BeforeBatch);
-        // No sync is needed, because the log can reproduce this write and is not purged until the
-        // state is durable.
+        // No sync is needed. If a crash loses this write, the node applies the entries again from
+        // its own log or from the leader's. It does not purge them from its log until the state is
+        // synced.
         self.rows.db.write(&ops, Durability::Unsynced)?;
         #[cfg(feature = "fault-injection")]
         if crate::injected_bug!(AuditOutsideBatch) {
@@ -206,20 +225,21 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Returns the operations that record the applied log ID, and whether it is ahead of the
-    /// durable log.
-    fn position_ops(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
-        let unwritten = self.ctx.current.unwritten();
-        let was_ahead = std::mem::replace(&mut self.is_ahead_of_log, applied.index >= unwritten);
-        let ahead = if self.is_ahead_of_log {
-            let index = keys::number(unwritten).to_vec();
+    /// Returns the operations that store the applied log ID, and that set or delete the
+    /// ahead-of-log marker.
+    fn applied_log_id_ops(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
+        let first_unwritten = self.ctx.current.first_unwritten();
+        let may_have_had_marker = std::mem::replace(&mut self.may_have_marker, applied.index >= first_unwritten);
+        let marker_op = if self.may_have_marker {
+            let index = keys::number(first_unwritten).to_vec();
             Some(Op::put(Keyspace::StateMeta, keys::AHEAD_OF_LOG, index))
         } else {
-            was_ahead.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF_LOG.to_vec()))
+            may_have_had_marker.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF_LOG.to_vec()))
         };
-        [codec::put_applied(applied)].into_iter().chain(ahead)
+        [codec::put_applied(applied)].into_iter().chain(marker_op)
     }
 
+    /// Replaces the state with the contents of a snapshot.
     async fn install(&mut self, data: SnapshotData) -> Result<(), StoreError> {
         let (data_dir, archive) = (Arc::clone(&self.ctx.data_dir), self.archive.clone());
         let info = data.info().clone();
@@ -235,7 +255,7 @@ impl StateMachine {
             )
         };
         let installed = self.ctx.executor.run("installing a snapshot", install).await?;
-        let state = StateDb::new(installed?, self.rows_max);
+        let state = StateDb::new(installed?, self.row_cache_capacity);
         #[cfg(feature = "fault-injection")]
         crate::testing::injected_bugs::drop_table(state.db.as_ref())?;
         self.rows = Arc::clone(&state);
@@ -245,6 +265,8 @@ impl StateMachine {
         self.membership = info.membership;
         let progress = Progress::load(&*self.rows, info.applied).map_err(StoreError::corrupt)?;
         self.ctx.current.replace(state, info.applied, progress);
+        // The new state may leave a gap in the audit log. This call updates the count of missing
+        // entries, and its result is not needed.
         self.archive.newest_gap().map(drop)
     }
 }
@@ -302,6 +324,7 @@ impl RaftStateMachine<Raft> for StateMachine {
         let ctx = self.ctx.clone();
         let build = move || snapshot::build(&ctx.current, ctx.data_dir.as_ref());
         let built = self.ctx.executor.run("building a snapshot", build).await;
+        // The outer error is a panic of the job, and the inner one is a failed build.
         SnapshotBuilder::new(built.and_then(|built| built))
     }
 
@@ -363,18 +386,19 @@ fn member_ids(membership: &StoredMembership) -> Vec<u64> {
     membership.nodes().map(|(id, _)| *id).collect()
 }
 
-/// The stored audit entries, followed by those that the current apply group has created.
-struct GroupEntries {
+/// The audit entries that a command can read: the stored ones, followed by those that the current
+/// apply group has created but not written yet.
+struct GroupAuditEntries {
     state: Arc<StateDb>,
     created: Vec<audit::Entry>,
 }
 
-impl Entries for GroupEntries {
+impl Entries for GroupAuditEntries {
     fn entries(&self, from: u64, to: u64) -> Result<Vec<audit::Entry>, Fault> {
         let (start, end) = (keys::number(from), keys::number(to.saturating_add(1)));
         let view = self.state.db.view();
         let decode = |_: &[u8], value: &[u8]| {
-            codec::exact::<audit::Entry>(value).map_err(|error| Fault::Storage(error.to_string()))
+            codec::decode_exact::<audit::Entry>(value).map_err(|error| Fault::Storage(error.to_string()))
         };
         let mut found = read_range(&*view, Keyspace::Audit, &start, Some(&end), usize::MAX, decode)?;
         found.extend(self.created.as_slice().entries(from, to)?);

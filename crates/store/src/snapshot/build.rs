@@ -17,6 +17,8 @@ use crate::testing::fail_point;
 ///
 /// openraft stops the node if its snapshot builder fails, for example on a full disk. Snapshots are
 /// therefore built by [`Snapshots::build`](crate::Snapshots::build), whose caller can retry.
+///
+/// The builder can be used once, after which it contains `None`.
 #[derive(Debug)]
 pub struct SnapshotBuilder(Option<Result<SnapshotData, StoreError>>);
 
@@ -43,7 +45,7 @@ pub(crate) fn build(current: &CurrentState, data_dir: &dyn DataDir) -> Result<Sn
     let (applied, membership) = read_meta(view.as_ref())?;
     // The previous snapshot stays on disk until the new one is complete.
     let previous = data_dir.snapshot().map_or(0, |previous| previous.info().bytes);
-    let fits = data_dir.disk_monitor().fits(state.db.size().max(previous));
+    let fits = data_dir.disk_monitor().check_space_for(state.db.size().max(previous));
     fits.map_err(StoreError::io("building a snapshot"))?;
     let mut chunks = ChunkWriter {
         writer: data_dir.new_snapshot()?,
@@ -80,9 +82,13 @@ const WRITING: &str = "writing a snapshot";
 /// Splits a stream of records into chunks and writes them.
 struct ChunkWriter {
     writer: Box<dyn SnapshotWriter>,
+    /// The chunk that is being filled.
     chunk: Vec<u8>,
+    /// The number of that chunk.
     number: u64,
+    /// The total size of the chunks that have been written.
     bytes: u64,
+    /// Hashes the hashes of the chunks that have been written.
     hasher: Sha256,
 }
 

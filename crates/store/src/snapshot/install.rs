@@ -64,7 +64,7 @@ pub(crate) fn install(
     InstallStage::Loaded.reached(stop_at)?;
     // The old state may have the last copy of some audit entries.
     if let Err(error) = archive.archive_before(db.view().as_ref()) {
-        tracing::warn!(%error, "could not archive the audit entries of the replaced state; they will be fetched from peers");
+        tracing::warn!(%error, "could not archive this node's audit entries while installing a snapshot; they will be fetched from peers");
     }
     if !identity.cluster_id.is_empty() {
         data_dir.set_cluster_id(&identity.cluster_id)?;
@@ -81,6 +81,7 @@ pub(crate) fn install(
 }
 
 /// Writes a snapshot's records and Raft metadata to `db` without syncing, and verifies all hashes.
+/// Tests use `after_chunk` to abort partway.
 pub(crate) fn load(
     db: &dyn KvStore,
     data: &SnapshotData,
@@ -88,6 +89,7 @@ pub(crate) fn load(
 ) -> Result<(), StoreError> {
     let info = data.info();
     let mut hasher = Sha256::new();
+    // A record can span chunks, so the incomplete end of one chunk is kept for the next.
     let mut unread = Vec::new();
     for number in 0..info.chunks {
         let Chunk { sha256, bytes, .. } = data.chunk(number)?;

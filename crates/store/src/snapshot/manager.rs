@@ -23,9 +23,12 @@ pub struct Snapshots {
     // Fields are dropped in order, so the databases are closed before the directory is unlocked.
     log: LogGrowth,
     ctx: StoreContext,
+    /// Has one permit, which is held from the start of a transfer until the received snapshot is
+    /// installed or dropped.
     receiving: Arc<Semaphore>,
     /// An interrupted transfer that can be resumed.
     interrupted: Arc<Mutex<Option<Transfer>>>,
+    /// Has one permit, so that only one build runs at a time.
     building: Arc<Semaphore>,
 }
 
@@ -108,6 +111,7 @@ impl Snapshots {
     /// Fails if the snapshot belongs to another cluster, if there is not enough disk space, or if
     /// another snapshot is being received or waiting to be installed.
     pub fn receive(&self, info: SnapshotInfo) -> Result<SnapshotReceiver, StoreError> {
+        // This only checks that the snapshot belongs to this node's cluster.
         self.ctx.data_dir.identity().with_cluster_id(&info.cluster_id)?;
         let receiving = |transfer| SnapshotReceiver {
             transfer: Some(transfer),
@@ -124,7 +128,7 @@ impl Snapshots {
         let permit = permit.map_err(|_| StoreError::Busy("another snapshot transfer"))?;
         // Space is needed for both the snapshot file and the new state database.
         let needed = info.bytes.saturating_mul(2);
-        let fits = self.ctx.data_dir.disk_monitor().fits(needed);
+        let fits = self.ctx.data_dir.disk_monitor().check_space_for(needed);
         fits.map_err(StoreError::io("receiving a snapshot"))?;
         let writer = self.ctx.data_dir.new_snapshot()?;
         Ok(receiving(Transfer {
@@ -143,6 +147,7 @@ impl Snapshots {
 pub struct SnapshotReceiver {
     /// `None` after the transfer has finished or been aborted.
     transfer: Option<Transfer>,
+    /// The place where the transfer is saved if this receiver is dropped early.
     interrupted: Arc<Mutex<Option<Transfer>>>,
     executor: Executor,
 }
@@ -152,7 +157,9 @@ pub struct SnapshotReceiver {
 struct Transfer {
     info: SnapshotInfo,
     writer: Box<dyn SnapshotWriter>,
+    /// The number of the next expected chunk.
     next: u64,
+    /// Hashes the hashes of the chunks that have been received.
     hasher: Sha256,
     permit: OwnedSemaphorePermit,
 }
@@ -180,8 +187,10 @@ impl SnapshotReceiver {
         let transfer = self.transfer.as_mut().ok_or(SnapshotError::Aborted)?;
         let is_restart = chunk.number == 0 && transfer.next > 0;
         let result = transfer.chunk(chunk);
-        // After a write error, the file may contain part of a chunk. A sender that restarts at
-        // chunk 0 does not know about the earlier chunks, so its next attempt needs a new transfer.
+        // `StoreError::Snapshot` means that the chunk was rejected before it was written. Any other
+        // error is a write error, after which the file may contain part of a chunk. A sender that
+        // restarts at chunk 0 does not know about the earlier chunks, so its next attempt also
+        // needs a new transfer.
         if is_restart || matches!(&result, Err(error) if !matches!(error, StoreError::Snapshot(_))) {
             self.transfer = None;
         }

@@ -17,15 +17,17 @@ use crate::raft::codec;
 use crate::raft::type_config::{LogId, StoredMembership};
 use crate::state::row_cache::StateDb;
 
-/// The state that the log store, the state machine and all readers share.
+/// The information that the log store, the state machine and all readers share.
 #[derive(Debug)]
 pub(crate) struct CurrentState {
     /// The active database. Installing a snapshot replaces it.
     state: RwLock<Arc<StateDb>>,
     applied: Mutex<Applied>,
     /// The index of the first log entry that is not durable on this node.
-    unwritten: AtomicU64,
+    first_unwritten: AtomicU64,
+    /// Publishes a summary of the state whenever entries have been applied.
     pub progress: watch::Sender<Progress>,
+    /// Publishes the events of each group of applied entries.
     pub events: broadcast::Sender<Arc<Vec<Event>>>,
     /// The subset of `events` that streaming RPCs wait for.
     pub watched_events: broadcast::Sender<Arc<Vec<Event>>>,
@@ -38,6 +40,7 @@ pub(crate) struct CurrentState {
 /// report is about one second old.
 const FINGERPRINTS_MAX: usize = 8_192;
 
+/// How far the log has been applied, and how much of the result has been synced.
 #[derive(Debug, Clone, Copy)]
 struct Applied {
     /// The last applied entry.
@@ -79,7 +82,7 @@ impl CurrentState {
                 last: applied,
                 durable: None,
             }),
-            unwritten: AtomicU64::new(0),
+            first_unwritten: AtomicU64::new(0),
             fingerprints: Mutex::new(VecDeque::from([(progress.applied_index, progress.fingerprint)])),
             progress: watch::Sender::new(progress),
             events: broadcast::Sender::new(EVENT_BACKLOG_MAX),
@@ -89,12 +92,13 @@ impl CurrentState {
 
     /// Returns the index of the first log entry that is not durable on this node. A quorum of other
     /// nodes may have committed it already.
-    pub fn unwritten(&self) -> u64 {
-        self.unwritten.load(Ordering::Acquire)
+    pub fn first_unwritten(&self) -> u64 {
+        self.first_unwritten.load(Ordering::Acquire)
     }
 
-    /// Reads the marker that the state was written ahead of the durable log. Returns the index of
-    /// the first log entry that was not durable at that time, or `None` if the state was not ahead.
+    /// Reads the ahead-of-log marker, which `raft::state_machine` explains. Returns the index of
+    /// the first log entry that this node had not synced when it last wrote the state, or `None` if
+    /// it had synced all applied entries.
     pub fn ahead_of_log_marker(&self) -> Result<Option<u64>, StoreError> {
         let (state, key) = (self.state(), keys::AHEAD_OF_LOG);
         let name = "marker for a state that is ahead of the log";
@@ -103,9 +107,10 @@ impl CurrentState {
 
     /// Records that the log entries below `until` are durable.
     pub fn set_first_unwritten(&self, until: u64) {
-        self.unwritten.store(until, Ordering::Release);
+        self.first_unwritten.store(until, Ordering::Release);
     }
 
+    /// Returns the active database.
     pub fn state(&self) -> Arc<StateDb> {
         Arc::clone(&self.state.read())
     }
@@ -130,6 +135,8 @@ impl CurrentState {
     pub fn flush(&self) -> Result<(), DiskError> {
         // Holding the lock prevents the database from being replaced during the sync.
         let state = self.state.read();
+        // Read this before the sync, because entries that are applied during the sync may not be
+        // included in it.
         let last = self.applied.lock().last;
         state.db.flush()?;
         let mut applied = self.applied.lock();

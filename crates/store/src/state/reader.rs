@@ -269,6 +269,8 @@ impl Rows for StateView<'_> {
             cluster.now = cluster.now.max(self.now);
             // The cluster row records a new leader's term only when that leader's first command is
             // applied. If the applied log ID has a newer term, report that term as starting now.
+            // Session timeouts depend on the start of the term, so a read could otherwise report a
+            // session as expired although the next command would not.
             if let (Some(applied), Some(recorded)) = (self.applied, cluster.leader_term)
                 && recorded.term < applied.leader_id.term
             {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::keys;
 use crate::kv::{Keyspace, KvStore, Op};
 use crate::state::key_filter::KeyFilter;
-use crate::state::rows::{DbRows, decode, read_row, scan_rows};
+use crate::state::rows::{DbRows, decode_row, read_row, scan_rows};
 use crate::state::timer_cache::TimerCache;
 
 /// A state database and its caches.
@@ -24,7 +24,9 @@ use crate::state::timer_cache::TimerCache;
 /// in the database. A scan can therefore bypass them.
 pub(crate) struct StateDb {
     pub db: Arc<dyn KvStore>,
+    /// Answers scans for the timers that expire next. Timers are not stored in the row cache.
     pub timers: Mutex<TimerCache>,
+    /// Answers lookups of guard and halt rows that do not exist.
     key_filter: Mutex<KeyFilter>,
     /// Long-lived rows, such as sessions and accounts.
     long_lived: Mutex<Generations>,
@@ -52,6 +54,8 @@ fn is_transient(key: &Key) -> bool {
 }
 
 impl StateDb {
+    /// Wraps a database in empty caches. `rows_max` is the capacity of the row cache, in units of
+    /// `ROW_BYTES`.
     pub fn new(db: Arc<dyn KvStore>, rows_max: usize) -> Arc<Self> {
         let partition = |rows_max| {
             Mutex::new(Generations {
@@ -96,22 +100,22 @@ impl StateDb {
     pub fn record_writes(&self, changes: Vec<Change>, written: Vec<Op>) {
         let mut timers = self.timers.lock();
         for (change, op) in changes.into_iter().zip(written) {
-            let (key, bytes) = match op {
-                Op::Put(_, key, value) => (key, value.len()),
-                Op::Delete(_, key) | Op::DeleteRange(_, key, _) => (key, 0),
+            let (encoded_key, size) = match op {
+                Op::Put(_, encoded_key, value) => (encoded_key, value.len()),
+                Op::Delete(_, encoded_key) | Op::DeleteRange(_, encoded_key, _) => (encoded_key, 0),
             };
-            let (changed, row) = match change {
-                Change::Put(changed, row, _) => (changed, Some(row)),
-                Change::Delete(changed) => (changed, None),
+            let (key, row) = match change {
+                Change::Put(key, row, _) => (key, Some(row)),
+                Change::Delete(key) => (key, None),
             };
-            if row.is_some() && KeyFilter::covers(&changed) {
-                self.key_filter.lock().put(changed.clone());
+            if row.is_some() && KeyFilter::covers(&key) {
+                self.key_filter.lock().put(key.clone());
             }
-            if let Key::Timer(..) = changed {
-                timers.put(key, row);
+            if let Key::Timer(..) = key {
+                timers.put(encoded_key, row);
             } else {
-                let partition = self.partition(&changed);
-                partition.lock().insert(key, CachedRow::new(row, bytes));
+                let partition = self.partition(&key);
+                partition.lock().insert(encoded_key, CachedRow::new(row, size));
             }
         }
     }
@@ -139,7 +143,7 @@ impl Rows for StateDb {
         }
         let found = db.get(Keyspace::Rows, &key)?;
         let bytes = found.as_ref().map_or(0, Vec::len);
-        let row = found.map(|found| decode(&key, &found)).transpose()?;
+        let row = found.map(|found| decode_row(&key, &found)).transpose()?;
         // Do not cache the absence of a transient row, because a new call writes it right after
         // this lookup.
         if row.is_some() || !transient {
@@ -183,14 +187,16 @@ impl Rows for CachedReader {
     }
 }
 
-/// An approximate LRU cache with two generations. When the young generation is full, it replaces
-/// the old one. Reading a row moves it to the young generation.
+/// An approximate LRU cache with two generations. When the young generation reaches half of the
+/// capacity, the old one is discarded and the young one takes its place. Reading a row moves it to
+/// the young generation.
 #[derive(Debug, Default)]
 struct Generations {
     young: HashMap<Vec<u8>, CachedRow>,
     old: HashMap<Vec<u8>, CachedRow>,
     /// The total weight of the young generation.
     weight: usize,
+    /// The capacity of both generations together, in the same unit as `weight`.
     rows_max: usize,
 }
 
@@ -214,11 +220,14 @@ impl CachedRow {
 }
 
 impl Generations {
+    /// Looks up a row without marking it as recently used. Returns `None` on a cache miss, and
+    /// `Some(None)` if the row is known not to exist.
     fn peek(&self, key: &[u8]) -> Option<Option<Row>> {
         let cached = self.young.get(key).or_else(|| self.old.get(key))?;
         Some(cached.row.clone())
     }
 
+    /// Looks up a row like `peek`, and moves it to the young generation.
     fn get(&mut self, key: &[u8]) -> Option<Option<Row>> {
         if let Some(cached) = self.young.get(key) {
             return Some(cached.row.clone());

@@ -19,11 +19,13 @@ impl Rows for DbRows<'_> {
     }
 }
 
+/// Reads the row with an encoded key. Returns `None` if it does not exist.
 pub(crate) fn read_row(db: &dyn Read, key: &[u8]) -> Result<Option<Row>, Fault> {
     let bytes = db.get(Keyspace::Rows, key)?;
-    bytes.map(|bytes| decode(key, &bytes)).transpose()
+    bytes.map(|bytes| decode_row(key, &bytes)).transpose()
 }
 
+/// Returns up to `limit` rows whose encoded keys are in `from..until`.
 pub(crate) fn scan_rows(
     db: &dyn Read,
     from: &[u8],
@@ -35,12 +37,13 @@ pub(crate) fn scan_rows(
     }
     read_range(db, Keyspace::Rows, from, Some(until), limit, |key, value| {
         let decoded_key = keys::decode(key).map_err(|error| Fault::Storage(error.to_string()))?;
-        Ok((decoded_key, decode(key, value)?))
+        Ok((decoded_key, decode_row(key, value)?))
     })
 }
 
-pub(crate) fn decode(key: &[u8], bytes: &[u8]) -> Result<Row, Fault> {
-    codec::exact(bytes).map_err(|error| match keys::decode(key) {
+/// Decodes a row. `key` is used only in the error message.
+pub(crate) fn decode_row(key: &[u8], bytes: &[u8]) -> Result<Row, Fault> {
+    codec::decode_exact(bytes).map_err(|error| match keys::decode(key) {
         Ok(key) => Fault::Storage(format!("row {key:?}: {error}")),
         Err(_) => Fault::Storage(format!("row {key:02x?}: {error}")),
     })

@@ -41,7 +41,8 @@ impl Default for TimerCache {
 }
 
 impl TimerCache {
-    /// Records that a timer row has been written, or deleted if `row` is `None`.
+    /// Records that a timer row has been written, or deleted if `row` is `None`. A timer beyond the
+    /// horizon is ignored, because it is read from the database when the horizon reaches it.
     pub fn put(&mut self, key: Vec<u8>, row: Option<Row>) {
         if key < self.horizon {
             match row {
@@ -62,6 +63,7 @@ impl TimerCache {
         if from >= until || limit == 0 {
             return Ok(Vec::new());
         }
+        // Load more timers until the cache covers the whole range or has enough rows in it.
         while self.horizon.as_slice() < until && self.range(from, until).take(limit).count() < limit {
             self.move_horizon(db, until)?;
         }
@@ -96,7 +98,8 @@ impl TimerCache {
             .map(|(key, row)| (keys::encode(&key), row))
             .collect();
         self.horizon = match rows.last() {
-            // This is the smallest key after the last one that was read.
+            // The row limit ended the read, so the horizon moves only to the smallest key after the
+            // last one that was read.
             Some((last, _)) if !is_complete => [last.as_slice(), &[0]].concat(),
             Some(_) | None => horizon,
         };

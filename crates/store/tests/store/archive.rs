@@ -1,6 +1,6 @@
-//! Tests of the audit archive, to which sealed audit entries move from the replicated state. They
-//! cover reads that span the archive and the state, and backfilling the gap that installing a
-//! snapshot leaves in the archive.
+//! Tests of the audit archive, to which audit entries move from the replicated state once they are
+//! sealed (signed). The tests cover reads that span the archive and the state, and backfilling the
+//! gap that installing a snapshot leaves in the archive.
 
 use audit::{Signer, seal};
 use machine::Command;
@@ -67,6 +67,7 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
             entries_and_seals(&store),
             store.reader.state_hash().await.unwrap(),
         );
+        // Archiving changes neither what readers see nor the state hash.
         let size = build(&mut store).await.info().bytes;
         store.archive.archive_sealed().await.unwrap();
         assert_eq!(store.archive.newest_gap().unwrap(), None);
@@ -89,6 +90,7 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
                 expected.first().cloned()
             );
         }
+        // The next snapshot no longer contains the archived entries.
         apply(&mut store, entries(next..next + 1)).await;
         let smaller = build(&mut store).await.info().bytes;
         let entries: usize = before
@@ -102,7 +104,7 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
             "the snapshot shrank by {saved} bytes, but the entries have {entries}"
         );
 
-        // The archived entries survive a restart.
+        // On RocksDB, the archived entries survive a restart.
         drop(store);
         if let Backend::Memory(node) = &backend {
             node.crash(CrashSurvival::Nothing);
@@ -125,6 +127,7 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
         let received = transfer(&data, &target).await.unwrap();
         install(&mut target, received).await.unwrap();
 
+        // The snapshot lacks the entries that the source had archived, so they cannot be read.
         let Gap {
             from: first,
             to: last,
@@ -159,6 +162,7 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
             })
         );
 
+        // Modified entries, incomplete ranges and forged signatures are rejected.
         let (sealed, mut changed) = source.archive.sealed(last).await.unwrap().unwrap();
         let intact = changed.clone();
         changed[0].reason = "another".to_owned();
@@ -173,6 +177,7 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
             Err(StoreError::Backfill(_))
         ));
 
+        // The genuine entries close the gap.
         while let Some(gap) = target.archive.newest_gap().unwrap() {
             let (seal, entries) = source.archive.sealed(gap.to).await.unwrap().unwrap();
             target.archive.backfill(seal, entries).await.unwrap();
@@ -205,6 +210,7 @@ async fn snapshot_install_archives_the_entries_of_the_old_state() {
         let received = transfer(&data, &target).await.unwrap();
         install(&mut target, received).await.unwrap();
 
+        // The gap starts only after the entries that the target already had.
         let gap = target.archive.newest_gap().unwrap().unwrap();
         assert_eq!(gap.from, stored_to + 1);
         let stored_count = usize::try_from(stored_to).unwrap();

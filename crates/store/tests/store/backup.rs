@@ -20,6 +20,7 @@ use crate::fixture::{SESSIONS, apply, entries, member, recover, register_session
 /// Enough additional sessions that a restore takes several steps and the backup has several chunks.
 const EXTRA_SESSIONS: u64 = 1_500;
 
+/// Builds a snapshot of the old cluster, whose data directory is `old`.
 async fn snapshot(dir: &TempDir) -> SnapshotData {
     let mut store = Store::open(&dir.path().join("old"), Options::default()).unwrap();
     apply(&mut store, entries(0..50)).await;
@@ -64,6 +65,7 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
     let backup = Backup::open(&write_backup_file(&dir, &backup_bytes(snapshot(&dir).await))).unwrap();
     let new = dir.path().join("new");
     restore(&backup, &new).unwrap();
+    // A restore must not overwrite an existing data directory.
     for occupied in [&new, &dir.path().join("old")] {
         let rejection = restore(&backup, occupied).unwrap_err().to_string();
         assert!(rejection.contains("is not empty"), "{rejection}");
@@ -114,6 +116,7 @@ async fn truncated_or_modified_backup_is_rejected_with_a_reason() {
     let data = snapshot(&dir).await;
     assert!(data.info().chunks > 2);
     let intact = backup_bytes(data);
+    // In the file, each chunk is preceded by its 32-byte hash.
     let frame = CHUNK_BYTES + 32;
     // Test every byte of the footer, both sides of a chunk boundary, and some offsets within
     // chunks.
@@ -149,6 +152,7 @@ async fn backup_of_newer_version_reports_the_required_version() {
     cluster.version += 1;
     let row = machine::row::bytes(&Row::Cluster(cluster));
     chunks[0].bytes[10..10 + row.len()].copy_from_slice(&row);
+    // Recompute the hashes, and pass the chunks through a store to obtain a valid file.
     chunks[0].sha256 = Sha256::digest(&chunks[0].bytes).into();
     let mut info = data.info().clone();
     info.sha256 = Sha256::digest(Vec::from_iter(

@@ -78,8 +78,9 @@ async fn measure_append_latency_on_a_busy_disk() {
     // Twelve calls per entry is typical with 64 connections. The entries are never applied.
     let sessions = (0..12).map(|number| SessionId::parse(&format!("ses_{number:032x}")).unwrap());
     let sessions: BTreeSet<SessionId> = sessions.collect();
-    let (mut index, mut end) = (0, 0);
+    let (mut index, mut file_end) = (0, 0);
     for name in ["idle disk", "busy disk"] {
+        // For the idle disk, the competing writer is stopped from the start.
         let stop = Arc::new(AtomicBool::new(name == "idle disk"));
         let busy = write_until(Arc::clone(&stop), scratch.path().join("busy"));
         let (mut log_latencies, mut file_latencies) = (Vec::new(), Vec::new());
@@ -92,8 +93,8 @@ async fn measure_append_latency_on_a_busy_disk() {
             let start = Instant::now();
             store.log.blocking_append([entry]).await.unwrap();
             log_latencies.push(start.elapsed());
-            let (file, at) = (Arc::clone(&file), end);
-            end += u64::try_from(bytes.len()).unwrap();
+            let (file, at) = (Arc::clone(&file), file_end);
+            file_end += u64::try_from(bytes.len()).unwrap();
             let start = Instant::now();
             let append = move || file.write_all_at(&bytes, at).and_then(|()| file.sync_data());
             tokio::task::spawn_blocking(append).await.unwrap().unwrap();
@@ -128,7 +129,9 @@ fn write_until(stop: Arc<AtomicBool>, path: PathBuf) -> JoinHandle<()> {
 
 /// The number of sessions to open. The environment variable `SESSIONS` overrides it.
 const SESSIONS: u64 = 1_000_000;
+/// The number of equal steps in which the sessions are opened. Each step prints its measurements.
 const STEPS: u64 = 10;
+/// The number of registrations in one log entry, and the size of a sample of sessions.
 const BATCH_SIZE: u64 = 500;
 /// The number of calls in each sampled session.
 const ROUNDS: u64 = 20;
@@ -208,6 +211,7 @@ async fn time_to_apply(store: &mut Store, entry: Entry) -> Duration {
     start.elapsed()
 }
 
+/// Returns the sequence number of the newest audit entry.
 fn head(store: &Store) -> u64 {
     store.reader.chain().unwrap().unwrap().head.sequence
 }

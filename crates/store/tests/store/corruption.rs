@@ -13,7 +13,9 @@ use tempfile::TempDir;
 
 use crate::fixture::{append, apply, entries, read, reference_hash};
 
+/// RocksDB's manifests and write-ahead logs consist of blocks of this size.
 const BLOCK_BYTES: usize = 32 << 10;
+/// A record's header has a checksum (bytes 0 to 3), a length (4 and 5) and a type (6).
 const HEADER_BYTES: usize = 7;
 const ENTRIES: u64 = 12;
 
@@ -137,15 +139,18 @@ async fn state_hash_in(dir: &TempDir) -> StateHash {
 async fn state_recovers_the_prefix_before_a_corrupt_record() {
     let dir = populated_dir(ENTRIES).await;
     let file = file(&dir, "state-1", ".log");
-    let &[.., start, _, later, _] = records(&file).as_slice() else {
+    // Each record is one applied entry. `damaged` is the offset of the fourth record from the end,
+    // so the last entry before it has the index `ENTRIES - 5`. `later` is the offset of an intact
+    // record after it.
+    let &[.., damaged, _, later, _] = records(&file).as_slice() else {
         panic!()
     };
     for (description, damage) in DAMAGE {
         let copy = modified_copy(&dir, &file, |bytes| {
-            // If the next block starts with a complete write, RocksDB cannot detect that it skipped
-            // records.
+            // Move the records from `later` on to the start of the next block. If a block starts
+            // with a complete write, RocksDB cannot detect that it skipped the records before it.
             let next_block = bytes.split_off(later);
-            damage(&mut bytes[start..]);
+            damage(&mut bytes[damaged..]);
             bytes.resize(later.next_multiple_of(BLOCK_BYTES), 0);
             bytes.extend(next_block);
         });
@@ -163,6 +168,8 @@ async fn state_recovers_the_prefix_before_a_corrupt_record() {
 async fn second_wal_is_replayed_only_after_a_complete_first_one() {
     let dir = populated_dir(ENTRIES).await;
     let file = file(&dir, "state-1", ".log");
+    // The second WAL gets the last two records, which start at the offset `later`. The first WAL is
+    // complete if it extends to `later`, and it has lost two records if it ends at `start`.
     let &[.., start, _, later, _] = records(&file).as_slice() else {
         panic!()
     };
@@ -190,11 +197,11 @@ async fn second_wal_is_replayed_only_after_a_complete_first_one() {
             &fs::read(&file).unwrap()[later..],
         )
         .unwrap();
-        for start in 1..=2 {
+        for restart in 1..=2 {
             assert_eq!(
                 &state_hash_in(&copy).await,
                 expected,
-                "{remaining}, {zeros}: start {start}"
+                "{remaining}, {zeros}: start {restart}"
             );
         }
     }
@@ -204,12 +211,12 @@ async fn second_wal_is_replayed_only_after_a_complete_first_one() {
 async fn truncated_last_record_is_discarded() {
     let dir = populated_dir(ENTRIES).await;
     let file = file(&dir, "log", ".log");
-    let (vote, end) = (*records(&file).last().unwrap(), fs::read(&file).unwrap().len());
+    let (vote_offset, end) = (*records(&file).last().unwrap(), fs::read(&file).unwrap().len());
     // Each case gives the remaining bytes of the vote and the number of zeros after them. A crash
     // can extend a file without writing its data.
-    for (remaining, zeros) in [(0, 4_096), (3, 0), (6, 1), (7, 0), (8, 3), (end - vote - 1, 0)] {
+    for (remaining, zeros) in [(0, 4_096), (3, 0), (6, 1), (7, 0), (8, 3), (end - vote_offset - 1, 0)] {
         let copy = modified_copy(&dir, &file, |bytes| {
-            bytes.truncate(vote + remaining);
+            bytes.truncate(vote_offset + remaining);
             bytes.resize(vote + remaining + zeros, 0);
         });
         let mut store = open(&copy).unwrap();

@@ -1,5 +1,9 @@
 //! Shared test helpers, and a deterministic workload in which each log index always has the same
 //! entry.
+//!
+//! Entry 0 sets the membership, entry 1 is blank, and entry 2 initializes the cluster and opens
+//! `SESSIONS` sessions. Every later entry has four commands: a tool call (`PreExec`), a report of a
+//! call's cost (`PostExec`), an admin command and `FireTimers`. The entries are one second apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -51,6 +55,7 @@ impl Backend {
     }
 }
 
+/// The number of sessions that the workload opens.
 pub const SESSIONS: u64 = 40;
 
 pub fn log_id(index: u64) -> LogId {
@@ -213,6 +218,7 @@ fn register(number: u64) -> Command {
     })
 }
 
+/// Returns a tool call. The sessions take turns in making the calls.
 fn pre_exec(index: u64) -> Command {
     Command::PreExec(PreExec {
         by: agent_identity(),
@@ -234,7 +240,8 @@ fn pre_exec(index: u64) -> Command {
     })
 }
 
-/// Settles the current call or an earlier one. Some calls stay unsettled until their holds expire.
+/// Reports the cost of the call at `index`, or of the call 7 or 14 entries earlier. Some calls are
+/// never reported, so that their budget reservations expire.
 fn post_exec(index: u64) -> Command {
     let settled = index.saturating_sub(index % 3 * 7);
     Command::PostExec(PostExec {
@@ -337,10 +344,12 @@ fn agent() -> AgentId {
     AgentId::parse("bot").unwrap()
 }
 
+/// Appends a range of the workload to the log, and waits until it is synced.
 pub async fn append(store: &mut Store, range: std::ops::Range<u64>) {
     store.log.blocking_append(entries(range)).await.unwrap();
 }
 
+/// Applies entries to the state machine, without appending them to the log.
 pub async fn apply(store: &mut Store, entries: Vec<Entry>) {
     let items = entries.into_iter().map(|entry| Ok((entry, None)));
     store.state.apply(futures::stream::iter(items)).await.unwrap();

@@ -8,6 +8,7 @@ use store::{CrashSurvival, MemoryNode, Options, Raft, Store, Vote};
 
 use crate::fixture::{Rng, append, apply, entries, log_id, read, recover, reference_hash};
 
+/// Opens the store with small caches, so that most reads go to the simulated disk.
 fn open(node: &MemoryNode) -> Store {
     Store::in_memory(
         node,
@@ -97,7 +98,9 @@ async fn run_with_power_losses(seed: u64, expected: &[store::StateHash]) {
     let mut rng = Rng(seed);
     let node = MemoryNode::new(1);
     let mut store = open(&node);
-    let (mut appended, mut applied, mut purged, mut term, mut snapshot_index) = (0, 0, 0, 0, 0);
+    // Except for `term`, these are counts of entries. For example, `applied` is the index of the
+    // next entry to apply.
+    let (mut appended, mut applied, mut purged, mut term, mut in_snapshot) = (0, 0, 0, 0, 0);
     let mut crashes = 0;
     while crashes < 6 {
         match rng.below(12) {
@@ -137,9 +140,9 @@ async fn run_with_power_losses(seed: u64, expected: &[store::StateHash]) {
                 }
             }
             10 => {
-                if applied > snapshot_index && rng.below(3) == 0 {
+                if applied > in_snapshot && rng.below(3) == 0 {
                     store.snapshots.build().await.unwrap();
-                    snapshot_index = applied;
+                    in_snapshot = applied;
                 }
             }
             _ => {

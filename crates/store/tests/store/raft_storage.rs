@@ -10,6 +10,7 @@ use tempfile::TempDir;
 
 use crate::fixture::{Backend, append, apply, entries, entry, log_id, read};
 
+/// Builds stores on RocksDB for openraft's test suite.
 struct OnRocks;
 
 impl StoreBuilder<Raft, LogStore, StateMachine, TempDir> for OnRocks {
@@ -20,6 +21,7 @@ impl StoreBuilder<Raft, LogStore, StateMachine, TempDir> for OnRocks {
     }
 }
 
+/// Builds in-memory stores for openraft's test suite.
 struct InMemory;
 
 impl StoreBuilder<Raft, LogStore, StateMachine> for InMemory {
@@ -194,6 +196,7 @@ async fn apply_publishes_progress_and_events() {
         apply(&mut store, entries(0..11)).await;
         assert!(progress.has_changed().unwrap());
         let now = *progress.borrow_and_update();
+        // Entry 10 engages the workload's first halt.
         assert_eq!((now.applied_index, now.halt_epoch), (10, 1));
         let chain = store.reader.chain().unwrap().unwrap();
         assert_eq!(
@@ -233,6 +236,8 @@ async fn invalid_entry_fails_apply_without_changing_the_state() {
             payload: EntryPayload::Normal(Payload::from_bytes(vec![0xff])),
             ..entry(6)
         };
+        // The first group has an entry that cannot be decoded, and the second repeats an entry that
+        // has already been applied.
         for group in [vec![entry(5), broken], vec![entry(4)]] {
             let items = group.into_iter().map(|entry| Ok((entry, None)));
             assert!(store.state.apply(futures::stream::iter(items)).await.is_err());

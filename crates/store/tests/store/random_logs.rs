@@ -57,20 +57,23 @@ async fn assert_same_state_everywhere(log: &[Entry]) {
 }
 
 /// Generates a random log. Also returns the number of accepted commands of each kind.
+///
+/// Each batch is applied to in-memory rows as it is generated, so that later commands can refer to
+/// the sessions and approvals that earlier ones created.
 fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str, usize>) {
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let steps = vec(step(), 1..9);
     let (mut rows, mut generator, mut now) = (Rows::new(), Generator::default(), 1_000_000_000);
-    let (mut log, mut chain) = (vec![entry(0)], Vec::new());
+    let (mut log, mut audit_entries) = (vec![entry(0)], Vec::new());
     let mut accepted = BTreeMap::new();
     let mut generated = 0;
     let mut commands = Generator::initial_commands(0);
     while generated < count {
         let position = log.len() - 1;
         let batch = batch(position, now, commands);
-        let applied = run(&mut rows, &chain, position, &batch);
-        chain.extend(applied.entries);
+        let applied = run(&mut rows, &audit_entries, position, &batch);
+        audit_entries.extend(applied.entries);
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
             generator.learn(&rows, command, reply);
             if is_accepted(command, reply) {
@@ -91,7 +94,7 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
             payload: EntryPayload::Normal(Payload::encode(&batch)),
         });
         let next = steps.new_tree(&mut runner).unwrap().current();
-        commands = generator.commands(&rows, &chain, &mut now, &next);
+        commands = generator.commands(&rows, &audit_entries, &mut now, &next);
     }
     (log, accepted)
 }
@@ -218,6 +221,7 @@ fn is_accepted(command: &Command, reply: &Reply) -> bool {
         || !matches!(reply, Reply::Refused(_) | Reply::Reevaluate(_))
 }
 
+/// The kinds of commands that the log with the fixed seed must have accepted at least once.
 const KINDS: [&str; 21] = [
     "Init",
     "Register",

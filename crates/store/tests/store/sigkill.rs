@@ -2,6 +2,10 @@
 //!
 //! The child process prints each acknowledged operation. The parent sends it SIGKILL, opens the
 //! store and checks that none of those operations was lost.
+//!
+//! A line such as `append 7.` means that all entries below index 7 have been appended. The lines
+//! for `apply`, `purge` and `snapshot` work in the same way, and `vote` gives the term. The final
+//! period shows that the line is complete.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -65,6 +69,8 @@ fn record(acknowledged: &mut BTreeMap<String, u64>, line: &str) -> bool {
     true
 }
 
+/// Checks that the store contains at least what the child acknowledged. `kill` is the number of the
+/// iteration, for failure messages.
 async fn verify(dir: &TempDir, acknowledged: &BTreeMap<String, u64>, kill: u64) {
     let acknowledged = |operation: &str| acknowledged.get(operation).copied().unwrap_or(0);
     let mut store = Store::open(dir.path(), Options::default()).unwrap();
@@ -133,6 +139,8 @@ fn child() {
         .block_on(write_forever(store));
 }
 
+/// Performs random operations, continuing from the store's current contents, and prints each one
+/// when it is acknowledged.
 async fn write_forever(mut store: Store) {
     let report = |operation: &str, number: u64| {
         let mut out = std::io::stdout().lock();

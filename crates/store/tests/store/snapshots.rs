@@ -35,7 +35,7 @@ pub async fn install(store: &mut Store, data: SnapshotData) -> Result<(), std::i
     store.state.install_snapshot(&meta, data).await
 }
 
-/// Creates a state whose snapshot has several chunks.
+/// Applies entries 0 to 57, which create a state whose snapshot has several chunks.
 async fn fill(store: &mut Store) {
     apply(store, entries(0..50)).await;
     for step in 0..8 {
@@ -64,6 +64,7 @@ async fn multi_chunk_snapshot_transfers_the_whole_state() {
         let mut target = other_backend.open();
         apply(&mut target, entries(0..20)).await;
         let received = transfer(&data, &target).await.unwrap();
+        // No other transfer can start while a received snapshot is waiting to be installed.
         assert!(matches!(
             target.snapshots.receive(data.info().clone()),
             Err(StoreError::Busy(_))
@@ -339,6 +340,7 @@ async fn startup_needs_no_disk_space_for_a_snapshot() {
         }
         drop(store);
 
+        // No disk has this much free space, so the store treats the disk as full.
         let full_disk = Options {
             min_free_bytes: Some(u64::MAX),
             ..Options::default()
@@ -351,6 +353,7 @@ async fn startup_needs_no_disk_space_for_a_snapshot() {
             assert_eq!(store.reader.state_hash().await.unwrap(), reference_hash(19).await);
         }
 
+        // Until a snapshot can be built, openraft gets a placeholder that cannot be transferred.
         let (mut store, other_backend) = (backend.open(), backend.another());
         recover(&mut store).await;
         let mut peer = other_backend.open();
@@ -374,6 +377,8 @@ async fn install_is_atomic_at_every_stage() {
         let data = build(&mut source).await;
         let new = source.reader.state_hash().await.unwrap();
         let old = reference_hash(19).await;
+        // Each case gives the stage at which the installation is aborted, the expected state after
+        // reopening the store, and the expected state after openraft's startup recovery.
         let stages = [
             (InstallStage::Loading, old, old),
             (InstallStage::Loaded, old, old),

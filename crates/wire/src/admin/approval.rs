@@ -45,9 +45,9 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Res
             ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.nested_in("successor"))?)
         }
         (admin::ApprovalDecision::Modify, None) => {
-            return reject("successor", "is required for the decision modify");
+            return reject("successor", "is required when `decision` is `modify`");
         }
-        (_, Some(_)) => return reject("successor", "is valid only for the decision modify"),
+        (_, Some(_)) => return reject("successor", "is valid only when `decision` is `modify`"),
     };
     let info_digest = Digest::from_slice(&message.info_digest).ok_or_else(|| {
         ValidationError::new("info_digest", "must be the 32-byte info_digest of the approval")

@@ -58,7 +58,7 @@ pub fn check(
                 return reject("agent", "must be org/ORG/agent/AGENT");
             }
         },
-        None => return reject("subject", "must be session_id or agent"),
+        None => return reject("subject", "is required; set either session_id or agent"),
     };
     // Without parameters, use a digest that no real call has, so that the call is not counted as a
     // repeat.

@@ -8,6 +8,8 @@ use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::ValidationError;
 
+/// Parses and validates the breakers. Zero disables a detector, and selects the default for
+/// `storm_window` and `cycle_rounds`.
 pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationError> {
     let ratio = money::ratio("error_ratio", breakers.error_ratio)?;
     let parsed = Breakers {
@@ -65,6 +67,7 @@ fn range_error(field: &str) -> ValidationError {
     ValidationError::new(field, requirement)
 }
 
+/// Converts the breakers to a message, in which the fields of a disabled detector are zero.
 pub(super) fn write(breakers: &Breakers) -> proto::Breakers {
     let storm = breakers.storm;
     let cycle = breakers.cycle;

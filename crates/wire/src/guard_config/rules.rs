@@ -79,10 +79,10 @@ fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
         proto::RuleEffect::Cost => Effect::Cost(money::dollars("cost_usd", rule.cost_usd)?),
     };
     if rule.trips && !matches!(effect, Effect::Deny { .. }) {
-        return reject("trips", "is valid only for the effect deny");
+        return reject("trips", "is valid only when `effect` is `deny`");
     }
     if rule.cost_usd != 0.0 && !matches!(effect, Effect::Cost(_)) {
-        return reject("cost_usd", "is valid only for the effect cost");
+        return reject("cost_usd", "is valid only when `effect` is `cost`");
     }
     Ok(effect)
 }

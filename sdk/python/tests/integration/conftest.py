@@ -1,4 +1,4 @@
-"""Tests of unmodified third-party clients against real nodes. Missing clients are skipped."""
+"""Fixtures for the tests that run unmodified third-party clients against a real node."""
 
 from __future__ import annotations
 

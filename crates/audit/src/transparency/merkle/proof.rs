@@ -1,7 +1,12 @@
 //! Inclusion and consistency proofs (RFC 6962, section 2.1).
 //!
-//! Both kinds of proof list the sibling hashes on the path from a subtree to the root, so they
-//! share one implementation.
+//! An inclusion proof shows that a tree contains a leaf. A consistency proof shows that a tree is
+//! an older tree with more leaves appended. Both list the sibling hashes on the path from a subtree
+//! to the root, so they share one implementation. The path starts at the leaf for an inclusion
+//! proof, and at the last complete subtree of the old tree for a consistency proof.
+//!
+//! A node is identified by the range of leaves below it. For example, in a tree of 7 leaves, the
+//! inclusion proof for leaf 3 consists of the hashes of `2..3`, `0..2` and `4..7`.
 
 use std::ops::Range;
 
@@ -12,6 +17,7 @@ type Hash = [u8; 32];
 /// Builds a proof from a stream of leaves without storing them.
 #[derive(Debug)]
 pub struct Prover {
+    /// The tree of all leaves seen so far.
     tree: Frontier,
     /// One item for each hash in the proof: the range of leaves that the hash covers, and a tree of
     /// the leaves in that range that have been pushed so far.
@@ -45,8 +51,10 @@ impl Prover {
     /// subtrees of `tree` that lie inside it.
     fn resume(tree: Frontier, ranges: Vec<Range<u64>>) -> Self {
         let part = |range: Range<u64>| {
+            // The number of leaves in this range that `tree` already contains.
             let size = tree.size.clamp(range.start, range.end) - range.start;
-            // A tree has one subtree for each bit that is set in its size.
+            // A tree has one subtree for each bit that is set in its size. Skip the subtrees that
+            // cover the leaves before the range, and take those that cover the next `size` leaves.
             let positions = range.start.count_ones()..range.start.count_ones() + size.count_ones();
             let inside = (0..)
                 .zip(&tree.subtrees)
@@ -95,6 +103,8 @@ pub fn extends((size, root): (u64, Hash), (old_size, old_root): (u64, Hash), pro
     if old_size == 0 {
         return proof.is_empty();
     }
+    // The proof starts with the hash of the old tree's last subtree, unless that subtree is the
+    // whole old tree.
     let start = if old_size.is_power_of_two() {
         Some((&old_root, proof))
     } else {
@@ -104,8 +114,11 @@ pub fn extends((size, root): (u64, Hash), (old_size, old_root): (u64, Hash), pro
         == Some((old_root, root))
 }
 
-/// Combines a subtree's hash with the sibling hashes in `proof`, up to the root. Returns two roots:
-/// that of the smaller tree whose last leaf is the subtree's last leaf, and that of the whole tree.
+/// Combines a subtree's hash with the sibling hashes in `proof`, up to the root. Returns `None` if
+/// the proof has the wrong length.
+///
+/// The result has two roots. The first uses only the siblings on the left, so it is the root of the
+/// smaller tree that ends with the subtree. The second is the root of the whole tree.
 fn hash_to_root(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<(Hash, Hash)> {
     let siblings = siblings(subtree, size);
     if siblings.len() != proof.len() {
@@ -123,7 +136,8 @@ fn hash_to_root(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> 
     Some((prefix_root, full_root))
 }
 
-/// Returns the leaf range of the smallest complete subtree of a nonempty tree.
+/// Returns the leaf range of the last and smallest complete subtree of a nonempty tree. For
+/// example, it is `4..6` for 6 leaves.
 fn last_subtree(size: u64) -> Range<u64> {
     size & (size - 1)..size
 }
@@ -132,6 +146,8 @@ fn last_subtree(size: u64) -> Range<u64> {
 fn siblings(subtree: &Range<u64>, size: u64) -> Vec<Range<u64>> {
     let (mut node, mut ranges) = (0..size, Vec::new());
     while node != *subtree && node.end - node.start > 1 {
+        // Descend from the root. The left child's size is the largest power of two below the node's
+        // size.
         let middle = node.start + (1 << (node.end - node.start - 1).ilog2());
         if subtree.start < middle {
             ranges.push(middle..node.end);

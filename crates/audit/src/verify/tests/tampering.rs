@@ -1,6 +1,8 @@
 //! Tests that the verifier detects each kind of tampering and reports the affected entry.
 //!
-//! The tests modify the sample chain of 12 entries and 4 seals that [`Chain`] describes.
+//! The tests modify the sample chain of 12 entries that [`Chain`] describes. It has four seals
+//! (signatures for a range of entries), which cover the entries 1–3, 4–5, 6–8 and 9–10. Entry 5
+//! rotates the signing key.
 
 use super::{
     CHAIN_ID, Chain, chain, chain_signature_error, checkpoint_for, key_a, key_c, relink, unknown_key_error,
@@ -204,7 +206,7 @@ fn tampering_is_reported_at_the_affected_entry() {
             },
         ),
         (
-            "sealed by a key that only its own range registers",
+            "sealed by a key that is registered within the same sealed range",
             |chain| {
                 let attacker = Signer::from_seed(&[9; 32]);
                 chain.entries[3].kind = Kind::KeyRegistered;
@@ -245,8 +247,8 @@ fn tampering_is_reported_at_the_affected_entry() {
 
 #[test]
 fn chain_signature_detects_relinking() {
-    // Change a field outside 1–13 and relink the later entries. Every entry signature remains
-    // valid.
+    // Change a field that the entry signature does not cover, and relink the later entries. Every
+    // entry signature remains valid.
     let mut changed = chain();
     changed.entries[6].detail = "nothing happened".into();
     relink(&mut changed.entries);
@@ -321,7 +323,7 @@ fn external_checkpoint_detects_truncation_and_rollback() {
             Error::CheckpointHead { size: 12 },
         ),
         (
-            "checkpoint of an earlier size",
+            "checkpoint whose size does not match its head hash",
             |_| {},
             resigned(Checkpoint {
                 size: 11,
@@ -392,6 +394,7 @@ fn external_checkpoint_detects_truncation_and_rollback() {
             "{name}"
         );
     }
+    // A correct checkpoint is accepted even if the chain has grown since it was signed.
     for size in [1, 5, 8, 12] {
         let signer = if size <= 5 { key_a() } else { key_c() };
         let mut chain = chain();

@@ -1,5 +1,11 @@
 //! `haltgate audit checkpoint`: fetches a checkpoint, and collects signatures from the nodes and
 //! from external witnesses.
+//!
+//! A checkpoint is a signed statement of the audit log's size and Merkle root. A witness is an
+//! independent service that remembers the last checkpoint that it signed. It signs a new one only
+//! with a consistency proof, which shows that the log has only grown since then. A cluster
+//! therefore cannot rewrite its log, or show different logs to different auditors (a fork), without
+//! being detected.
 
 use audit::transparency::merkle::Prover;
 use audit::transparency::signed_note::NoteSignature;
@@ -46,7 +52,9 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         .map(|(key, _)| (key.key_id.clone(), checkpoint.verifier_key(key)))
         .unzip();
 
-    // The cache contains the frontier of the Merkle tree, from which hashing can resume.
+    // A consistency proof requires hashing the log's entries. The cache contains the frontier of
+    // the Merkle tree (the roots of its complete subtrees) from the previous run, so that only
+    // newer entries must be downloaded. A missing or damaged cache is treated as empty.
     let cache = args.cache.as_ref().and_then(|path| std::fs::read(path).ok());
     let cached: Option<Frontier> = cache.and_then(|bytes| minicbor::decode(&bytes).ok());
     let cached = cached.unwrap_or_default();
@@ -55,6 +63,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         tree = cached.clone();
         match submit(&remote, &checkpoint, (url, &key), &mut tree).await {
             Ok(new) => {
+                // The new signature replaces any earlier one from the same key.
                 let signatures = &mut checkpoint.signatures;
                 signatures.retain(|old| (&old.name, old.key_hash) != (&new.name, new.key_hash));
                 signatures.push(new);
@@ -93,6 +102,7 @@ pub async fn fetch(remote: &Remote, size: u64) -> Result<Checkpoint, CliError> {
 }
 
 /// Returns a checkpoint signed by every reachable node, and a connection to one of those nodes.
+/// Fails unless a majority of the endpoints signs it, or if the nodes' logs differ.
 async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliError> {
     let connect = async |endpoint: &String| {
         let remote = args.connect_to(endpoint)?;
@@ -101,8 +111,9 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
     };
     let warn_unsigned =
         |endpoint: &str, error: &CliError| output::warning(&format!("{endpoint} did not sign: {error}"));
-    // Wait for unreachable nodes first, so that the size chosen below is still recent when the
-    // others receive it.
+    // First ask every node for its log size, to find out which nodes are reachable. Waiting for the
+    // unreachable ones now keeps the checkpoint below recent, which matters because a node can sign
+    // only recent sizes.
     let mut others = Vec::new();
     let connections = join_all(args.endpoints.iter().map(connect)).await;
     for (endpoint, connection) in args.endpoints.iter().zip(connections) {
@@ -111,7 +122,8 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
             Err(error) => warn_unsigned(endpoint, &error),
         }
     }
-    // Use the shortest log, because every node can sign a checkpoint of that size.
+    // Take the checkpoint from the node with the shortest log, because every node can sign a
+    // checkpoint of that size. After the `pop` below, `others` contains the remaining nodes.
     others.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
     let longest = others.first().map(|(endpoint, _, size)| (*endpoint, *size));
     let too_few = || {
@@ -139,7 +151,8 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
                 Err(error) => missing.push((endpoint, error)),
             }
         }
-        // Reads are linearizable, so a shorter log cannot be explained by replication lag.
+        // Reads are linearizable, so this checkpoint must cover every entry that any node reported
+        // before it was fetched. A shorter log cannot be explained by replication lag.
         if let Some((other, earlier_size)) = longest.filter(|(_, earlier_size)| *earlier_size > size) {
             return Err(CliError::failure(format!(
                 "the audit logs differ: {shortest} has {size} entries, but {other} already had {earlier_size}"
@@ -155,8 +168,12 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
     }
 }
 
-/// Obtains a witness's co-signature. The witness's first response reports the size of its latest
-/// checkpoint, from which a consistency proof is then built.
+/// Obtains a witness's co-signature.
+///
+/// Each request states the size of the witness's latest checkpoint (`old_size`) and includes a
+/// consistency proof from that size. The first request assumes 0. If that is wrong, the witness
+/// responds with 409 Conflict and the actual size, and the request is repeated with a proof. `tree`
+/// is the cached frontier, which building a proof advances.
 async fn submit(
     remote: &Remote,
     checkpoint: &Checkpoint,
@@ -173,6 +190,8 @@ async fn submit(
                 return Ok(key.cosignature(&checkpoint.body(), &lines)?.0.clone());
             }
             (StatusCode::CONFLICT, Ok(witness_size)) if witness_size > checkpoint.size => {
+                // The witness is ahead of this checkpoint. That is harmless if the log has grown to
+                // that size in the meantime.
                 let log_size = fetch(remote, 0).await?.size;
                 if witness_size <= log_size {
                     break;
@@ -185,6 +204,7 @@ async fn submit(
                 (old_size, proof) = (witness_size, prove(remote, witness_size, checkpoint, tree).await?)
             }
             (StatusCode::CONFLICT, Ok(_)) | (StatusCode::UNPROCESSABLE_ENTITY, _) => {
+                // The witness agrees about the old size, but rejects the checkpoint or its proof.
                 return Err(CliError::failure(format!(
                     "the audit log has forked: its first {old_size} entries differ from those that the witness has seen"
                 )));
@@ -213,6 +233,7 @@ async fn prove(
 ) -> Result<Vec<[u8; 32]>, CliError> {
     let incomplete = || CliError::unavailable("the node did not send all audit entries");
     loop {
+        // `take` leaves `tree` empty, so a second iteration starts from the first entry.
         let mut prover = Prover::consistency(old_size, checkpoint.size, std::mem::take(tree));
         let cached_size = prover.tree().size();
         if cached_size < checkpoint.size {

@@ -40,7 +40,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     };
     let unreadable = || {
         CliError::failure(format!(
-            "cannot decode the facts of entry {sequence}: they are corrupt or were written by a newer version"
+            "cannot decode the recorded inputs of entry {sequence}: they are corrupt or were written by a newer version"
         ))
     };
     let facts = audit::facts::lines(&entry).ok_or_else(unreadable)?;

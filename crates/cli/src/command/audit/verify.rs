@@ -1,5 +1,8 @@
 //! `haltgate audit verify`: verifies an audit export offline.
 //!
+//! An export has one JSON object per line. Each range of entries is followed by its seal, which
+//! contains the signatures of those entries. The file ends with one line for each signing key.
+//!
 //! Verification has two parts. Integrity means that every hash, link and signature in the file is
 //! consistent. An attacker can create a consistent file with new keys, so authenticity also
 //! requires a trust anchor that was stored outside the cluster: public keys, a checkpoint or the
@@ -32,9 +35,13 @@ type TrustedKey = ([u8; 32], Option<u64>);
 #[derive(Debug, Default)]
 pub struct TrustedInputs {
     keys: Vec<TrustedKey>,
+    /// The expected genesis hash, which identifies the start of the log.
     genesis: Option<[u8; 32]>,
+    /// The expected chain ID of the log.
     chain: Option<String>,
     checkpoint: Option<Checkpoint>,
+    /// The verified signatures of the checkpoint by witnesses, which are independent services that
+    /// sign only checkpoints that extend the ones they have seen.
     witnesses: Vec<Cosignature>,
     /// Where the keys came from, for the report.
     keys_source: String,
@@ -45,7 +52,9 @@ pub struct TrustedInputs {
 /// The result of a successful integrity check.
 struct Report {
     verified: Verified,
+    /// The counts of signed and unsigned admin commands.
     commands: SignedCommandVerifier,
+    /// The result of recomputing the verdicts, or `None` without `--replay`.
     replayed: Option<Replayed>,
 }
 
@@ -169,8 +178,10 @@ struct ExportChecker {
     commands: Result<SignedCommandVerifier, String>,
     /// The number of lines that have been read.
     line_number: u64,
+    /// The sequence number of the last entry that has been read.
     last_sequence: u64,
-    /// The line number of a seal that does not immediately follow its last entry.
+    /// The line number of the first seal that does not immediately follow its last entry. It is
+    /// reported only if the hashes and signatures are valid.
     misplaced_seal: Option<u64>,
     /// The key lines, which must all be at the end of the file. They repeat the keys that the log
     /// registers, for the convenience of other tools.
@@ -219,6 +230,7 @@ impl ExportChecker {
                 let entry = audit::Entry::try_from(*entry)
                     .map_err(|error| CliError::failure(format!("entry {sequence}: {error}")))?;
                 self.verifier.push_entry(&entry).map_err(CliError::failure)?;
+                // `commands` is `Err` after its first error, and later entries are then skipped.
                 if let Ok(Err(error)) = self.commands.as_mut().map(|commands| commands.push(&entry)) {
                     self.commands = Err(format!("entry {sequence}: {error}"));
                 }
@@ -237,8 +249,10 @@ impl ExportChecker {
         Ok(())
     }
 
+    /// Runs the checks that need the whole file, and returns the report.
     fn finish(self, unsealed: Unsealed) -> Result<Report, CliError> {
         let verified = self.verifier.finish(unsealed).map_err(CliError::failure)?;
+        // If the file has no key lines, `check_key_lines` reports that instead.
         if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
             let message =
                 format!("line {seal}: the seal does not directly follow the last entry that it covers");
@@ -256,6 +270,8 @@ impl ExportChecker {
 
 /// Checks that the key lines list exactly the keys that the log registers, in the same order.
 fn check_key_lines(ring: &KeyRing, key_lines: &[KeyLine]) -> Result<(), CliError> {
+    // The ring also contains the keys that the user supplied. Their `registered_at` is 0 unless the
+    // log registers them too.
     let registered = ring.iter().filter(|key| key.registered_at > 0);
     let registered: Vec<KeyLine> = registered.map(KeyLine::from).collect();
     if registered == key_lines {
@@ -274,6 +290,8 @@ fn check_key_lines(ring: &KeyRing, key_lines: &[KeyLine]) -> Result<(), CliError
 
 /// Describes the sealed entries that no trust anchor covers, if there are any.
 fn not_authenticated(verified: &Verified) -> Option<String> {
+    // `unsealed` is the number of entries at the end that have no seal, and `anchored.to` is the
+    // last entry that a trust anchor covers.
     let sealed = verified.last.saturating_sub(verified.unsealed);
     let first = verified.anchored.to.saturating_add(1);
     (verified.anchored.to < sealed).then(|| match first {

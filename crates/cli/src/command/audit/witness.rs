@@ -71,7 +71,7 @@ pub async fn send_request(
         .method(if body.is_some() { "POST" } else { "GET" })
         .uri(format!("{}{path}", url.trim_end_matches('/')))
         .body(body.unwrap_or_default().into_bytes())
-        .map_err(|error| CliError::usage(format!("{url}: {error}")))?;
+        .map_err(|error| CliError::usage(format!("invalid witness URL {url}: {error}")))?;
     let response = match client.send(request.clone()).await {
         Err(_) => client.send(request).await,
         response => response,
@@ -169,7 +169,7 @@ impl WitnessServer {
             Ok(checkpoint) if is_ours(&checkpoint) => Ok(Some(checkpoint)),
             _ if note == NO_CHECKPOINT => Ok(None),
             _ => Err(CliError::usage(format!(
-                "{} is corrupt, or belongs to a different chain, witness name or key",
+                "the checkpoint file {} is corrupt, or was written for a different audit log, witness name or key",
                 self.latest.display()
             ))),
         }

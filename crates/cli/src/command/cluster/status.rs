@@ -254,8 +254,8 @@ fn halt_problem(halts: &[admin::Halt]) -> Option<Problem> {
     (!halts.is_empty()).then(|| Problem::new(problem, "review the halts with `haltgate kill list`"))
 }
 
-/// Reports agents and guards whose circuit breaker is still open after the session that tripped it
-/// has ended.
+/// Reports agents and guards whose circuit breaker is latched, which means that it is still open
+/// after the session that tripped it has ended.
 fn latch_problem(scopes: &[String]) -> Option<Problem> {
     let (first, others) = scopes.split_first()?;
     let more = and_more(others.len());

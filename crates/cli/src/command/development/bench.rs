@@ -126,6 +126,7 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
     Ok((measurements, report))
 }
 
+/// One client connection and the generator of its calls.
 struct Connection {
     node: Node,
     calls: Calls,
@@ -135,6 +136,7 @@ struct Connection {
 #[derive(Clone)]
 struct Node {
     client: ShackleDaemonClient<tonic::transport::Channel>,
+    /// With `--echo`, health checks replace the calls, which measures the cost of gRPC alone.
     echo: Option<HealthClient<tonic::transport::Channel>>,
     sessions: Arc<Sessions>,
 }
@@ -144,13 +146,16 @@ struct Node {
 enum Schedule {
     /// After the previous response has arrived.
     ClosedLoop,
-    /// On a fixed schedule, regardless of responses.
+    /// On a fixed schedule, regardless of responses. `first` is the delay before the first request,
+    /// which staggers the connections.
     OpenLoop { first: Duration, interval: Duration },
     /// Whenever fewer than this many requests are in flight on the stream.
     Stream(usize),
 }
 
 impl Connection {
+    /// Waits at the barrier for the other connections, and then sends calls during the warmup and
+    /// the measurement window.
     async fn run(
         mut self,
         schedule: Schedule,
@@ -216,6 +221,8 @@ impl Connection {
         }
     }
 
+    /// Keeps `max_in_flight` calls in flight on one stream until `end`. Responses arrive in request
+    /// order, so each one belongs to the oldest call in flight.
     async fn run_stream(
         &mut self,
         measurements: &mut Measurements,
@@ -264,6 +271,7 @@ fn build_request(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
                 r#"{{"command":"grep -rn timeout src/main.rs","of":{},"why":"Find where it is set"#,
                 call.params
             );
+            // Pad the last string with periods, so that the JSON text is 200 bytes long.
             (Vec::new(), format!("{start:.<198}\"}}").into_bytes())
         }
         false => (

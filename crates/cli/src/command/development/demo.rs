@@ -74,12 +74,12 @@ impl Demo {
                     step(&format!("call {attempt}: ALLOW, but the tool failed: {error}"))
                 }
                 Err(denial) => step(&format!("call {attempt}: {denial}")),
-                Ok(()) => return Err(CliError::failure("the failing tool unexpectedly succeeded")),
+                Ok(()) => return Err(CliError::failure("the demo failed: a tool that is meant to fail succeeded")),
             }
         }
         match run_tool(&agent, search, ToolOutput::new(())).await {
             Err(RunError::Denied { .. }) => Ok(()),
-            _ => Err(CliError::failure("the looping agent was not stopped")),
+            _ => Err(CliError::failure("the demo failed: the looping agent was not stopped")),
         }
     }
 
@@ -168,7 +168,7 @@ impl Demo {
         let call = Call::new("web_search", json!({ "query": "still there?" })).estimated(usd("0.01")?);
         match run_tool(&agent, call, ToolOutput::new(())).await {
             Err(denial) => step(&format!("next call from bot-1: {denial}")),
-            Ok(()) => return Err(CliError::failure("a call was allowed despite the halt")),
+            Ok(()) => return Err(CliError::failure("the demo failed: a call was allowed although the kill switch was engaged")),
         }
         Ok(())
     }
@@ -191,7 +191,7 @@ impl Demo {
         let changed = text.replacen("\"verdict\":\"DENY\"", "\"verdict\":\"ALLOW\"", 1);
         std::fs::write(&tampered, changed).map_err(file_error(&tampered))?;
         let Err(error) = verify(&tampered, &trusted, Unsealed::Refuse) else {
-            return Err(CliError::failure("the tampered export passed verification"));
+            return Err(CliError::failure("the demo failed: a deliberately modified audit export passed verification"));
         };
         let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));
         let reason = error.trim_start_matches(&prefix);

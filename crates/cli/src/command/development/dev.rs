@@ -72,7 +72,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
     // Resolve the path relative to the working directory, not to the configuration file.
     if let Some(socket) = args.socket {
         let socket = std::path::absolute(socket);
-        config.listen.socket = Some(socket.map_err(|error| CliError::usage(format!("--socket: {error}")))?);
+        config.listen.socket = Some(socket.map_err(|error| CliError::usage(format!("invalid --socket path: {error}")))?);
     }
     let https = config.listen.https.map(|address| address.to_string());
     let dev_node = DevNode {

@@ -22,7 +22,7 @@ const DRAFT_HEADER: &str = "\
 enum ImportError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
-    #[error("the response has no `tools` array")]
+    #[error("the MCP tools/list response has no `tools` array")]
     MissingTools,
     #[error("every tool must have a `name` that does not contain `*`")]
     InvalidName,

@@ -1,6 +1,10 @@
 //! `haltgate breakers simulate`: measures how often a guard's circuit breakers would have stopped
 //! recorded agent sessions.
 //!
+//! A session counts as stopped if a breaker denies at least one of its calls. It has also tripped
+//! if the breaker opens, which denies all further calls. Good settings stop the sessions that are
+//! stuck in a loop, but not those that solved their task or never repeated a call.
+//!
 //! The calls go through the state machine's own breakers. The text output is in Markdown, because
 //! docs/internals/loop-detection.md contains the same tables.
 
@@ -30,6 +34,7 @@ const CAUGHT_WITHIN_CALLS: usize = 12;
 /// One line of the sessions file.
 #[derive(Deserialize)]
 struct Line {
+    /// The name of the data set that the session comes from.
     src: String,
     id: Value,
     /// Whether the agent solved its task, or `None` if that is unknown.
@@ -58,9 +63,13 @@ struct Call {
 /// How completely and accurately the simulated agents report their outcomes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reporting {
+    /// Agents report the recorded success flag and result of each call.
     AsRecorded,
+    /// As recorded, but about one success flag in ten is inverted.
     TenthFlipped,
+    /// Agents report whether each call succeeded, but not its result.
     SuccessOnly,
+    /// Agents report no outcomes.
     Nothing,
 }
 
@@ -71,7 +80,8 @@ const REPORTING_MODES: [(Reporting, &str); 4] = [
     (Reporting::Nothing, "no outcomes"),
 ];
 
-/// The recorded sessions with one way of naming their tools, and a label for that naming.
+/// A label and the recorded sessions under one tool naming. There are two namings: the original
+/// tool names, and a single shell tool for all calls (see `read`).
 type Corpus = (&'static str, Vec<Session>);
 
 pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError> {
@@ -233,13 +243,17 @@ struct StopCount {
     all: usize,
 }
 
+/// The results of simulating all sessions of a corpus.
 #[derive(Default)]
 struct Rates {
+    /// The sessions in which the agent solved its task.
     solved: StopCount,
     /// The sessions that never repeated a call.
     non_repeating: StopCount,
     all: StopCount,
+    /// The number of sessions whose real loop was caught in time.
     caught: usize,
+    /// The number of sessions that contain a real loop.
     loops: usize,
 }
 
@@ -292,8 +306,9 @@ impl fmt::Display for StopCount {
     }
 }
 
-/// Returns the number of the first denied call, and whether the breaker tripped. A denied call does
-/// not run, and the session continues with its next call.
+/// Simulates one session. Returns the number of the first denied call, or `None` if no call is
+/// denied, and whether the breaker tripped. A denied call does not run. Unless the breaker has
+/// tripped, the session continues with its next call.
 fn replay(
     session: &Session,
     guard: &Guard,

@@ -18,12 +18,12 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
     };
     let has_kind = |inspect: &&Inspect| inspect.r#as == check.kind;
     // Use the guard's first tool that has this inspector, or else add such a tool to the guard.
-    let cataloged = guard.tools.iter().find_map(|entry| {
+    let existing_tool = guard.tools.iter().find_map(|entry| {
         let inspect = entry.inspect.iter().find(has_kind)?;
         // The entry's name may be a pattern, so replace its wildcards to get a matching name.
         Some((entry.tool.replace('*', "x"), inspect.path.clone()))
     });
-    let (tool_name, keys) = cataloged.unwrap_or_else(|| {
+    let (tool_name, keys) = existing_tool.unwrap_or_else(|| {
         let keys = vec!["text".to_owned()];
         let inspect = Inspect {
             path: keys.clone(),
@@ -39,6 +39,7 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         });
         (check.kind, keys)
     });
+    // Nest the text under the keys. For example, `["a", "b"]` gives `{"a": {"b": text}}`.
     let params = keys
         .iter()
         .rfold(json!(check.text), |inner, key| json!({ key: inner }));
@@ -59,7 +60,9 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         "signals": signals.names(),
         "findings": findings.to_string(),
     });
-    output.object(&value, "verdict reason signals findings");
+    let fields_to_print = "verdict reason signals findings";
+    output.object(&value, fields_to_print);
+    // Exit with an error unless the verdict is ALLOW.
     verdict_result(response.verdict())?;
     if signals
         .iter()

@@ -1,5 +1,7 @@
-//! The `ShackleDaemon` service, which agents call. This module re-exports the handlers that are
-//! defined elsewhere.
+//! The gRPC service that agents call. It is named `ShackleDaemon` after the SHACKLE protocol, which
+//! Haltgate implements.
+//!
+//! The session handlers are defined here. The other handlers are re-exported from their modules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +33,8 @@ pub async fn register(
     ctx: &RequestContext,
     message: proto::RegisterRequest,
 ) -> Result<proto::RegisterResponse, RpcError> {
+    // A node whose emergency stop is engaged opens no sessions and allows no calls. The other
+    // handlers in this file still work, so that agents can report outcomes and end sessions.
     state.emergency.check()?;
     let (register, protocol) = wire::agent::register(&message, ctx.principal())?;
     if !register.by.may_act_as(&register.organization, &register.agent) {
@@ -62,6 +66,7 @@ async fn find_existing(
     if register.session_key.is_none() {
         return Ok(None);
     }
+    // This lookup does not go through `propose`, so apply the identity's rate limit here.
     state.limits.check_identity(ctx)?;
     let find = |view: &StateView<'_>| query::find_by_session_key(view, register, log_index(view));
     state.cluster.read(ctx, find).await
@@ -108,7 +113,9 @@ pub async fn heartbeat(
     state.admission.check_may_act_on(ctx, id, &session)?;
     state.node.record_heartbeat(id.clone());
     // The agent can receive a verdict before this node has applied it, so drift may only mean that
-    // this node is behind. Compare again after a linearizable read.
+    // this node is behind. Compare again after a linearizable read. This calls `node.read` instead
+    // of `cluster.read` in order to use a shorter timeout than the request's. If the read fails or
+    // times out, the first result is returned.
     let timeout = CATCH_UP_TIMEOUT.min(ctx.time_left() / 2);
     if ack.drift_detected
         && let Ok(Ok(Some((_, current_ack)))) = state.node.read(timeout, read).await

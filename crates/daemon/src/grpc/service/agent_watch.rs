@@ -38,6 +38,7 @@ pub async fn wait_approval(
         "" => None,
         id => Some(wire::agent::session_id(id)?),
     };
+    // Subscribe before reading the state, so that no change between the two is missed.
     let subscription = Subscription::new(state, ctx);
     if let Some(session) = &session {
         state.check_session_owner(ctx, session).await?;
@@ -53,17 +54,18 @@ pub async fn wait_approval(
     Ok(spawn_stream(produce))
 }
 
+/// Sends the status of `approval` now and whenever it changes, until the status is final.
 async fn stream_approval(
     state: Arc<ServerState>,
     id: ApprovalId,
-    request: Approval,
+    approval: Approval,
     mut subscription: Subscription,
     sender: Sender<proto::WaitApprovalResponse>,
 ) -> Result<(), Status> {
     use proto::ApprovalStatus::{Deferred, Escalated, Pending};
 
-    let sessions = [request.session];
-    let agents = BTreeSet::from([(request.organization, request.agent)]);
+    let sessions = [approval.session];
+    let agents = BTreeSet::from([(approval.organization, approval.agent)]);
     let mut sent_status = None;
     let mut keep_alive = HeartbeatTimer::default();
     loop {
@@ -124,6 +126,8 @@ pub async fn watch_control(
     Ok(spawn_stream(produce))
 }
 
+/// Sends the changes to the sessions `ids` until the stream ends. `agents` contains the
+/// organization and agent of each session, which identify the halts that can affect them.
 async fn stream_control(
     state: Arc<ServerState>,
     ids: Vec<SessionId>,
@@ -131,6 +135,9 @@ async fn stream_control(
     mut subscription: Subscription,
     sender: Sender<proto::WatchControlResponse>,
 ) -> Result<(), Status> {
+    // The state that the client last received for each session. It starts empty, so the first
+    // iteration reports everything that already applies. A `Ready` message marks the end of that
+    // initial report.
     let mut sent = vec![SessionControlState::default(); ids.len()];
     let mut keep_alive = HeartbeatTimer::default();
     let mut ready_sent = false;
@@ -203,11 +210,13 @@ async fn wait<T>(
     }
 }
 
-/// Records heartbeats for the sessions of an open stream.
+/// Records heartbeats for the sessions of an open stream, so that an agent that is only waiting
+/// does not become stale. The field is the time of the last heartbeat.
 #[derive(Default)]
 struct HeartbeatTimer(Option<Instant>);
 
 impl HeartbeatTimer {
+    /// Records a heartbeat for each session if `KEEP_ALIVE_INTERVAL` has passed since the last one.
     fn refresh(&mut self, node: &cluster::Node, sessions: &[SessionId]) {
         if self.0.is_some_and(|last| last.elapsed() < KEEP_ALIVE_INTERVAL) {
             return;
@@ -233,6 +242,8 @@ struct SessionControlState {
 }
 
 impl SessionControlState {
+    /// Reads the current state of a session. A session that no longer exists counts as terminated.
+    /// `sent` is the state that the client last received.
     fn load<R: Rows>(rows: &R, id: &SessionId, sent: &Self) -> Result<Self, Fault> {
         let Some(session) = rows.session(id)? else {
             return Ok(Self {

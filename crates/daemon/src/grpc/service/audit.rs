@@ -50,8 +50,8 @@ pub async fn stream(
     message: proto::AuditStreamRequest,
 ) -> Result<ResponseStream<proto::AuditStreamResponse>, RpcError> {
     let range = wire::audit::range(&message)?;
-    // With a quorum, the stream includes every acknowledged entry. Without one, it includes those
-    // on this node.
+    // `head` is the sequence number of the newest entry. With a quorum, it includes every
+    // acknowledged entry. Without one, it includes those on this node.
     let head = match state.cluster.read(ctx, |view| view.chain()).await {
         Ok(chain) => chain.map_or(0, |chain| chain.head.sequence),
         Err(_unavailable) => state.node.progress().head_sequence,
@@ -139,6 +139,9 @@ pub async fn get_checkpoint(
 
 /// Computes the Merkle tree at an earlier size, and the hash of its last entry, from this node's
 /// entries.
+///
+/// The current tree can be rewound only by removing complete subtrees, which may go back further
+/// than `size`. The entries from that point up to `size` are then hashed again.
 async fn earlier_tree(
     node: &cluster::Node,
     current_tree: Frontier,
@@ -215,10 +218,12 @@ enum StreamEnd {
     /// entry is in the middle of a sealed range, the stream continues to the end of that range, so
     /// that an export always ends with a complete seal.
     Head(u64),
+    /// The stream follows the log and sends new entries as they are written.
     Never,
 }
 
 impl StreamEnd {
+    /// Returns the sequence number of the last entry to send.
     const fn last(self) -> u64 {
         match self {
             Self::At(last) | Self::Head(last) => last,
@@ -228,10 +233,12 @@ impl StreamEnd {
 }
 
 impl AuditStream {
+    /// Sends entries and seals until the stream ends. After its last entry, a finite stream waits
+    /// up to `SEAL_TIMEOUT` for the seal that covers it.
     async fn run(mut self) -> Result<(), Status> {
         let mut progress = self.state.node.reader().progress();
         let mut draining = self.state.health.draining.clone();
-        let mut complete_since = None;
+        let mut last_entry_sent_at = None;
         loop {
             match self.end {
                 StreamEnd::Never => self.liveness.check()?,
@@ -244,15 +251,15 @@ impl AuditStream {
             if self.send_chunk().await? {
                 continue;
             }
-            let sent = self.next.saturating_sub(1);
-            if sent >= self.end.last() {
-                let since = *complete_since.get_or_insert_with(Instant::now);
-                if self.sealed >= sent || since.elapsed() > SEAL_TIMEOUT {
+            let last_sent = self.next.saturating_sub(1);
+            if last_sent >= self.end.last() {
+                let since = *last_entry_sent_at.get_or_insert_with(Instant::now);
+                if self.sealed >= last_sent || since.elapsed() > SEAL_TIMEOUT {
                     return Ok(());
                 }
             }
             // A new seal does not create an audit entry, so poll while one is missing.
-            let pause = if self.sealed < sent {
+            let pause = if self.sealed < last_sent {
                 SEAL_POLL_INTERVAL
             } else {
                 IDLE_POLL_INTERVAL
@@ -292,12 +299,15 @@ impl AuditStream {
             self.send_seals(&mut seals).await?;
         }
         self.send_seals(&mut seals).await?;
-        if let (Some(seal), sent) = (seals.front(), self.next.saturating_sub(1))
-            && (seal.from..seal.to).contains(&sent)
+        // If the stream would end in the middle of a seal's range, that seal could never be sent.
+        // An export of the whole log is extended to the end of the range. A stream with an explicit
+        // end stops waiting for the seal instead.
+        if let (Some(seal), last_sent) = (seals.front(), self.next.saturating_sub(1))
+            && (seal.from..seal.to).contains(&last_sent)
         {
             match self.end {
-                StreamEnd::Head(last) if sent >= last => self.end = StreamEnd::Head(seal.to),
-                StreamEnd::At(last) if sent >= last => self.sealed = sent,
+                StreamEnd::Head(last) if last_sent >= last => self.end = StreamEnd::Head(seal.to),
+                StreamEnd::At(last) if last_sent >= last => self.sealed = last_sent,
                 StreamEnd::At(_) | StreamEnd::Head(_) | StreamEnd::Never => {}
             }
         }

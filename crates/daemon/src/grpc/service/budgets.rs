@@ -136,7 +136,7 @@ pub async fn get(
         let reason = format!("this identity may not access {id}");
         return Err(state.admission.deny(ctx, "organization", reason));
     }
-    let account = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no account")))?;
+    let account = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no budget account")))?;
     Ok(proto::BudgetsGetResponse {
         account: Some(account),
         log_index,

@@ -24,9 +24,10 @@ pub use crate::tasks::drill::drill;
 const RESPONSE_TARGET: Duration = Duration::from_millis(600);
 /// The minimum time to wait for the nodes to confirm a change.
 ///
-/// A hung node may still send an ALLOW that was decided before the halt. This timeout is longer
-/// than an agent waits for a verdict, so the agent has given up on that ALLOW by the time the
-/// operator gets a response.
+/// A hung node may still hold an ALLOW that was decided before the halt. This timeout makes that
+/// ALLOW harmless by the time the operator gets a response, in two ways. It is longer than an agent
+/// waits for a verdict, so the agent has given up on the call. It is also longer than
+/// `pre_exec::LOCAL_STATE_MAX_AGE`, so the node catches up with the leader in its final halt check.
 const CONFIRM_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// The timeout of one status request to a node.
 const NODE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -102,6 +103,9 @@ pub async fn list(
 
 /// Polls the nodes until every reachable one has applied `epoch` or the time is up. The result
 /// contains only the epochs that the nodes themselves reported.
+///
+/// The time is up `RESPONSE_TARGET` after `started`. If committing the change used most of that
+/// time, the nodes still get `CONFIRM_TIMEOUT_MIN`, unless the request's deadline is sooner.
 pub async fn confirm(
     node: &Node,
     ctx: &RequestContext,

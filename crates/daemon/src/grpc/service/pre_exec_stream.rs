@@ -29,7 +29,9 @@ use crate::state::ServerState;
 /// A request or a response, with its context.
 type WithContext<T> = Result<(T, RequestContext), Status>;
 
-/// A response and the stream slot that it occupies until it is read.
+/// A response and its slot. A stream has `limits.stream_in_flight` slots. A request takes one
+/// before it is admitted and keeps it until its response is taken for sending, so a client that
+/// stops reading also stops the admission of its requests.
 type Decided = (WithContext<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
 
 /// A request that has been read but not yet admitted.
@@ -60,6 +62,7 @@ pub async fn pre_exec_stream(
         in_order,
         synced_at: ctx.arrived,
     };
+    // The state of `unfold` becomes `None` after an error, which ends the stream.
     Ok(Box::pin(stream::unfold(Some(responses), |responses| async {
         let mut responses = responses?;
         let response = responses.next().await?;
@@ -94,6 +97,8 @@ async fn read(
         let pool = &state.admission.stream_buffer;
         let permit = pool.try_acquire(&caller.quota_key, bytes).ok_or(resume);
         let has_permit = permit.is_ok();
+        // Without a permit, the request is still buffered, but reading pauses until `admit` has
+        // taken that request. A stream therefore exceeds its quota by at most one request.
         if buffer.send((message, permit)).is_err() || is_last || (!has_permit && resumed.await.is_err()) {
             return;
         }
@@ -118,9 +123,9 @@ async fn decide(
         .map(|(admitted, slot)| respond(&state, admitted).map(|response| (response, slot)))
         .buffered(max)
         .boxed();
-    // INVARIANT: an admitted request always runs to completion. Otherwise a pending call could be
-    // committed without its parameters being stored. A slow client cannot block this, because the
-    // channel has capacity for every slot.
+    // INVARIANT: an admitted request always runs to completion. Otherwise a call that needs
+    // approval could be committed without its parameters being stored. A slow client cannot block
+    // this, because the channel has capacity for every slot.
     while let Some(response) = responses.next().await {
         let _sent = decided.send(response).await;
     }
@@ -131,9 +136,9 @@ async fn decide(
 async fn admit(
     state: &ServerState,
     caller: &Arc<Caller>,
-    (message, buffer): Buffered,
+    (message, memory_permit): Buffered,
 ) -> WithContext<proto::PreExecRequest> {
-    if let Err(resume) = buffer {
+    if let Err(resume) = memory_permit {
         // This fails only if the reader has already ended.
         let _sent = resume.send(());
     }
@@ -154,6 +159,8 @@ async fn until_invalid(state: &Arc<ServerState>, caller: &Arc<Caller>) -> Status
     }
 }
 
+/// Decides one admitted request. A panic becomes an error response, because it would otherwise also
+/// abort the other requests that run in this task.
 async fn respond(
     state: &Arc<ServerState>,
     admitted: WithContext<proto::PreExecRequest>,
@@ -185,6 +192,9 @@ impl Responses {
             Err(status) => return Some(Err(status)),
         };
         let now = Instant::now();
+        // `revalidate` catches up with the leader if `ctx.arrived` is too old. Here that field is
+        // the time at which the verdict was computed (see `RequestContext::completed`). Advancing
+        // it to `synced_at` lets a backlog of old responses share one round trip to the leader.
         ctx.arrived = ctx.arrived.max(self.synced_at);
         let contacts_leader = ctx.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
         let ctx = ctx.with_timeout(Duration::from_millis(self.state.config.limits.deadline_ms));

@@ -1,7 +1,8 @@
 //! Shell word expansion: brace expansion, variable substitution and field splitting.
 //!
-//! If a value is not known statically, the expansion substitutes a placeholder and records that it
-//! guessed, which makes the command unresolved.
+//! If a value is not known statically, the expansion substitutes the placeholder `$` or an empty
+//! string and sets `Scope::has_guessed`, which makes the command unresolved. The guess still lets
+//! the inspector report risks in the rest of the command.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,7 @@ use crate::fuel::Fuel;
 /// The variables that a script has assigned so far.
 #[derive(Default)]
 pub(super) struct Scope {
+    /// The value of each variable, by name.
     pub variables: BTreeMap<String, String>,
     /// Whether an assignment might have been skipped or repeated, so that the values are
     /// unreliable.
@@ -40,29 +42,33 @@ impl Scope {
     /// Expands `word` and appends the resulting arguments to `fields`. Returns `None` if the fuel
     /// runs out.
     pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, fuel: &mut Fuel) -> Option<()> {
-        let mut pending = vec![word.iter().collect::<Vec<_>>()];
-        while let Some(parts) = pending.pop() {
+        // This stack holds the words that may still contain braces. For example, `a{b,c}` is
+        // replaced with `ab` and `ac`. The choices are pushed in reverse, so that they are popped
+        // in order.
+        let mut unexpanded = vec![word.iter().collect::<Vec<_>>()];
+        while let Some(parts) = unexpanded.pop() {
             let Some((before, inner, after)) = self.find_braces(&parts) else {
                 self.substitute(&parts, true, fields, fuel)?;
                 continue;
             };
             for choice in inner.rsplit(|part| **part == Part::Bare(",")) {
                 fuel.take(parts.len() * 2 + 16)?;
-                pending.push([before, choice, after].concat());
+                unexpanded.push([before, choice, after].concat());
             }
         }
         Some(())
     }
 
-    /// Expands `word` without field splitting, as for an assignment or a here-document.
+    /// Expands `word` without field splitting, as for an assignment or a here-document. Returns
+    /// `None` if the fuel runs out.
     pub fn text(&mut self, word: &Word<'_>, fuel: &mut Fuel) -> Option<String> {
         let mut fields = Vec::new();
         self.substitute(&word.iter().collect::<Vec<_>>(), false, &mut fields, fuel)?;
         Some(fields.pop().unwrap_or_default().text)
     }
 
-    /// Finds the first `{a,b}` and returns the parts before, inside and after it. Ranges and nested
-    /// braces are not expanded.
+    /// Finds the first `{a,b}` and returns the parts before, inside and after it. Returns `None` if
+    /// there is nothing to expand. Ranges and nested braces are not expanded, and count as a guess.
     fn find_braces<'w, 'p>(
         &mut self,
         parts: Parts<'w, 'p>,
@@ -75,6 +81,8 @@ impl Scope {
         let (before, rest) = split_at(parts, "{")?;
         let (inner, after) = split_at(rest, "}")?;
         if split_at(inner, ",").is_none() || split_at(inner, "{").is_some() {
+            // These braces are not a simple list. A real shell might still expand something if a
+            // `,` or `..` occurs before the last `}`, as in `{1..3}` or `{a,{b,c}}`.
             self.has_guessed |= rest
                 .iter()
                 .rev()
@@ -88,7 +96,7 @@ impl Scope {
     }
 
     /// Substitutes the variables in `parts` and appends the result to `fields`. If `split_fields`
-    /// is true, unquoted whitespace starts a new field.
+    /// is true, unquoted whitespace starts a new field. Returns `None` if the fuel runs out.
     fn substitute(
         &mut self,
         parts: Parts<'_, '_>,
@@ -96,11 +104,14 @@ impl Scope {
         fields: &mut Vec<Field>,
         fuel: &mut Fuel,
     ) -> Option<()> {
+        // The field that is being built, or `None` between fields. An empty field, as produced by
+        // `""`, is still an argument.
         let mut field: Option<Field> = None;
         for part in parts {
             let (text, is_quoted) = match part {
                 Part::Bare(text) => (*text, false),
                 Part::Quoted(text) => (text.as_ref(), true),
+                // `$IFS` contains whitespace by default, so `rm${IFS}-rf` is two words.
                 Part::Variable {
                     name: "IFS",
                     is_quoted,

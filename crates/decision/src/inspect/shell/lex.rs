@@ -1,7 +1,12 @@
 //! The shell lexer, which splits a script into simple commands and each word into its parts.
 //!
 //! It does not implement the full shell grammar. A script is marked as ambiguous if it uses a
-//! construct that needs the grammar, or one that different shells interpret differently.
+//! construct that needs the grammar, or one that different shells interpret differently. The shell
+//! inspector reports an ambiguous script as unresolved, so it never counts as allowlisted. Marking
+//! too much is therefore safe, but a missed difference could hide a command from the inspector.
+//!
+//! For example, `echo "$HOME"/x | wc` becomes two commands. The first ends with a pipe, and its
+//! second word consists of a quoted variable and the bare text `/x`.
 
 use std::borrow::Cow;
 use std::mem::take;
@@ -18,6 +23,7 @@ pub(super) enum Part<'t> {
     Bare(&'t str),
     /// Text in quotes or after a backslash.
     Quoted(Cow<'t, str>),
+    /// `$name` or `${name}`. `is_quoted` is true inside double quotes.
     Variable {
         name: &'t str,
         is_quoted: bool,
@@ -28,6 +34,7 @@ pub(super) enum Part<'t> {
     Unknown,
 }
 
+/// A word, which consists of adjacent parts.
 pub(super) type Word<'t> = Vec<Part<'t>>;
 
 /// The kind of a redirection.
@@ -65,11 +72,13 @@ pub(super) struct Command<'t> {
     pub end: Terminator,
 }
 
+/// The result of lexing a script.
 #[derive(Debug, Default)]
 pub(super) struct Script<'t> {
     pub commands: Vec<Command<'t>>,
     /// Whether a real shell might parse the script differently.
     pub is_ambiguous: bool,
+    /// The number of tokens that were read, for which the caller consumes fuel.
     pub token_count: usize,
 }
 
@@ -92,8 +101,11 @@ struct HereDocument<'t> {
     /// The indexes of the command and of the redirection that the body belongs to.
     command: usize,
     redirect: usize,
+    /// The line that ends the body, such as `EOF`.
     delimiter: &'t str,
+    /// Whether the delimiter was quoted, which disables expansions in the body.
     is_quoted: bool,
+    /// Whether the operator was `<<-`, which ignores leading tabs.
     strips_tabs: bool,
 }
 
@@ -101,22 +113,29 @@ struct HereDocument<'t> {
 /// tokens.
 #[derive(Default)]
 struct Lexer<'t> {
+    /// The input that has not been read yet.
     rest: &'t str,
+    /// The commands that have been completed.
     script: Script<'t>,
+    /// The command that is being read.
     command: Command<'t>,
+    /// The here-documents that were started on the current line. Their bodies follow that line.
     documents: Vec<HereDocument<'t>>,
 }
 
 impl<'t> Lexer<'t> {
+    /// Reads commands until the end of the input.
     fn commands(&mut self) -> Option<()> {
         let mut open_parens = 0_usize;
         // Bash treats `&>` as a redirection, but dash treats it as `&` followed by `>`, which ends
-        // the command. This is the index of the last command that contains `&>`.
+        // the command. The difference matters only if more words follow, because dash would run
+        // them as a new command. This is the index of the last command that contains `&>`.
         let mut ambiguous_command = None;
         loop {
             self.count_token()?;
             let whitespace = self.take_while(|byte| matches!(byte, b' ' | b'\t'));
             let digits = self.rest.bytes().take_while(u8::is_ascii_digit).count();
+            // Each arm yields the number of bytes to skip, and the operator if it ends the command.
             let (length, end) = match self.rest.as_bytes() {
                 [] => return (open_parens == 0).then_some(()),
                 [b'\\', b'\n', after @ ..] => {
@@ -203,6 +222,7 @@ impl<'t> Lexer<'t> {
         let word = self.word()?;
         let has_unusual_descriptor = digits > 1 || digits > 0 && operator.starts_with('<');
         self.mark_ambiguous_if(has_unusual_descriptor || operator == "<>" || start.starts_with('#'));
+        // This is the target as it appears in the script, including any quotes.
         let written = start.strip_suffix(self.rest)?;
         // After `>&` and `<&`, Bash ends the word at `-` and expands other words twice.
         self.mark_ambiguous_if(
@@ -256,6 +276,8 @@ impl<'t> Lexer<'t> {
             if document.is_quoted {
                 word.push(Part::Quoted(body.into()));
             } else {
+                // An unquoted body is expanded like text in double quotes, so lex it in that way
+                // and then return to the input after the body.
                 let after = std::mem::replace(&mut self.rest, body);
                 self.double_quoted(None, &mut word)?;
                 self.rest = after;
@@ -333,7 +355,10 @@ impl<'t> Lexer<'t> {
     }
 
     /// Reads `$(cat <<'EOF' … EOF)` as literal text. Agents commonly use this idiom to quote long
-    /// text.
+    /// text, such as a commit message.
+    ///
+    /// Here, `None` is not a syntax error. It means that no input was consumed, and the caller
+    /// reads an ordinary command substitution instead.
     fn quoted_document(&mut self) -> Option<&'t str> {
         (self.documents.is_empty() && !self.script.is_ambiguous).then_some(())?;
         let parsed = parse_quoted_document(self.rest);
@@ -349,6 +374,7 @@ impl<'t> Lexer<'t> {
         let name = match self.rest.as_bytes() {
             [b'`', ..] => return self.enclosed(b'`').map(Part::Substitution),
             [_, b'(', ..] => return self.bracketed(b'(', b')').map(Part::Substitution),
+            // A `$` that no name follows is literal text.
             [_] | [_, b' ' | b'\n', ..] => return Some(Part::Quoted(self.advance(1)?.into())),
             [_, b'"', ..] if is_quoted => return Some(Part::Quoted(self.advance(1)?.into())),
             // `$?` is always a number, which is harmless as an argument of `echo`.
@@ -390,11 +416,13 @@ impl<'t> Lexer<'t> {
         self.advance(1).map(|_| inner)
     }
 
+    /// Consumes and returns the leading bytes that `accept` accepts.
     fn take_while(&mut self, mut accept: impl FnMut(u8) -> bool) -> &'t str {
         let length = self.rest.bytes().take_while(|byte| accept(*byte)).count();
         self.advance(length).unwrap_or_default()
     }
 
+    /// Consumes and returns `length` bytes. Returns `None` if fewer remain.
     fn advance(&mut self, length: usize) -> Option<&'t str> {
         let (consumed, rest) = self.rest.split_at_checked(length)?;
         self.rest = rest;
@@ -436,6 +464,8 @@ fn parse_quoted_document(text: &str) -> Option<(&str, &str)> {
             !before.ends_with('\\') && !may_quote(inner) && !inner.contains('\n')
         })
     };
+    // After an early end, the rest of the body would be inside the enclosing double quotes. That is
+    // harmless unless it contains a character that is special there.
     let mut after_early_end = body.split_inclusive(')').skip_while(is_paired).skip(1);
     let may_escape = after_early_end.any(|piece| piece.contains(['"', '$', '`', '\\']));
     let may_end_late = rest.contains(')') && (may_quote(body) || body.contains('('));

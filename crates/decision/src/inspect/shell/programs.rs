@@ -1,5 +1,10 @@
 //! Built-in knowledge about specific programs: which arguments make them dangerous, and which
 //! programs run other programs.
+//!
+//! Most signals name a specific risk, such as a recursive deletion. `ShellUnresolved` means that
+//! the arguments make the program do something that the inspector cannot follow, such as running
+//! another program. It prevents the command from counting as allowlisted. For example, the
+//! allowlist entry `sort *` must not permit `sort --compress-program=./evil`.
 
 use crate::inspect::lookup::in_word_list;
 use crate::inspect::path::NormalizedPath;
@@ -57,6 +62,7 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             .any(|word| prefixes.iter().any(|prefix| word.starts_with(prefix)))
     };
     match name {
+        // A dry run changes nothing, but `publish --dry-run` can still contact the registry.
         _ if is_dry_run(name, args) => found.insert_if(S::ShellEgress, args.contains_any("publish")),
         _ if deletes(name) => {
             let is_recursive = if name == "rm" {
@@ -69,7 +75,7 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             let has_wildcard = args.operands().any(|path| path.contains(['*', '?']));
             found.insert_if(S::ShellDeleteGlob, has_wildcard);
             for path in paths() {
-                found.insert_if(S::ShellDeleteRoot, path.is_root());
+                found.insert_if(S::ShellDeleteRoot, path.is_root_or_home());
                 found.insert_if(S::ShellDeleteSystem, path.is_system());
                 found.insert_if(S::ShellDiskWrite, path.is_disk());
             }
@@ -84,6 +90,7 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
                 let bits = u32::from_str_radix(mode, 8).unwrap_or(0);
                 let (users, rights) = mode.split_once(['+', '=']).unwrap_or_default();
                 let lets_others_write = users.contains(['o', 'a']) && rights.contains(['w', 'u']);
+                // In an octal mode, 0o2 lets everyone write and 0o4000 is the setuid bit.
                 found.insert_if(S::ShellWorldWritable, bits & 0o2 != 0 || lets_others_write);
                 found.insert_if(S::ShellPrivilege, bits & 0o4000 != 0 || rights.contains('s'));
             }
@@ -94,6 +101,7 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             // The method in `-XPOST` is not a cluster of options.
             let args: Vec<_> = args.iter().filter(|word| !word.starts_with("-X")).collect();
             let args = Arguments(&args);
+            // A configuration file can contain any other option.
             found.insert_if(S::ShellUnresolved, args.has_option("K", &["config"]));
             let writes_file = args.has_option("oO", &["output", "remote-name"]);
             found.insert_if(S::ShellDownload, writes_file);
@@ -153,6 +161,9 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
         }
         "tee" | "cp" | "mv" | "ln" | "install" => {
             found.insert_if(S::ShellDiskWrite, paths().any(|path| path.is_disk()));
+            // `cp` and `install` write only to their last operand, unless an option names the
+            // target or takes a value that looks like an operand. Otherwise, every operand is
+            // treated as a possible target.
             let writes_only_last = in_word_list(name, "cp install")
                 && !args.has_option("tmogS", &["target-directory", "suffix", "mode"]);
             let last_index = args.operands().count().saturating_sub(1);
@@ -176,6 +187,8 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
             args.has_option("o", &["output", "compress-program"]),
         ),
         "rg" => found.insert_if(S::ShellUnresolved, args.has_option("", &["pre", "hostname-bin"])),
+        // Some forms of these shell built-ins assign variables, run commands or change how the
+        // shell treats later commands. For example, `printf -v PATH …` assigns to `PATH`.
         "printf" if args.operands().take(1).any(assigns_variable) => found |= S::ShellUnresolved,
         "export" | "jobs" => found.insert_if(S::ShellUnresolved, args.has_option("aAfx", &[])),
         "printf" | "test" | "[" | "wait" => found.insert_if(S::ShellUnresolved, args.has_option("vp", &[])),
@@ -270,6 +283,7 @@ pub(super) fn search_pattern_index(line: &[&str]) -> Option<usize> {
     (!has_other_options).then_some(flag_count + 1)
 }
 
+/// Returns whether `name` is a program that deletes files, on Unix or Windows.
 pub(super) fn deletes(name: &str) -> bool {
     matches!(
         name,
@@ -288,6 +302,7 @@ const GIT_SUBCOMMANDS: &str = "status diff log show add commit push pull fetch c
 fn git_risks(args: Arguments<'_>) -> Signals {
     let mut found = Signals::NONE;
     let mut rest = args.0;
+    // Skip the global options to find the subcommand and its arguments.
     let (subcommand, args) = loop {
         rest = match rest {
             [] | ["--version"] => return found,
@@ -302,6 +317,8 @@ fn git_risks(args: Arguments<'_>) -> Signals {
             [subcommand, more @ ..] => break (*subcommand, Arguments(more)),
         };
     };
+    // Deleting a remote branch counts as a force push. The refspec `+main` forces the update, and
+    // `:main` deletes the branch.
     let is_forced = args.has_option("fd", &["force-with-lease", "mirror", "delete", "prune"])
         || args.operands().any(|refspec| refspec.starts_with(['+', ':']));
     found.insert_if(Signal::ShellForcePush, subcommand == "push" && is_forced);
@@ -390,6 +407,9 @@ const WRAPPERS: [(&str, &str, &str, usize); 14] = [
 
 /// Returns the command that a wrapper runs, and whether all of the wrapper's own arguments were
 /// recognized. Returns `None` if `name` is not a wrapper.
+///
+/// For example, `timeout -s KILL 5 make test` runs `make test`. An unrecognized option might take a
+/// value, in which case the returned command starts at the wrong word.
 pub(super) fn wrapped_command<'a>(name: &str, mut rest: &'a [&'a str]) -> Option<(&'a [&'a str], bool)> {
     let (_, flags, with_value, operands) = WRAPPERS
         .into_iter()
@@ -397,6 +417,7 @@ pub(super) fn wrapped_command<'a>(name: &str, mut rest: &'a [&'a str]) -> Option
     let mut is_understood = true;
     loop {
         rest = match rest {
+            // `command -v` only describes the command and does not run it.
             ["-v" | "-V", ..] if name == "command" => &[],
             [option, _, more @ ..] if in_word_list(option, with_value) => more,
             [option, more @ ..] if option.starts_with('-') => {

@@ -16,6 +16,9 @@ use crate::value::pattern::Pattern;
 
 /// Evaluates the tree. If `call` is `None`, reading a variable is an error, so a successful result
 /// is the same for every call.
+///
+/// The tree is stored as a list in which each node refers to its operands by index. Operands come
+/// before the node that uses them, so the last node is the root.
 pub(super) fn evaluate(
     nodes: &[Node],
     call: Option<(&CallInput<'_>, &CallContext<'_>)>,
@@ -31,6 +34,7 @@ pub(super) fn evaluate(
 }
 
 struct Evaluator<'a> {
+    /// The call, or `None` if the expression is evaluated without one.
     call: Option<(&'a CallInput<'a>, &'a CallContext<'a>)>,
     fuel: &'a mut Fuel,
     /// The current value of the loop variable of `all` or `exists`.
@@ -55,6 +59,7 @@ impl<'a> Evaluator<'a> {
             Node::Item => self.item.clone()?,
             Node::Apply(op, operands) => self.apply(earlier_nodes, *op, operands)?,
         };
+        // One step was already consumed above.
         self.fuel.take(value.fuel_cost() - 1).map(|()| value)
     }
 
@@ -65,6 +70,8 @@ impl<'a> Evaluator<'a> {
             Variable::Tool => text(call.tool.as_str()),
             Variable::Args => Operand::from_json(call.params?),
             Variable::Tags => Operand::Tags(call.tags),
+            // The list of signals could be incomplete, so a test for an absent signal would be
+            // unsafe.
             Variable::Signals if context.is_partial || call.params.is_none() => return None,
             Variable::Signals => {
                 let names = context.signals.iter().map(|signal| text(signal.as_str()));
@@ -86,6 +93,7 @@ impl<'a> Evaluator<'a> {
         })
     }
 
+    /// Applies an operator to the nodes whose indexes are in `operands`.
     fn apply(&mut self, nodes: &'a [Node], op: Op, operands: &[u8]) -> Option<Operand<'a>> {
         match (op, operands) {
             (Op::Or | Op::And, _) => self
@@ -116,8 +124,12 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Evaluates a logical AND or OR with CEL's semantics: if any operand equals `deciding`, that
-    /// is the result, even if other operands are errors.
+    /// Evaluates a logical AND or OR over `count` operands, with the semantics of the Common
+    /// Expression Language (CEL).
+    ///
+    /// `deciding` is true for OR and false for AND. If any operand equals it, that is the result,
+    /// even if other operands are errors. For example, `error || true` is true, but
+    /// `error || false` is an error.
     fn short_circuit(
         &mut self,
         deciding: bool,
@@ -136,8 +148,10 @@ impl<'a> Evaluator<'a> {
         otherwise
     }
 
-    /// Looks up a key. It is an error if the object has the key in a different case, because some
-    /// tools match keys case-insensitively and would read a different value.
+    /// Looks up a key. Returns `Some(None)` if it is absent, and `None` on an error.
+    ///
+    /// It is an error if the object has the key in a different case, because some tools match keys
+    /// case-insensitively and would read a different value.
     fn field(&mut self, object: &Operand<'a>, key: &str) -> Option<Option<Operand<'a>>> {
         if let Operand::Object(fields) = object {
             self.fuel.take(fields.len() * (1 + key.len() / 8))?;
@@ -199,6 +213,7 @@ impl<'a> Evaluator<'a> {
         Some(Operand::Bool(result))
     }
 
+    /// Compares two values, and compares lists item by item. Returns `None` if the types differ.
     fn equal(&mut self, left: &Operand<'a>, right: &Operand<'a>) -> Option<bool> {
         match (left.length(), right.length()) {
             (Some(left_length), Some(right_length)) if left_length != right_length => Some(false),
@@ -209,6 +224,7 @@ impl<'a> Evaluator<'a> {
             }),
             _ => {
                 self.fuel.take(left.fuel_cost())?;
+                // `equals` accepts null only as its argument, so try both orders.
                 left.equals(right).or_else(|| right.equals(left))
             }
         }

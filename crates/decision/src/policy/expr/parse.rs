@@ -38,6 +38,8 @@ const PRECEDENCE: [&[Op]; 5] = [
     &[Op::Times],
 ];
 
+/// Parses an expression into a list of nodes. A node refers to its operands by their indexes in the
+/// list. Operands come before the node that uses them, so the last node is the root.
 pub(super) fn parse(text: &str) -> Result<Vec<Node>, ExprError> {
     if text.len() > EXPR_BYTES_MAX {
         return Err(ExprError {
@@ -103,6 +105,7 @@ impl<'t> Parser<'t> {
         Ok(left)
     }
 
+    /// Parses an operand with any number of leading `!` and `-` operators.
     fn unary(&mut self) -> NodeResult {
         self.depth += 1;
         self.check_depth(self.depth)?;
@@ -126,6 +129,7 @@ impl<'t> Parser<'t> {
                     node = self.call(name, vec![node])?;
                     continue;
                 }
+                // `a.b` is parsed as `a["b"]`.
                 self.push(Node::Literal(Scalar::Text(name.to_owned())), 0)?
             } else {
                 return Ok(node);
@@ -134,6 +138,7 @@ impl<'t> Parser<'t> {
         }
     }
 
+    /// Parses a literal, a list, a variable, a function call or an expression in parentheses.
     fn primary(&mut self) -> NodeResult {
         if self.take("(") {
             return self.delimited(")");
@@ -180,6 +185,8 @@ impl<'t> Parser<'t> {
                 return self.apply(op, operands);
             }
             Some(Op::Has) if operands.is_empty() => {
+                // The operand of `has(a.b)` is parsed as an ordinary field access, and that node is
+                // then changed into a test for the field's presence.
                 let field = self.delimited(")")?;
                 let Some((Node::Apply(op @ Op::Select, _), _)) = self.nodes.last_mut() else {
                     return Err(self.error("`has` requires a field, as in has(args.amount)"));
@@ -200,11 +207,13 @@ impl<'t> Parser<'t> {
         self.apply(op, operands)
     }
 
+    /// Parses an expression and the closing token `end`.
     fn delimited(&mut self, end: &str) -> NodeResult {
         let inner = self.binary(&PRECEDENCE)?;
         self.expect(end).map(|()| inner)
     }
 
+    /// Parses comma-separated expressions and the closing token `end`.
     fn list(&mut self, end: &str) -> Result<Vec<u8>, ExprError> {
         let mut items = Vec::new();
         while !self.take(end) {
@@ -290,6 +299,7 @@ impl<'t> Parser<'t> {
         }
         let node_at = |index: &u8| self.nodes.get(usize::from(*index));
         let nodes: Vec<_> = operands.iter().filter_map(node_at).collect();
+        // Reject a misspelled name in `"name" in signals`, which would otherwise never match.
         if op == Op::In
             && let [(Node::Literal(Scalar::Text(name)), _), (list, _)] = nodes.as_slice()
             && *list == Node::Variable(Variable::Signals)
@@ -351,6 +361,7 @@ impl<'t> Parser<'t> {
         }
     }
 
+    /// Appends a node whose subtree has the given depth, and returns its index.
     fn push(&mut self, node: Node, depth: usize) -> NodeResult {
         self.check_depth(depth)?;
         let index = u8::try_from(self.nodes.len())

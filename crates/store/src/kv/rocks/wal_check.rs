@@ -66,6 +66,8 @@ pub(super) fn check(database: &Path, durability: Durability) -> Result<(), Store
         if end.is_corrupt {
             tracing::warn!(file = %path.display(), offset = end.offset, "discarding the rest of a write-ahead log after a corrupt record");
         }
+        // With several WALs, even a file that looks intact may have lost its last records.
+        // Truncating it makes RocksDB check that the next WAL continues without a hole.
         if end.is_corrupt || unsynced.len() > 1 {
             end.truncate(path).map_err(failed(path))?;
         }
@@ -81,6 +83,7 @@ struct ValidEnd {
 }
 
 impl ValidEnd {
+    /// Reads a file block by block until it finds something other than a valid record.
     fn find(path: &Path) -> io::Result<Self> {
         let (mut file, mut block, mut block_offset) = (File::open(path)?, Vec::new(), 0);
         loop {
@@ -90,14 +93,18 @@ impl ValidEnd {
             while let Some(after) = Record::parse(rest).and_then(|record| record.after()) {
                 rest = after;
             }
-            let start = block.len() - rest.len();
-            if start + HEADER_BYTES <= BLOCK_BYTES {
+            let offset_in_block = block.len() - rest.len();
+            // If there is no room for another header, the rest of the block is padding, and the
+            // records continue in the next block. Otherwise, the valid records end here.
+            if offset_in_block + HEADER_BYTES <= BLOCK_BYTES {
                 let is_corrupt = match Record::parse(rest) {
+                    // Zeros are harmless only if they continue to the end of the file.
                     Some(record) if record.is_blank() => !is_blank(file)?,
-                    Some(record) => !record.is_truncated(start),
+                    Some(record) => !record.is_truncated(offset_in_block),
+                    // The file ends before a complete header.
                     None => false,
                 };
-                let offset = block_offset + start;
+                let offset = block_offset + offset_in_block;
                 return Ok(Self { offset, is_corrupt });
             }
             block_offset += BLOCK_BYTES;
@@ -141,6 +148,7 @@ struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// Parses a header. Returns `None` if `bytes` is too short to contain one.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (&[a, b, c, d, low, high, r#type], rest) = bytes.split_first_chunk()?;
         Some(Self {
@@ -161,6 +169,7 @@ impl<'a> Record<'a> {
         (checksum == self.checksum).then_some(after)
     }
 
+    /// Returns whether the length, the type and the rest of the block are all zeros.
     fn is_blank(&self) -> bool {
         self.length == 0 && self.r#type == 0 && self.rest.iter().all(|byte| *byte == 0)
     }
@@ -181,6 +190,8 @@ impl<'a> Record<'a> {
     /// valid, if there is one.
     fn is_valid_if_shorter(&self) -> bool {
         let (mut checksum, mut after) = (crc32c::crc32c(&[self.r#type]), self.rest);
+        // Extend the candidate payload by one byte at a time, until both conditions hold or the
+        // bytes run out.
         while checksum != self.checksum || Self::parse(after).is_some_and(|next| next.after().is_none()) {
             let Some(byte) = after.split_off(..1) else {
                 return false;

@@ -40,6 +40,7 @@ MODES = {"sync": "run_sync", "async": "run_async", "async with AsyncSession": "r
 # The longest time, in seconds, for which an outage may delay an agent whose timeout is one second.
 MAX_OUTAGE_DELAY = 1.2
 
+# A function that replaces the cluster's response to a verdict request, or raises a network error.
 Fault = Callable[[Attempt], Response]
 
 
@@ -138,7 +139,7 @@ class Target:
             verify: Call `Trial.verify` on exit.
         """
         if needs_admin and not self.cluster.has_admin:
-            raise CheckSkipped("it needs admin and approver credentials, which --url lacks")
+            raise CheckSkipped("it needs admin and approver credentials, unavailable with --url")
         trial = Trial(self, short_ttl, timeout)
         yield trial
         trial.session.end()
@@ -241,6 +242,7 @@ class Trial:
         """Engages the kill switch for this session."""
         self._cluster.halt(self.session.id)
         if isinstance(self._cluster, FakeCluster):
+            # The fake cluster has no event stream, so tell the session about the halt directly.
             self.session._watcher.halted = "conformance"
 
     def _run_agent(self, scenario: Scenario) -> None:
@@ -257,6 +259,9 @@ class Trial:
         await task
 
 
+# The checks describe a call as a pair of a tool name and a payment amount, such as `("free", 5)`.
+# The tool `free` is always allowed, `banned` is denied, and `gated` needs approval.
+#
 # The docstring of each check is its description in the output.
 
 
@@ -287,6 +292,7 @@ def check_approve(target: Target) -> None:
         require(not trial.runs, "the tool ran before it was approved")
         require("approv" in "".join(results), f"the model received {results}")
         trial.decide("approved")
+        # The first retry uses up the approval, so the second must not run the tool again.
         for _ in range(2):
             trial.run(("gated", 5))
             trial.expect_runs([("gated", 5)], "after a retry")
@@ -360,6 +366,7 @@ def time_run(target: Target, fault: str | None) -> float:
 
 def check_adapter_errors(target: Target) -> None:
     """If any line of the adapter raises an exception, no tool runs without an ALLOW."""
+    # Run once to find the lines that execute. Then run again for each line, and make it raise.
     tool = "banned" if target.cluster.has_admin else "free"
     with trace_lines(None) as executed, target.trial() as trial:
         trial.run((tool, 5), ("free", 6))
@@ -481,6 +488,7 @@ def main() -> int:
     logging.disable()
     name = args.adapter.replace("-", "_")
     driver = importlib.import_module(f"haltgate.testing.conformance.{name}")
+    # Add the hooks that `check_adapter_errors` needs, and reload the driver so that it uses them.
     for module in "_adapter", name:
         instrument(sys.modules[f"haltgate.{module}"])
     importlib.reload(driver)

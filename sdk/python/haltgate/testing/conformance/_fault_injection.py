@@ -15,6 +15,7 @@ from types import ModuleType
 Line = tuple[str, int]
 """A module name and a line number."""
 
+# The state of the active `trace_lines` block: the lines executed so far, and the line that raises.
 _active_traces: list[tuple[set[Line], Line | None]] = []
 
 

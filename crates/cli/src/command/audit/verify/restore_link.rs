@@ -93,7 +93,7 @@ impl RestoredLog {
             let (newer, export, chain, sequence) =
                 (newer.display(), export.display(), head.chain_id, head.sequence);
             return Err(CliError::failure(format!(
-                "{newer} was restored from entry {sequence} of chain {chain}, which {export} does not contain"
+                "the audit log in {newer} was restored from entry {sequence} of the audit log {chain}, but {export} does not contain that entry"
             )));
         }
         Ok(Self {
