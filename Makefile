@@ -12,7 +12,7 @@ export PATH := $(CACHE)/venv/bin:$(HOME)/.cargo/bin:$(PATH)
 
 # scripts/cargo runs Cargo with ccache, and with the prebuilt RocksDB if that is installed.
 CARGO := scripts/cargo
-STEP := scripts/step
+STEP := scripts/run-timed
 NEXT_FEATURES := --features machine/next-version,store/fault-injection
 PROTO_BASELINE := baseline.binpb
 
@@ -87,7 +87,7 @@ test-processes: build-tests build-next ## Run all tests on real processes, inclu
 
 .PHONY: test-simulation
 test-simulation: build-tests build-next ## Run 200 seeds of the simulation, including upgrades.
-	@$(STEP) versions $(CARGO) test --locked --workspace --test version $(NEXT_FEATURES)
+	@$(STEP) versions $(CARGO) test --locked --workspace --test version_activation $(NEXT_FEATURES)
 	@$(STEP) simulation scripts/simulate upgrades 0..200
 
 .PHONY: test-chaos

@@ -9,7 +9,7 @@ use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 
 use crate::audit_export::{AuditEntry, at};
-use crate::load::CallRecord;
+use crate::background_load::CallRecord;
 
 /// Asserts that all audit chains are identical.
 pub fn assert_chains_equal(chains: &[Vec<AuditEntry>]) {

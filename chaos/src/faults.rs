@@ -20,7 +20,7 @@ use Target::{Any, Follower, Leader};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::load::CallRecord;
+use crate::background_load::CallRecord;
 use crate::simulated_hosts::host::Host;
 use crate::simulated_hosts::{Testbed, wait_until};
 

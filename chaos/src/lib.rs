@@ -4,7 +4,7 @@
 //! which is described in `chaos/README.md`. Both use these modules:
 //!
 //! - [`cluster`] starts, kills and queries `haltgate` processes, and creates clients for them.
-//! - [`load`] runs agents that make calls continuously and record every response.
+//! - [`background_load`] runs agents that make calls continuously and record every response.
 //! - [`grpc_requests`] has common gRPC requests, such as storing a guard or registering a session.
 //! - [`audit_export`] reads an audit export, and [`audit_checks`] compares it with the recorded
 //!   responses.
@@ -26,9 +26,9 @@
 
 pub mod audit_checks;
 pub mod audit_export;
+pub mod background_load;
 pub mod cluster;
 pub mod faults;
 pub mod grpc_requests;
-pub mod load;
 pub mod run;
 pub mod simulated_hosts;

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use chaos::faults::FAULTS;
-use chaos::run::plan::Scenario;
+use chaos::run::fault_schedule::Scenario;
 use chaos::run::results_log::ResultsLog;
 use chaos::run::{self, RESULT_PREFIX, Run};
 use clap::{Args, Parser};

@@ -4,12 +4,12 @@
 //! recover after each round. The invariants are checked at the end.
 
 mod clients;
+pub mod fault_schedule;
 mod invariants;
+mod leak_detection;
 mod linearizability;
-pub mod plan;
 mod report;
 pub mod results_log;
-mod soak;
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -19,12 +19,12 @@ use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use clients::Clients;
-use plan::{Plan, Planned, Scenario};
+use fault_schedule::{Plan, Planned, Scenario};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
+use crate::background_load::CallRecord;
 use crate::faults::{Fault, Injection, Observations};
-use crate::load::CallRecord;
 use crate::simulated_hosts::{Testbed, WAIT_TIMEOUT, call};
 
 /// The prefix of the output line that contains the result of a run.
@@ -98,7 +98,7 @@ pub fn execute(run: Run) {
             recovery,
         }));
         if let Scenario::Soak = run.scenario {
-            samples.push(soak::Sample::take(&testbed));
+            samples.push(leak_detection::Sample::take(&testbed));
         }
         heartbeat.send(()).expect("the watchdog should be running");
     }
@@ -110,7 +110,7 @@ pub fn execute(run: Run) {
         Scenario::Single(fault) => {
             measurements += &report::check_single_fault(fault, &injected, &baseline_periods, &history)
         }
-        Scenario::Soak => measurements += &soak::assert_no_growth(&samples),
+        Scenario::Soak => measurements += &leak_detection::assert_no_growth(&samples),
         Scenario::Mixed => {}
     }
     drop(runtime_guard);

@@ -15,10 +15,10 @@
 //! calls are often denied because it is halted or has run out of budget. Faults and recovery probes
 //! use `globex`, which is never halted and has a large budget.
 
+pub mod clock_and_fsync_control;
 pub mod disk;
 pub mod host;
 pub mod net;
-pub mod preload;
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -29,9 +29,9 @@ use tokio::runtime::Runtime;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
+use crate::background_load::CallRecord;
 use crate::cluster::Cluster;
 use crate::grpc_requests::search_call;
-use crate::load::CallRecord;
 
 /// The maximum time to wait for an expected condition. It allows for a heavily loaded machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -68,7 +68,7 @@ impl Testbed {
         let runtime = Runtime::new().expect("the Tokio runtime should start");
         let mut cluster = Cluster::configure(nodes, SETTINGS);
         net::init_router();
-        preload::compile(cluster.dir());
+        clock_and_fsync_control::compile(cluster.dir());
         let hosts: Vec<Host> = (0..nodes).map(|node| Host::new(&mut cluster, node)).collect();
         hosts.iter().for_each(Host::start);
         cluster.init();

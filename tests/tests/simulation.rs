@@ -13,8 +13,6 @@
 // generator.
 #[path = "../../crates/machine/tests/properties/generator.rs"]
 mod generator;
-#[path = "../../crates/machine/tests/properties/lookup.rs"]
-mod lookup;
 #[path = "simulation/random_client.rs"]
 mod random_client;
 #[path = "../../crates/machine/tests/properties/rare_commands.rs"]
@@ -25,6 +23,8 @@ mod run;
 mod sample_values;
 #[path = "simulation/scripted_clients.rs"]
 mod scripted_clients;
+#[path = "../../crates/machine/tests/properties/state_lookup.rs"]
+mod state_lookup;
 #[path = "../../crates/machine/tests/properties/step.rs"]
 mod step;
 

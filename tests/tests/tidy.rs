@@ -9,13 +9,13 @@
 mod docs;
 #[path = "tidy/markdown.rs"]
 mod markdown;
-#[path = "tidy/source.rs"]
-mod source;
+#[path = "tidy/source_files.rs"]
+mod source_files;
 
 use std::collections::BTreeMap;
 use std::fs;
 
-use source::{
+use source_files::{
     KeyByte, dependencies, directories, key_bytes, mentions, relative_path, root, rust_files_under,
     strip_comment,
 };
@@ -178,7 +178,7 @@ fn pure_crates_use_floats_in_one_file_only() {
 /// different position in the key, so values may repeat between groups.
 #[test]
 fn key_bytes_are_unique() {
-    let file = root().join("crates/store/src/keys.rs");
+    let file = root().join("crates/store/src/db_keys.rs");
     let constants = key_bytes(&fs::read_to_string(&file).unwrap());
     assert!(
         !constants.is_empty(),

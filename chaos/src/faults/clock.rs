@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::Injection;
-use crate::simulated_hosts::preload::Control;
+use crate::simulated_hosts::clock_and_fsync_control::Control;
 
 /// Moves the clock forward or back by two minutes.
 pub fn jump_minutes(ctx: &mut Injection<'_>) {

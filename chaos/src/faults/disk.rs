@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 
 use super::{DURATION_MS, Injection, membership, process};
-use crate::load::CallRecord;
+use crate::background_load::CallRecord;
+use crate::simulated_hosts::clock_and_fsync_control::Control;
 use crate::simulated_hosts::disk::files;
 use crate::simulated_hosts::host::Host;
-use crate::simulated_hosts::preload::Control;
 use crate::simulated_hosts::{call, run_command, wait_until};
 
 /// Repeatedly takes all free space, including any that the node releases.

@@ -24,8 +24,8 @@ use wire::proto::shackle::v1 as sp;
 use wire::rpc::Rpc;
 
 use super::{DURATION_MS, Injection, certificates};
+use crate::background_load::CallRecord;
 use crate::grpc_requests::large_guard;
-use crate::load::CallRecord;
 use crate::simulated_hosts::{RPC_TIMEOUT, call, net, wait_for, wait_until};
 
 /// The timeout for requests that are sent in bulk or are very large. On a busy machine, all of them

@@ -16,7 +16,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::rpc::Unary;
 
 use super::linearizability::{Access, Operation};
-use crate::load::{CallRecord, Load, LoadConfig};
+use crate::background_load::{CallRecord, Load, LoadConfig};
 use crate::simulated_hosts::{RPC_TIMEOUT, Testbed, WAIT_TIMEOUT};
 
 /// The estimated cost of each call, in nanodollars.

@@ -14,8 +14,8 @@ use super::clients::{COST_NANOS, ClientHistory, FUNDS_NANOS};
 use super::{linearizability, spawn_named};
 use crate::audit_checks;
 use crate::audit_export::{AuditEntry, at};
+use crate::background_load::{CallRecord, ResponseRecord};
 use crate::faults::Observations;
-use crate::load::{CallRecord, ResponseRecord};
 use crate::simulated_hosts::{Testbed, call, wait_for};
 
 /// The times of the events, such as responses, that an invariant check examined. The report shows

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use super::InjectedFault;
 use super::clients::ClientHistory;
 use super::invariants::EventTimes;
+use crate::background_load::percentiles;
 use crate::faults::{FAULTS, Fault};
-use crate::load::percentiles;
 
 /// The maximum median outage for the faults that disable one of three nodes. The limit is two
 /// election timeouts if the fault requires an election, and one otherwise. Typical outages are a

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
-use super::plan::Scenario;
+use super::fault_schedule::Scenario;
 use crate::faults::FAULTS;
 
 /// The path of a results log.

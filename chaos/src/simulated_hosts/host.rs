@@ -5,8 +5,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use local::Nodes;
 
+use super::clock_and_fsync_control::Controls;
 use super::disk::Disk;
-use super::preload::Controls;
 use super::{net, wait_until};
 use crate::cluster::{Cluster, binary, has_exited, signal};
 

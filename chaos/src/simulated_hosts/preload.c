@@ -1,7 +1,7 @@
 // This library is preloaded into every node of a rig to skew its wall clock and to delay or fail
-// its syncs. It reads its settings from a shared control file, which preload.rs writes, and counts
-// the affected calls in the same file. Unlike a tracer, it adds almost no overhead and does not
-// interfere with stopping or killing the process.
+// its syncs. It reads its settings from a shared control file, which clock_and_fsync_control.rs
+// writes, and counts the affected calls in the same file. Unlike a tracer, it adds almost no
+// overhead and does not interfere with stopping or killing the process.
 //
 // Without a control file, CHAOS_AHEAD_S sets a fixed clock offset in seconds. libfaketime cannot be
 // used for this, because it deadlocks with jemalloc during initialization.
@@ -17,7 +17,7 @@
 #include <time.h>
 #include <unistd.h>
 
-// The order must match the `Control` enum in preload.rs.
+// The order must match the `Control` enum in clock_and_fsync_control.rs.
 enum { AHEAD_MS, DRIFT_PERCENT, DRIFT_SINCE_MS, SYNC_DELAY_MS, SYNC_FAILS, SKEWED_CLOCK_READS, AFFECTED_SYNCS, CONTROL_COUNT };
 
 static _Atomic int64_t *controls;

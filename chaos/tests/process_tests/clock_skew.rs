@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{put_guard, register};
-use chaos::simulated_hosts::preload;
+use chaos::simulated_hosts::clock_and_fsync_control;
 use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
@@ -16,7 +16,7 @@ pub const HOUR: i64 = 3_600;
 
 /// Starts a node with its wall clock `seconds` ahead.
 pub fn start_ahead(cluster: &mut Cluster, node: usize, seconds: i64) {
-    let wrapper = preload::clock_ahead_wrapper(cluster.dir(), seconds);
+    let wrapper = clock_and_fsync_control::clock_ahead_wrapper(cluster.dir(), seconds);
     cluster.start_with(node, &wrapper.each_ref().map(String::as_str));
 }
 

@@ -1,8 +1,8 @@
 //! Crashes a node at every failpoint and checks that it loses no acknowledged write.
 //!
 //! A failpoint is a named place in the storage code at which a test binary can be made to crash.
-//! They are defined in `crates/store/src/testing/failpoint.rs`. The tests use a single node when
-//! possible, so that no replica can hide a loss.
+//! They are defined in `crates/store/src/fault_injection/failpoint.rs`. The tests use a single node
+//! when possible, so that no replica can hide a loss.
 
 #![expect(
     clippy::unwrap_used,
@@ -16,8 +16,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use chaos::audit_checks;
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, next_binary};
-use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -98,7 +98,7 @@ fn status_number(cluster: &Cluster, node: usize, name: &str) -> u64 {
 
 /// Asserts that all nodes have the same state and audit chain, and that the chain contains every
 /// response. Returns the number of responses.
-fn assert_nothing_lost(cluster: &Cluster, calls: &[chaos::load::CallRecord]) -> usize {
+fn assert_nothing_lost(cluster: &Cluster, calls: &[chaos::background_load::CallRecord]) -> usize {
     cluster.wait_for_leader();
     let chains = cluster.converged_chains();
     audit_checks::assert_chains_equal(&chains);
@@ -109,7 +109,7 @@ fn assert_nothing_lost(cluster: &Cluster, calls: &[chaos::load::CallRecord]) -> 
 
 #[test]
 fn every_failpoint_is_tested() {
-    let source = include_str!("../../../crates/store/src/testing/failpoint.rs");
+    let source = include_str!("../../../crates/store/src/fault_injection/failpoint.rs");
     let names = source
         .lines()
         .filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));

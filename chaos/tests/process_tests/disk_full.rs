@@ -13,8 +13,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
-use chaos::load::{Load, LoadConfig};
 use rustix::fs::FallocateFlags;
 
 const MOUNT_OPTIONS: &str = "size=130m";

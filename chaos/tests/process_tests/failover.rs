@@ -9,8 +9,8 @@
 use std::time::{Duration, Instant};
 
 use chaos::audit_checks;
+use chaos::background_load::{CallRecord, Load, LoadConfig};
 use chaos::cluster::Cluster;
-use chaos::load::{CallRecord, Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
-use chaos::load::{Load, LoadConfig};
 use client::{Registration, request_id};
 use wire::proto::shackle::v1 as sp;
 

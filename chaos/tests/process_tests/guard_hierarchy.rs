@@ -74,7 +74,11 @@ async fn guard_tree_shares_root_budget_and_halt() {
         }
     });
     let spent: i64 = futures::future::join_all(spenders).await.into_iter().sum();
-    assert_eq!(spent, 100 * CENT_IN_NANOS, "the agents should spend exactly one dollar");
+    assert_eq!(
+        spent,
+        100 * CENT_IN_NANOS,
+        "the agents should spend exactly one dollar"
+    );
     let account = cluster.cli_json("operator", &["budget", "show", "org/acme/guard/root"]);
     assert_eq!(account["available"], "0.00", "{account}");
 

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use chaos::audit_checks;
+use chaos::background_load::{CallRecord, Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
-use chaos::load::{CallRecord, Load, LoadConfig};
 use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 

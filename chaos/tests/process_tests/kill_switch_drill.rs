@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use chaos::audit_checks;
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
-use chaos::load::{Load, LoadConfig};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drills_pass_under_load_and_during_elections() {

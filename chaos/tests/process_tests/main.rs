@@ -4,7 +4,7 @@
 mod approvals;
 mod authorization;
 mod call_retries;
-mod certificates;
+mod certificate_rotation;
 mod cli_output;
 mod clock_skew;
 mod crash_recovery;

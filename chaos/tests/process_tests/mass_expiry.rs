@@ -15,9 +15,9 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use chaos::background_load::{Load, LoadConfig, ResponseRecord, percentiles};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{register, search_call};
-use chaos::load::{Load, LoadConfig, ResponseRecord, percentiles};
 use client::request_id;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteOptions};
 use wire::proto::haltgate::admin::v1 as admin;
@@ -26,7 +26,7 @@ use wire::proto::shackle::v1 as sp;
 use crate::noisy_neighbor::memory;
 
 /// The key prefix of timers, which is followed by the expiry time in nanoseconds (see
-/// `crates/store/src/keys.rs`).
+/// `crates/store/src/db_keys.rs`).
 const TIMERS: u8 = 12;
 /// The key prefix of the rows that store a session's used nonces in numbered blocks. The key ends
 /// with the block number.

@@ -10,8 +10,8 @@
 use std::time::{Duration, Instant};
 
 use chaos::audit_checks;
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, haltgate};
-use chaos::load::{Load, LoadConfig};
 
 fn load_config() -> LoadConfig {
     LoadConfig {

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use chaos::background_load::percentiles;
 use chaos::cluster::Cluster;
 use chaos::grpc_requests::{engage, register, search_call};
-use chaos::load::percentiles;
 use client::{Client, Registration, request_id};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;

@@ -146,11 +146,15 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
         ),
         (
             "WatchControl",
-            tokio::spawn(wait_for_end(control.expect("the stream should open").into_inner())),
+            tokio::spawn(wait_for_end(
+                control.expect("the stream should open").into_inner(),
+            )),
         ),
         (
             "Approvals.Watch",
-            tokio::spawn(wait_for_end(approvals.expect("the stream should open").into_inner())),
+            tokio::spawn(wait_for_end(
+                approvals.expect("the stream should open").into_inner(),
+            )),
         ),
     ];
     for node in (0..3).filter(|node| *node != leader) {

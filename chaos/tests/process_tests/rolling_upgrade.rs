@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use chaos::audit_checks;
 use chaos::audit_export::AuditEntry;
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, binary, next_binary};
 use chaos::grpc_requests::register;
-use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 

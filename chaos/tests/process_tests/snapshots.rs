@@ -5,8 +5,8 @@ use std::fs::{self, File, read_dir};
 use std::time::{Duration, SystemTime};
 
 use chaos::audit_checks;
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
-use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 

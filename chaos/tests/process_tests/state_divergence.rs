@@ -8,12 +8,12 @@
 
 use std::time::{Duration, Instant};
 
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
-use chaos::load::{Load, LoadConfig};
 use rocksdb::{DB, IteratorMode, Options};
 
 /// The column family of the state machine's rows, and the key prefix of accounts (see
-/// `crates/store/src/keys.rs`).
+/// `crates/store/src/db_keys.rs`).
 const ROWS: &str = "rows";
 const ACCOUNT: u8 = 5;
 

@@ -11,9 +11,9 @@
 use std::time::Duration;
 
 use chaos::audit_checks;
+use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_requests::{self, search_call};
-use chaos::load::{Load, LoadConfig};
 use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;

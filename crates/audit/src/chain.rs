@@ -1,6 +1,6 @@
 //! The hash chain that links each audit entry to the previous one.
 
-use crate::canonical;
+use crate::canonical_encoding;
 use crate::entry::{Entry, entry_id};
 
 decision::stored! {
@@ -22,7 +22,7 @@ impl ChainHead {
         Self {
             chain_id: entry.chain_id.clone(),
             sequence: entry.sequence,
-            hash: canonical::hash(entry),
+            hash: canonical_encoding::hash(entry),
         }
     }
 

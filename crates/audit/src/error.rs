@@ -45,17 +45,23 @@ pub enum Error {
     #[error("there are no entries to verify")]
     Empty,
     /// The hash of entry 1 differs from the pinned hash.
-    #[error("the genesis hash (the hash of entry 1) does not match the pinned hash: this is a different audit log or a forgery")]
+    #[error(
+        "the genesis hash (the hash of entry 1) does not match the pinned hash: this is a different audit log or a forgery"
+    )]
     OtherGenesis,
 
     /// The SP/1.0 signature of an entry is invalid.
-    #[error("the entry's signature is invalid: the signature or one of the signed fields (1-13) was modified")]
+    #[error(
+        "the entry's signature is invalid: the signature or one of the signed fields (1-13) was modified"
+    )]
     EntrySignature,
     /// The chain signature of the seal for the entries `from..=to` is invalid.
     #[error("invalid chain signature for entries {from} to {to}: entries were modified, removed or relinked")]
     ChainSignature { from: u64, to: u64 },
     /// A seal starts at `from` and not directly after the previous seal.
-    #[error("expected a seal (the signatures for a range of entries) that starts at this entry, but the next seal starts at entry {from}")]
+    #[error(
+        "expected a seal (the signatures for a range of entries) that starts at this entry, but the next seal starts at entry {from}"
+    )]
     SealNotContiguous { from: u64 },
     /// A seal ends at entry `to`, which the verifier has not received.
     #[error("the entry is missing: the log contains signatures for entries up to {to}")]
@@ -70,7 +76,9 @@ pub enum Error {
     #[error("too many consecutive entries are not signed: the limit is {max}")]
     TooManyUnsealed { max: u64 },
     /// The key `key_id` is not in the key ring.
-    #[error("unknown signing key {key_id:?}: it is neither trusted nor registered by a signed entry of the log")]
+    #[error(
+        "unknown signing key {key_id:?}: it is neither trusted nor registered by a signed entry of the log"
+    )]
     UnknownKey { key_id: String },
     /// The key `key_id` was used after the entry `retired_at`, which retired it.
     #[error("signing key {key_id:?} was retired at entry {retired_at} and cannot sign later entries")]

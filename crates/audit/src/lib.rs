@@ -59,17 +59,17 @@
 //! ```
 
 #![deny(missing_docs)]
-pub mod bundle;
-pub mod canonical;
+pub mod canonical_encoding;
 pub mod chain;
-pub mod detail;
 pub mod entry;
+pub mod entry_detail;
 pub mod error;
 pub mod facts;
-pub mod replay;
+pub mod guard_bundle;
 pub mod seal;
 pub mod signed_command;
 pub mod ticket;
+pub mod verdict_replay;
 pub mod verify;
 
 mod cbor_array;
@@ -79,8 +79,8 @@ pub mod transparency;
 pub use chain::{ChainHead, Linked, link};
 pub use crypto::keyring::{KeyChange, KeyRing, PublicKey};
 pub use crypto::signer::Signer;
-pub use detail::Detail;
 pub use entry::{Entry, Kind};
+pub use entry_detail::Detail;
 pub use error::{ChainError, Error};
 pub use seal::{Seal, seal};
 pub use ticket::Ticket;

@@ -3,7 +3,7 @@
 //! Signing is too slow for the request path, so the leader signs committed entries in the
 //! background. Section 16.2 of `docs/internals/specification.md` defines the format.
 
-use crate::canonical::{self, push_with_length};
+use crate::canonical_encoding::{self, push_with_length};
 use crate::chain::is_chain_leading_to;
 use crate::crypto::keyring::PublicKey;
 use crate::crypto::signer::Signer;
@@ -51,14 +51,14 @@ pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
         return Err(Error::InvalidSealRange { max });
     }
     let (from, to) = (earlier.first().unwrap_or(last).sequence, last.sequence);
-    let message = chain_message(&last.chain_id, from, to, &canonical::hash(last));
+    let message = chain_message(&last.chain_id, from, to, &canonical_encoding::hash(last));
     Ok(Seal {
         from,
         to,
         key_id: signer.key_id().to_owned(),
         signatures: entries
             .iter()
-            .map(|entry| signer.sign(&canonical::signed_bytes(entry)))
+            .map(|entry| signer.sign(&canonical_encoding::signed_bytes(entry)))
             .collect(),
         chain_signature: signer.sign(&message),
     })
@@ -85,10 +85,10 @@ impl Seal {
         let (from, to, max) = (self.from, self.to, SEAL_ENTRIES_MAX);
         let last = entries.last().filter(|_| entries.len() == self.signatures.len());
         let last = last.ok_or(Error::InvalidSealRange { max })?;
-        if !self.chain_signature_verifies(key, &last.chain_id, &canonical::hash(last)) {
+        if !self.chain_signature_verifies(key, &last.chain_id, &canonical_encoding::hash(last)) {
             return Err(Error::ChainSignature { from, to });
         }
-        let messages: Vec<Vec<u8>> = entries.iter().map(canonical::signed_bytes).collect();
+        let messages: Vec<Vec<u8>> = entries.iter().map(canonical_encoding::signed_bytes).collect();
         let signed = messages.iter().map(Vec::as_slice).zip(&self.signatures);
         let is_valid = key.verifies_batch(&signed.collect::<Vec<_>>());
         is_valid.then_some(()).ok_or(Error::EntrySignature)

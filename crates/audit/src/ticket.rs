@@ -8,7 +8,7 @@
 
 use decision::{Digest, SessionId, Timestamp, ToolName};
 
-use crate::canonical::push_with_length;
+use crate::canonical_encoding::push_with_length;
 use crate::crypto::keyring::KeyRing;
 use crate::crypto::signer::Signer;
 use crate::error::Error;

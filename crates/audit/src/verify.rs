@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::canonical;
+use crate::canonical_encoding;
 use crate::chain::ChainHead;
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::{is_bootstrap_key, key_id};
@@ -309,7 +309,7 @@ impl Verifier {
         if count(self.pending.len()) >= UNSEALED_MAX {
             return Err(error_at(sequence, Error::TooManyUnsealed { max: UNSEALED_MAX }));
         }
-        let hash = canonical::hash(entry);
+        let hash = canonical_encoding::hash(entry);
         if sequence == 1 {
             self.genesis = Some(hash);
             self.check_genesis(entry, hash)?;
@@ -319,7 +319,7 @@ impl Verifier {
             hash,
             previous_hash: entry.previous_hash,
             has_valid_id,
-            signed_bytes: canonical::signed_bytes(entry),
+            signed_bytes: canonical_encoding::signed_bytes(entry),
             key_change: matches!(
                 entry.kind,
                 Kind::KeyRegistered | Kind::KeyRotated | Kind::KeyRetired

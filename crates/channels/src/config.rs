@@ -10,7 +10,7 @@ use outbound::HttpClient;
 use serde::Deserialize;
 
 use crate::error::ChannelError;
-use crate::secret;
+use crate::secret_file;
 
 /// A destination for notifications. Only the leader sends notifications, so every node should have
 /// the same channels.
@@ -200,14 +200,14 @@ impl ChannelConfig {
         match &self.to {
             Transport::Webhook(webhook) => {
                 for file in &webhook.secrets {
-                    secret::webhook_hmac(file)?;
+                    secret_file::webhook_hmac(file)?;
                 }
                 HttpClient::new(webhook.ca.as_deref(), webhook.allow_private_addresses)?;
             }
             Transport::Slack(slack) => {
-                secret::read(&slack.token)?;
+                secret_file::read(&slack.token)?;
                 if let Some(decide) = &slack.decide {
-                    secret::read(&decide.signing_secret)?;
+                    secret_file::read(&decide.signing_secret)?;
                 }
             }
             Transport::Command(_) => {}

@@ -13,7 +13,7 @@ mod error;
 mod http;
 mod message;
 mod retry_queue;
-mod secret;
+mod secret_file;
 mod slack;
 mod transport;
 

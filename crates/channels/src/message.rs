@@ -141,7 +141,8 @@ impl Message {
         }
         let is_open_request = entry.kind == Kind::Verdict && approval.status.is_open();
         Self {
-            open_request: is_open_request.then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
+            open_request: is_open_request
+                .then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
             params,
             ..Self::new(entry, kind, summary, url, data)
         }

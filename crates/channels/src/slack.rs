@@ -17,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 use crate::config::Slack;
 use crate::error::ChannelError;
 use crate::message::{Message, escape_invisible};
-use crate::{http, secret};
+use crate::{http, secret_file};
 
 /// The maximum length of a text block. Slack rejects blocks that are much longer.
 const CHARS_MAX: usize = 2_900;
@@ -72,8 +72,10 @@ struct Action {
 
 impl Slack {
     pub(crate) async fn send(&self, message: &Message) -> Result<(), ChannelError> {
-        let request = Request::post(format!("{}/chat.postMessage", self.url))
-            .header(AUTHORIZATION, format!("Bearer {}", secret::read(&self.token)?));
+        let request = Request::post(format!("{}/chat.postMessage", self.url)).header(
+            AUTHORIZATION,
+            format!("Bearer {}", secret_file::read(&self.token)?),
+        );
         let response = self.post(request, &self.render(message)).await?;
         // Slack returns status 200 even on failure, and reports the result in the body.
         if response.get("ok").and_then(Value::as_bool) == Some(true) {
@@ -140,7 +142,7 @@ impl Slack {
     ) -> Option<ButtonAction> {
         let decide = self.decide.as_ref()?;
         let signed_at: u64 = timestamp.parse().ok()?;
-        let secret = secret::read(&decide.signing_secret)
+        let secret = secret_file::read(&decide.signing_secret)
             .inspect_err(|error| tracing::warn!(%error, "cannot verify a Slack button click"));
         let mut mac = Hmac::<Sha256>::new_from_slice(secret.ok()?.as_bytes()).ok()?;
         mac.update(format!("v0:{timestamp}:").as_bytes());

@@ -17,7 +17,7 @@ use tokio::process::Command;
 use crate::config::{Transport, Webhook};
 use crate::error::ChannelError;
 use crate::message::Message;
-use crate::{http, secret};
+use crate::{http, secret_file};
 
 /// A command that runs for longer than this is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ impl Webhook {
 /// Returns a Standard Webhooks signature: `v1,` followed by the HMAC-SHA256 of the ID, the
 /// timestamp and the body. The timestamp lets the receiver enforce a replay window.
 fn signature(secret_file: &Path, id: &str, timestamp: &str, body: &str) -> Result<String, ChannelError> {
-    let mac = secret::webhook_hmac(secret_file)?.chain_update(format!("{id}.{timestamp}.{body}"));
+    let mac = secret_file::webhook_hmac(secret_file)?.chain_update(format!("{id}.{timestamp}.{body}"));
     let digest = Base64::encode_string(&mac.finalize().into_bytes());
     Ok(format!("v1,{digest}"))
 }

@@ -18,11 +18,11 @@ mod call;
 mod cluster;
 mod development;
 mod guards;
-pub mod help;
+pub mod help_page;
 mod hook;
-mod kill;
+mod kill_switch;
 #[cfg(test)]
-mod reference;
+mod reference_page;
 mod session;
 
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ pub use cluster::*;
 pub use development::*;
 pub use guards::*;
 pub use hook::*;
-pub use kill::*;
+pub use kill_switch::*;
 pub use session::*;
 
 /// Allow, deny or require approval for an AI agent's tool calls before they run.

@@ -10,13 +10,13 @@ mod development;
 mod emergency_stop;
 mod guard;
 mod hook;
-mod kill;
+mod kill_switch;
 mod policy;
 mod session;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::{Breakers, Cli, Command, Conformance, Hook, help};
+use crate::args::{Breakers, Cli, Command, Conformance, Hook, help_page};
 use crate::error::{CliError, file_error};
 use crate::output::outln;
 
@@ -25,7 +25,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
     let output = cli.output;
     match cli.command {
         Command::Demo => until_signal(Box::pin(development::demo::run())).await,
-        Command::Dev(args) => Box::pin(development::dev::run(args, output)).await,
+        Command::Dev(args) => Box::pin(development::dev_node::run(args, output)).await,
         Command::Call(args) => call::run(args, output).await,
         Command::Session(command) => session::run(command, output).await,
         Command::Approvals(command) => approvals::run(command, output).await,
@@ -33,10 +33,10 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Hook(Hook::ClaudeCode(args)) => hook::claude_code(args).await,
         Command::Guard(command) => guard::run(command, output).await,
         Command::Policy(command) => policy::run(command, output).await,
-        Command::Check(args) => policy::inspect_text::run(args, output),
-        Command::Breakers(Breakers::Simulate(args)) => policy::breakers::simulate(&args, output),
+        Command::Check(args) => policy::check_text::run(args, output),
+        Command::Breakers(Breakers::Simulate(args)) => policy::simulate_breakers::simulate(&args, output),
         Command::Budget(command) => budget::run(command, output).await,
-        Command::Kill(command) => kill::run(command, output).await,
+        Command::Kill(command) => kill_switch::run(command, output).await,
         Command::EmergencyStop(args) => emergency_stop::run(&args, output),
         Command::Audit(command) => audit::run(command, output).await,
         Command::Explain(args) => audit::explain::run(args, output).await,
@@ -65,11 +65,13 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         }
         Command::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut help::command(), "haltgate", &mut script);
+            clap_complete::generate(shell, &mut help_page::command(), "haltgate", &mut script);
             outln!("{}", String::from_utf8_lossy(&script).trim_end());
             Ok(())
         }
-        Command::Man { dir } => clap_mangen::generate_to(help::command(), &dir).map_err(file_error(&dir)),
+        Command::Man { dir } => {
+            clap_mangen::generate_to(help_page::command(), &dir).map_err(file_error(&dir))
+        }
     }
 }
 

@@ -19,7 +19,7 @@ pub struct CliError {
     hint: Option<String>,
 }
 
-/// The nonzero exit statuses. `EXIT_STATUSES` in args/help.rs describes them to users.
+/// The nonzero exit statuses. `EXIT_STATUSES` in args/help_page.rs describes them to users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitStatus {
     /// 1: the command failed or was rejected, or the call was denied.

@@ -6,10 +6,10 @@
 
 mod args;
 mod atomic_file;
+mod audit_export_format;
 mod command;
 mod connection;
 mod error;
-mod export;
 mod input_file;
 mod output;
 mod trust_anchors;
@@ -28,7 +28,7 @@ use crate::error::CliError;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let matches = args::help::command().try_get_matches();
+    let matches = args::help_page::command().try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return report_usage(&error),

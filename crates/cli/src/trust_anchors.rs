@@ -6,8 +6,8 @@ use std::path::Path;
 
 use audit::{Checkpoint, KeyRing, WitnessKey};
 
+use crate::audit_export_format::{KeyLine, unhex_array};
 use crate::error::{CliError, file_error};
-use crate::export::{KeyLine, unhex_array};
 use crate::{input_file, output};
 
 /// Reads the output of `audit key list --output json`.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tonic::Status;
 use wire::proto::shackle::v1 as sp;
 
-use crate::id::request_id;
-use crate::pool::Pool;
+use crate::connection_pool::Pool;
+use crate::id_generation::request_id;
 use crate::tls::{Credentials, OpenError};
 
 /// The default time that a tool call waits for its verdict before it is denied locally. It is

@@ -66,15 +66,15 @@
 #![deny(missing_docs)]
 
 mod client;
-mod id;
-mod pool;
+mod connection_pool;
+mod id_generation;
 mod session;
 mod tls;
-mod watch;
+mod watch_streams;
 
 pub use client::{Client, Registration};
-pub use id::{nonce, request_id};
-pub use pool::{Pool, error_detail};
+pub use connection_pool::{Pool, error_detail};
+pub use id_generation::{nonce, request_id};
 pub use session::{Call, GuardedSession, RunError, ToolOutput, UNAVAILABLE};
 pub use tls::{Credentials, OpenError};
 pub use wire::agent::ticket::{Ticket, origin as ticket_origin};

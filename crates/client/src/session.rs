@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 use wire::proto::shackle::v1 as sp;
 
 use crate::client::{Client, Registration};
-use crate::id::{nonce, request_id};
-use crate::watch::run_watch_loop;
+use crate::id_generation::{nonce, request_id};
+use crate::watch_streams::run_watch_loop;
 
 /// The reason for a local denial when no node could provide a verdict.
 pub const UNAVAILABLE: &str = "daemon_unavailable";
@@ -330,7 +330,7 @@ async fn stopped(stop: &mut watch::Receiver<Option<String>>) -> String {
 /// Maps an RPC error to a denial reason. A rejected request keeps its error code, and every kind of
 /// outage becomes [`UNAVAILABLE`].
 fn local_reason(status: &tonic::Status) -> String {
-    match crate::pool::error_detail(status) {
+    match crate::connection_pool::error_detail(status) {
         Some(error) if error.code != "DAEMON_UNAVAILABLE" => error.code.to_lowercase(),
         Some(_) | None => UNAVAILABLE.to_owned(),
     }

@@ -21,7 +21,7 @@ use crate::proposal::batcher::Priority;
 use crate::proposal::forward_queue::millis;
 use crate::proposal::submit::Submitter;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::Peers;
+use crate::transport::peer_client::Peers;
 
 /// The result of probing one node.
 #[derive(Debug)]

@@ -25,7 +25,9 @@ pub enum Unavailable {
     #[error("the leader has not yet received clock readings from a majority of the voters; retry shortly")]
     NoClock,
     /// The proposal queue, or the caller's share of it, is full. The command was not proposed.
-    #[error("the cluster is overloaded: the queue of commands that wait to be replicated is full; retry shortly")]
+    #[error(
+        "the cluster is overloaded: the queue of commands that wait to be replicated is full; retry shortly"
+    )]
     Overloaded,
     /// The command does not fit into a log entry and was not proposed.
     #[error("the command is too large{}", describe_size(*.bytes, *.max))]

@@ -22,10 +22,10 @@
 //! | `raft_config`, `replica` | The Raft instance, its status, its health and the current leader |
 //! | `time` | Clocks and log time |
 //! | `health` | Divergence, disk space, leadership transfer and fast failover |
-//! | `proposal`, `read` | The write path and the read path |
-//! | `signing` | The key that signs the audit log |
+//! | `proposal`, `linearizable_read` | The write path and the read path |
+//! | `audit_signing_key` | The key that signs the audit log |
 //! | `membership` | Bootstrap, rejoin and membership changes |
-//! | `tasks`, `pending_params`, `drill_probe` | Background work and data that bypasses the log |
+//! | `tasks`, `pending_call_params`, `drill_probe` | Background work and data that bypasses the log |
 //! | `peer_auth` | Authorizes requests from other nodes |
 //! | `node`, `start` | The facade and its construction |
 //! | `peer_service` | The gRPC service that other nodes call |
@@ -36,20 +36,20 @@
 
 #![deny(missing_docs)]
 
+mod audit_signing_key;
 mod drill_probe;
 mod error;
 mod health;
+mod linearizable_read;
 mod membership;
 mod node;
 mod peer_auth;
 mod peer_service;
-mod pending_params;
+mod pending_call_params;
 mod proposal;
 mod quota;
 mod raft_config;
-mod read;
 mod replica;
-mod signing;
 mod start;
 mod status;
 mod supervisor;
@@ -57,6 +57,7 @@ mod tasks;
 mod time;
 mod transport;
 
+pub use audit_signing_key::SigningKey;
 pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION, ProbeError};
 pub use error::{MemberError, OutOfService, Rejection, StartError, Unavailable};
 pub use health::disk_space::DiskSpaceError;
@@ -65,14 +66,13 @@ pub use membership::change::{Force, Membership};
 pub use node::Node;
 pub use peer_auth::PeerIdentity;
 pub use peer_service::PeerService;
-pub use pending_params::ParamsReplicator;
+pub use pending_call_params::ParamsReplicator;
 pub use proposal::batcher::Priority;
 pub use quota::{Permit, QuotaKey, QuotaPool};
 pub use raft_config::Options;
 pub use replica::health::NodeHealth;
-pub use signing::SigningKey;
 pub use start::Setup;
 pub use status::{MemberReport, MemberStatus, Role, Status};
 pub use tasks::snapshot_scheduler::SnapshotScheduler;
-pub use time::source::{Clock, Entropy, SystemClock, SystemEntropy};
+pub use time::clock_and_entropy::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use transport::connection::{Connecting, Connector, Io, PEER_MESSAGE_MAX};

@@ -20,7 +20,7 @@ use crate::replica::leadership::{Leader, Leadership};
 use crate::status::{MemberStatus, Role, Status};
 use crate::supervisor::Supervisor;
 use crate::transport::local_identity::LocalIdentity;
-use crate::transport::peers::Peers;
+use crate::transport::peer_client::Peers;
 
 /// This node's Raft instance, applied state and view of the cluster.
 pub(crate) struct Replica {

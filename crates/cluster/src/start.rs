@@ -7,32 +7,32 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
 use store::{Member, StateReader, Store};
 
+use crate::audit_signing_key::SigningKey;
 use crate::error::StartError;
 use crate::health::disk_space::DiskAdmission;
 use crate::health::fast_failover::FastFailover;
 use crate::health::leader_transfer::LeaderTransfer;
 use crate::health::monitor::Monitor;
+use crate::linearizable_read::LinearizableReader;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::membership::change::Membership;
 use crate::node::{Components, Node};
 use crate::peer_auth::PeerAuthorizer;
-use crate::pending_params::ParamsReplicator;
+use crate::pending_call_params::ParamsReplicator;
 use crate::proposal::batcher::Batcher;
 use crate::proposal::forward_stream;
 use crate::proposal::submit::Submitter;
 use crate::raft_config::Options;
-use crate::read::LinearizableReader;
 use crate::replica::Replica;
-use crate::signing::SigningKey;
 use crate::supervisor::Supervisor;
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::tasks::snapshot_scheduler::SnapshotScheduler;
 use crate::tasks::{audit_archiver, maintenance};
+use crate::time::clock_and_entropy::{Clock, Entropy};
 use crate::time::cluster_clock::ClusterClock;
-use crate::time::source::{Clock, Entropy};
 use crate::transport::connection::{ConnectionPool, Connector};
 use crate::transport::local_identity::LocalIdentity;
-use crate::transport::peers::Peers;
+use crate::transport::peer_client::Peers;
 
 /// The configuration and dependencies of a node.
 #[expect(missing_debug_implementations, reason = "holds a private key")]
@@ -111,14 +111,35 @@ impl Node {
         tasks.spawn("the fast failover task", failover.clone().run());
         tasks.spawn("the forwarding task", forward_stream::run(submitter.clone()));
         tasks.spawn("the disk monitor", disk.clone().run());
-        tasks.spawn("the timer task", maintenance::run_timer_loop(submitter.clone(), clock.clone()));
-        tasks.spawn("the sealing task", maintenance::run_seal_loop(submitter.clone(), key.clone(), transfer.clone()));
-        tasks.spawn("the key registration task", maintenance::run_key_loop(submitter.clone(), key.clone()));
-        tasks.spawn("the session heartbeat task", session_heartbeats.clone().run(submitter.clone()));
+        tasks.spawn(
+            "the timer task",
+            maintenance::run_timer_loop(submitter.clone(), clock.clone()),
+        );
+        tasks.spawn(
+            "the sealing task",
+            maintenance::run_seal_loop(submitter.clone(), key.clone(), transfer.clone()),
+        );
+        tasks.spawn(
+            "the key registration task",
+            maintenance::run_key_loop(submitter.clone(), key.clone()),
+        );
+        tasks.spawn(
+            "the session heartbeat task",
+            session_heartbeats.clone().run(submitter.clone()),
+        );
         tasks.spawn("the snapshot scheduler", snapshots.clone().run());
-        tasks.spawn("the audit archiver", audit_archiver::run(replica.clone(), store.archive.clone()));
-        tasks.spawn("the parameter cleanup task", pending_params.clone().run_cleanup_loop());
-        tasks.spawn("the membership recovery task", membership.clone().run_recovery_loop());
+        tasks.spawn(
+            "the audit archiver",
+            audit_archiver::run(replica.clone(), store.archive.clone()),
+        );
+        tasks.spawn(
+            "the parameter cleanup task",
+            pending_params.clone().run_cleanup_loop(),
+        );
+        tasks.spawn(
+            "the membership recovery task",
+            membership.clone().run_recovery_loop(),
+        );
 
         Ok(Self(Arc::new(Components {
             reads: LinearizableReader::new(&replica, &clock),

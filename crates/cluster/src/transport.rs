@@ -5,5 +5,5 @@
 
 pub(crate) mod connection;
 pub(crate) mod local_identity;
-pub(crate) mod peers;
+pub(crate) mod peer_client;
 pub(crate) mod raft_client;

@@ -14,12 +14,12 @@
 #![deny(missing_docs)]
 
 mod auth;
-mod events;
 mod form;
 mod html;
 mod layout;
 mod pages;
 mod params_view;
+mod refresh_events;
 mod widgets;
 
 pub use auth::{AuthenticatedUser, Login, login_cookie, session_cookie, set_login_cookie};
@@ -62,7 +62,7 @@ pub fn router(client: RpcClient) -> Router {
         .route("/console", get(|| async { Redirect::to("/console/approvals") }))
         .route(SIGN_IN_PATH, get(sign_in::open_link))
         .route("/console/sign-out", post(sign_in::sign_out))
-        .route("/console/events", get(events::stream))
+        .route("/console/events", get(refresh_events::stream))
         .route("/console/approvals", get(approvals::list))
         .route(
             "/console/approvals/{id}",

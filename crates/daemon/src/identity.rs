@@ -15,7 +15,7 @@
 //! The parser is strict so that no two components can interpret a certificate differently. API keys
 //! and console sessions use the same paths.
 
-pub(crate) mod api_key;
+pub(crate) mod bearer_credential;
 pub(crate) mod caller;
 pub(crate) mod quota_key;
 

@@ -14,8 +14,8 @@
 //!    which every handler requires.
 //! 4. The handler in `grpc::service` parses the message with the `wire` crate. It then proposes a
 //!    command or reads the replicated state through `state`. PreExec requests go through
-//!    `pipeline`.
-//! 5. Before it sends an ALLOW, `pipeline` checks the kill switch again.
+//!    `verdict_pipeline`.
+//! 5. Before it sends an ALLOW, `verdict_pipeline` checks the kill switch again.
 //!
 //! The server fails closed: a failure at any step produces an error status and never a verdict.
 
@@ -28,21 +28,21 @@ mod http;
 pub mod identity;
 mod limits;
 mod net;
-mod pipeline;
 mod restore;
 mod server;
 mod state;
 mod tasks;
 mod telemetry;
 mod tls;
+mod verdict_pipeline;
 
 pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;
-pub use identity::api_key::ConsoleToken;
-pub use pipeline::offline::OfflineSession;
+pub use identity::bearer_credential::ConsoleToken;
 pub use restore::restore;
 #[cfg(feature = "testing")]
 pub use server::{Addresses, Running};
 pub use server::{RunError, check, run};
 pub use state::emergency_stop;
-pub use tasks::signing_key::load_or_create as signing_seed;
+pub use tasks::audit_signing_key::load_or_create as signing_seed;
+pub use verdict_pipeline::offline::OfflineSession;

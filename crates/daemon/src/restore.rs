@@ -14,10 +14,10 @@ use tokio::net::TcpStream;
 use wire::admin;
 use wire::proto::haltgate::admin::v1 as proto;
 
-use crate::auth::signing_cas;
+use crate::auth::command_signing_cas;
 use crate::config::Config;
 use crate::server::{RunError, create_private_dir};
-use crate::tasks::signing_key;
+use crate::tasks::audit_signing_key;
 
 /// The timeout of the connection attempt that checks whether a member is still running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,11 +46,11 @@ pub async fn restore(
             return Err(restore_error(&reason).into());
         }
     }
-    let authorities = signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
+    let authorities = command_signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
     umask(Mode::RWXG | Mode::RWXO);
     create_private_dir(&config.node.data_dir);
     let restoring = RestoreTarget::begin(&config.node.data_dir)?;
-    let public = Signer::from_seed(&signing_key::load_or_create(&config.signing_key())?).public();
+    let public = Signer::from_seed(&audit_signing_key::load_or_create(&config.signing_key())?).public();
     let mut random = [0; 8];
     SystemEntropy.fill(&mut random);
     let chain_id = audit::crypto::signer::chain_id(&random, &public);

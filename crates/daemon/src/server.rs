@@ -30,7 +30,7 @@ use tower::Layer as _;
 use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::service::cluster::bootstrap_config;
 use crate::grpc::{dispatch, middleware};
-use crate::http::{oidc, probes, router, slack};
+use crate::http::{oidc, probes, router, slack_buttons};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::net::agent_runtime::AgentRuntime;
@@ -38,7 +38,7 @@ use crate::net::connection::{STREAMS_MAX, http1, http2, serve, supervise};
 use crate::net::listener::{incoming, listen, split_agent_connections};
 use crate::net::unix;
 use crate::state::ServerState;
-use crate::tasks::signing_key::{self, KeyError};
+use crate::tasks::audit_signing_key::{self, KeyError};
 use crate::tasks::{metrics_collector, readiness};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::{logging, otlp};
@@ -170,7 +170,7 @@ pub fn check(config: &Config) -> Result<(), RunError> {
     logging::init(&config.log)?;
     Tls::load(&config.tls, config.node.id)?;
     config.console.oidc.as_ref().map(oidc::http_client).transpose()?;
-    config.channel.iter().try_for_each(slack::check)?;
+    config.channel.iter().try_for_each(slack_buttons::check)?;
     Ok(())
 }
 
@@ -182,7 +182,7 @@ impl Running {
     /// Fails if a file, a port or the data directory cannot be used.
     pub async fn start(mut config: Config) -> Result<Self, RunError> {
         logging::init(&config.log)?;
-        config.channel.iter().try_for_each(slack::check)?;
+        config.channel.iter().try_for_each(slack_buttons::check)?;
         let limits = &mut config.limits;
         limits.connections = connection_limit(limits.connections, raise_file_limit());
         let traces = otlp::init(&config.traces, config.node.id)?;
@@ -197,7 +197,7 @@ impl Running {
             ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
         let store = Store::open(&config.node.data_dir, options)?;
-        let signer = signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
+        let signer = audit_signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
         // Bind before Raft starts, so that a node that cannot listen never announces itself to its
         // peers.
         let listen = &config.listen;
@@ -397,7 +397,7 @@ impl Running {
         self.spawn_task("metrics", async move { metrics_collector::run(&collector).await });
         let signing = Arc::clone(&state);
         self.spawn_task("the signing key renewal task", async move {
-            signing_key::run_renewal_loop(&signing.node, &signing.config.signing_key()).await;
+            audit_signing_key::run_renewal_loop(&signing.node, &signing.config.signing_key()).await;
         });
         for channel in &state.channels {
             self.tasks.spawn(Arc::clone(channel).run(self.node.clone()));

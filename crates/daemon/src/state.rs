@@ -8,8 +8,8 @@
 pub(crate) mod cluster_access;
 pub mod emergency_stop;
 pub(crate) mod health;
-pub(crate) mod proposal;
 pub(crate) mod rate_limits;
+pub(crate) mod typed_proposal;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -35,8 +35,8 @@ use crate::limits::token_bucket::BoundedSet;
 use crate::state::cluster_access::{ClusterAccess, storage_error};
 use crate::state::emergency_stop::EmergencyStop;
 use crate::state::health::Health;
-use crate::state::proposal::{Proposal, parse_reply};
 use crate::state::rate_limits::RateLimits;
+use crate::state::typed_proposal::{Proposal, parse_reply};
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 

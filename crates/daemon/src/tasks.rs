@@ -1,7 +1,7 @@
 //! Background tasks of a node: readiness checks, metrics collection, renewal of the audit signing
 //! key and kill switch drills.
 
-pub(crate) mod drill;
+pub(crate) mod audit_signing_key;
+pub(crate) mod kill_switch_drill;
 pub(crate) mod metrics_collector;
 pub(crate) mod readiness;
-pub(crate) mod signing_key;

@@ -4,14 +4,14 @@
 //! with `circuit_open` until an operator resets it. The modules here detect the conditions that
 //! deny a call or trip the breaker:
 //!
-//! - [`limits`] has the timeout, the rate limit and the call count limits.
+//! - [`session_limits`] has the timeout, the rate limit and the call count limits.
 //! - [`loops`] detects loops from tool calls and their results. It is enabled by default.
-//! - [`patterns`] has the combined settings and the optional detectors for streaks, retry storms,
-//!   cycles and error rates.
+//! - [`settings_and_detectors`] has the combined settings and the optional detectors for streaks,
+//!   retry storms, cycles and error rates.
 //!
 //! The state machine stores the detectors' state with each session, so all of that state is bounded
 //! in size. It passes their results to [`decide`](crate::decide()) as [`Facts`](crate::Facts).
 
-pub mod limits;
 pub mod loops;
-pub mod patterns;
+pub mod session_limits;
+pub mod settings_and_detectors;

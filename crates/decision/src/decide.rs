@@ -10,7 +10,7 @@
 //! earlier. The random denial (X) comes last, because it applies only to a call that would be
 //! allowed.
 
-use crate::breaker::limits;
+use crate::breaker::session_limits;
 use crate::builtin_rule::{Rule, RuleSet};
 use crate::facts::{Facts, HitlRule, HumanDecision, Mode, Shortfall, Status, Transition};
 use crate::verdict::{Reason, Verdict};
@@ -170,7 +170,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
 fn repeats_too_often(facts: &Facts<'_>) -> bool {
     facts.max_repeat.is_some_and(|max| {
         let amplified = facts.error_amplification && facts.last_error_signal;
-        facts.same_tool && facts.repeats >= limits::repeat_limit(max, amplified)
+        facts.same_tool && facts.repeats >= session_limits::repeat_limit(max, amplified)
     })
 }
 
@@ -185,7 +185,9 @@ fn below_threshold(facts: &Facts<'_>) -> bool {
 /// Returns whether the leader's random number selects this call for denial (rule X).
 fn denied_at_random(facts: &Facts<'_>) -> bool {
     match (facts.draw, facts.budget) {
-        (Some(draw), Some(budget)) => limits::probabilistic_denial(budget.available, budget.initial, draw),
+        (Some(draw), Some(budget)) => {
+            session_limits::probabilistic_denial(budget.available, budget.initial, draw)
+        }
         _ => false,
     }
 }

@@ -1,9 +1,9 @@
 //! Inspectors, which statically analyze the arguments of a call.
 //!
-//! The [tool catalog](crate::catalog) declares which arguments contain shell commands, SQL, paths,
-//! URLs or email recipients. Each of these kinds has an inspector. In addition, every string of
-//! every call is scanned for secrets, URLs and disguised characters. The findings are [`Signals`],
-//! on which policy rules can act. There are three kinds of signals:
+//! The [tool catalog](crate::tool_catalog) declares which arguments contain shell commands, SQL,
+//! paths, URLs or email recipients. Each of these kinds has an inspector. In addition, every string
+//! of every call is scanned for secrets, URLs and disguised characters. The findings are
+//! [`Signals`], on which policy rules can act. There are three kinds of signals:
 //!
 //! - A *risk*, such as `shell.delete_root`, reports a known dangerous pattern. Risks catch
 //!   mistakes, but an attacker can evade them.
@@ -19,9 +19,9 @@
 //! The [crate documentation](crate) has an example.
 
 mod confusables;
-mod lookup;
+mod file_path;
+mod list_lookup;
 mod mail;
-mod path;
 mod secrets;
 mod shell;
 mod sql;
@@ -29,10 +29,10 @@ mod url;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::catalog::{Dialect, Inspect, Kind};
-use crate::fuel::Fuel;
+use crate::inspector_signal::{Signal, Signals};
 use crate::params::json::{Value, is_key};
-use crate::signal::{Signal, Signals};
+use crate::tool_catalog::{Dialect, Inspect, Kind};
+use crate::work_limit::Fuel;
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.
@@ -239,7 +239,7 @@ impl<'v> Inspection<'v> {
             _ if text.len() > STRING_BYTES_MAX => return None,
             Kind::Shell => shell::inspect,
             Kind::Sql => sql::inspect,
-            Kind::Path => path::inspect,
+            Kind::Path => file_path::inspect,
             Kind::Url => url::inspect,
             Kind::Mail => mail::inspect,
         };

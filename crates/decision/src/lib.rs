@@ -41,7 +41,7 @@
 //! # Evaluating policy rules
 //!
 //! ```
-//! use decision::fuel::Fuel;
+//! use decision::work_limit::Fuel;
 //! use decision::policy::{CallContext, CallInput, Effect, Expr, Hits, Rule};
 //! use decision::{RuleId, ToolName, ToolPattern, params};
 //!
@@ -70,7 +70,7 @@
 //! # Inspecting a shell command
 //!
 //! ```
-//! use decision::catalog::{Dialect, Inspect, Kind};
+//! use decision::tool_catalog::{Dialect, Inspect, Kind};
 //! use decision::inspect::Inspectors;
 //! use decision::params::{DEPTH_MAX, json::Value};
 //! use decision::{Pattern, Signal};
@@ -99,38 +99,38 @@
 
 pub mod breaker;
 pub mod builtin_rule;
-pub mod catalog;
 pub mod decide;
 pub mod facts;
-pub mod fuel;
-pub mod halt;
+pub mod halt_mode;
 pub mod inspect;
-pub mod labels;
-mod macros;
+pub mod inspector_signal;
 pub mod params;
 pub mod policy;
-pub mod signal;
+pub mod session_labels;
+mod stored_type_macros;
+pub mod tool_catalog;
 pub mod value;
 pub mod verdict;
+pub mod work_limit;
 
 pub use breaker::loops::Loops;
-pub use breaker::patterns::{Breakers, Candidate, Number, Outcome, Outcomes, RecentCall};
+pub use breaker::settings_and_detectors::{Breakers, Candidate, Number, Outcome, Outcomes, RecentCall};
 pub use builtin_rule::{Rule, RuleSet};
 pub use decide::{Decision, decide};
 pub use facts::{
     BudgetFacts, Facts, HitlRule, HumanDecision, ProbabilisticDraw, Status, Terminal, Transition,
 };
-pub use halt::HaltMode;
-pub use labels::Labels;
+pub use halt_mode::HaltMode;
+pub use inspector_signal::{Signal, Signals};
 pub use params::float::billionths;
-pub use signal::{Signal, Signals};
+pub use session_labels::Labels;
+pub use value::calendar_period::Period;
 pub use value::digest::{Digest, hex, unhex};
 pub use value::id::{
     AgentId, ApprovalId, CredentialId, GuardId, IdError, KeyId, Keyword, MeterName, OrganizationId,
     RequestId, RuleId, SessionId, SessionKey, ToolName,
 };
 pub use value::money::{Limit, NanoUsd, PerBillion};
-pub use value::pattern::{Pattern, ToolPattern};
-pub use value::period::Period;
 pub use value::time::{DurationNs, Timestamp};
+pub use value::wildcard_pattern::{Pattern, ToolPattern};
 pub use verdict::{DenyReason, HaltScope, Reason, Verdict};

@@ -13,7 +13,7 @@ pub mod json;
 
 use std::borrow::Cow;
 
-use crate::breaker::patterns::{NUMBERS_MAX, Number};
+use crate::breaker::settings_and_detectors::{NUMBERS_MAX, Number};
 use crate::params::float::{canonical_float, sort_key};
 use crate::params::json::{JsonError, Value};
 use crate::value::digest::Digest;

@@ -29,13 +29,13 @@ pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
 pub use state_condition::{LabelTest, StateCondition};
 pub use value::Scalar;
 
-use crate::catalog::{LEVEL_MAX, Tool};
-use crate::fuel::Fuel;
-use crate::labels::Labels;
-use crate::signal::{Signal, Signals};
+use crate::inspector_signal::{Signal, Signals};
+use crate::session_labels::Labels;
+use crate::tool_catalog::{LEVEL_MAX, Tool};
 use crate::value::id::{Keyword, RuleId};
 use crate::value::money::NanoUsd;
-use crate::value::pattern::{Pattern, ToolPattern};
+use crate::value::wildcard_pattern::{Pattern, ToolPattern};
+use crate::work_limit::Fuel;
 
 /// The maximum number of rules in a guard. [`Hits`] has one bit for each.
 pub const RULES_MAX: usize = 64;

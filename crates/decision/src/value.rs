@@ -4,9 +4,9 @@
 //! need to check it again. Money and time are integers, which keeps arithmetic identical on every
 //! replica.
 
+pub mod calendar_period;
 pub mod digest;
 pub mod id;
 pub mod money;
-pub mod pattern;
-pub mod period;
 pub mod time;
+pub mod wildcard_pattern;

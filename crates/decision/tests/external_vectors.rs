@@ -15,20 +15,20 @@
     reason = "test helpers should panic on invalid test data"
 )]
 
-#[path = "inspect/signals.rs"]
-mod signals;
+#[path = "inspect/run_inspectors.rs"]
+mod run_inspectors;
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use conformance::Check;
-use decision::breaker::patterns::{Breakers, Candidate, Outcome, RecentCall, Storm};
-use decision::catalog::{Dialect, Kind};
+use decision::breaker::settings_and_detectors::{Breakers, Candidate, Outcome, RecentCall, Storm};
 use decision::params::json::Value;
 use decision::params::{canonical_json, inspect};
+use decision::tool_catalog::{Dialect, Kind};
 use decision::value::id::ToolName;
 use decision::value::money::NanoUsd;
-use decision::value::pattern::ToolPattern;
+use decision::value::wildcard_pattern::ToolPattern;
 use decision::{Signal, Signals};
 
 #[test]
@@ -206,12 +206,12 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
                 .filter_map(Value::as_str)
         };
         let dialect = Dialect::from_name(string("dialect")).unwrap_or(Dialect::Generic);
-        let inspect =
-            Kind::from_name(string("as")).map(|kind| signals::inspect(kind, dialect, strings("known")));
+        let inspect = Kind::from_name(string("as"))
+            .map(|kind| run_inspectors::inspect(kind, dialect, strings("known")));
         let expected: Signals = strings("signals")
             .map(|string| Signal::from_name(string).expect("unknown signal name"))
             .collect();
-        let found = signals::detect(
+        let found = run_inspectors::detect(
             inspect.as_ref(),
             case.field("text").expect("missing field `text`").clone(),
         );
@@ -234,8 +234,8 @@ fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
         } else {
             Kind::Shell
         };
-        let found = signals::detect(
-            Some(&signals::inspect(kind, Dialect::Generic, [])),
+        let found = run_inspectors::detect(
+            Some(&run_inspectors::inspect(kind, Dialect::Generic, [])),
             Value::String(string("text").into()),
         );
         let benign = Signals::from_slice(&[

@@ -11,14 +11,14 @@
     reason = "test helpers should panic on invalid test data"
 )]
 
-use decision::breaker::patterns::{
+use decision::breaker::settings_and_detectors::{
     Breakers, BreakersError, Candidate, Cycle, ErrorRate, Number, Outcome, Outcomes, RecentCall, Storm,
 };
 use decision::params::inspect;
 use decision::value::digest::Digest;
 use decision::value::id::ToolName;
 use decision::value::money::PerBillion;
-use decision::value::pattern::ToolPattern;
+use decision::value::wildcard_pattern::ToolPattern;
 use proptest::prelude::*;
 
 /// Parses a call that is written as `tool/arguments`, followed by an optional outcome and result.

@@ -15,7 +15,7 @@ use decision::policy::{
 };
 use decision::value::id::{RuleId, ToolName};
 use decision::value::money::NanoUsd;
-use decision::value::pattern::{Pattern, ToolPattern};
+use decision::value::wildcard_pattern::{Pattern, ToolPattern};
 use decision::verdict::Reason;
 use proptest::prelude::*;
 

@@ -9,9 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use decision::fuel::Fuel;
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Expr};
+use decision::work_limit::Fuel;
 use decision::{Signal, ToolName, hex};
 use proptest::prelude::*;
 

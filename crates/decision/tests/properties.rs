@@ -4,7 +4,7 @@
 //! `docs/internals/specification.md`. Two rule IDs appear in the assertions: K1 is the kill switch,
 //! and R10 allows a call that no other rule matched.
 
-use decision::breaker::limits::repeat_limit;
+use decision::breaker::session_limits::repeat_limit;
 use decision::facts::{
     BudgetFacts, Facts, HitlRule, HumanDecision, Mode, ProbabilisticDraw, Status, Terminal, Transition,
 };

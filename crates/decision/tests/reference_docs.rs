@@ -1,12 +1,12 @@
 //! Checks that the reference pages for denial reasons and signals agree with the code.
 
-#[path = "inspect/signals.rs"]
-mod signals;
+#[path = "inspect/run_inspectors.rs"]
+mod run_inspectors;
 
 use std::collections::BTreeSet;
 
-use decision::catalog::{Dialect, Kind};
 use decision::params::json::Value;
+use decision::tool_catalog::{Dialect, Kind};
 use decision::{DenyReason, Reason, Signal, Signals};
 
 const DENIAL_REASONS: &str = include_str!("../../../docs/reference/denial-reasons.md");
@@ -74,9 +74,9 @@ fn every_signal_is_documented_with_a_working_example() {
                 Kind::Url => &["*.acme.example"],
                 Kind::Mail => &["*@acme.example"],
             };
-            signals::inspect(kind, Dialect::Generic, allowlist.iter().copied())
+            run_inspectors::inspect(kind, Dialect::Generic, allowlist.iter().copied())
         });
-        let found = signals::detect(inspect.as_ref(), Value::String(row[3].as_str().into()));
+        let found = run_inspectors::detect(inspect.as_ref(), Value::String(row[3].as_str().into()));
         assert!(
             found.has(*signal),
             "the example for {signal} has the signals [{found}]"

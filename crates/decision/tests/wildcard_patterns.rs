@@ -1,7 +1,7 @@
 //! Tests wildcard patterns: matching, validation and worst-case performance.
 
 use decision::value::id::ToolName;
-use decision::value::pattern::{Pattern, PatternError, ToolPattern};
+use decision::value::wildcard_pattern::{Pattern, PatternError, ToolPattern};
 use proptest::prelude::*;
 
 /// Columns: pattern | tool name | whether it matches.

@@ -12,7 +12,7 @@ use utoipa::IntoParams;
 use wire::ValidationError;
 
 use crate::json_types::parse_digits;
-use crate::problem::Problem;
+use crate::problem_details::Problem;
 
 /// The maximum time for which a request may wait for an approver's decision.
 const WAIT_MAX: Duration = Duration::from_secs(300);

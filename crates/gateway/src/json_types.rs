@@ -125,7 +125,9 @@ pub fn parse_digits(text: &str) -> Option<u64> {
 }
 
 /// Deserializes a map of strings, and rejects duplicate keys.
-pub fn deserialize_unique_map<'de, D: Deserializer<'de>>(deserializer: D) -> Result<HashMap<String, String>, D::Error> {
+pub fn deserialize_unique_map<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<HashMap<String, String>, D::Error> {
     struct PairsVisitor;
 
     impl<'de> Visitor<'de> for PairsVisitor {

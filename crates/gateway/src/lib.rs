@@ -14,7 +14,7 @@ mod adapters;
 mod extract;
 mod json_types;
 mod openapi;
-mod problem;
+mod problem_details;
 mod routes;
 mod rpc_client;
 
@@ -27,7 +27,7 @@ use axum::middleware::from_fn;
 use axum::routing::get;
 pub use json_types::time;
 pub use openapi::openapi_document;
-pub use problem::{Problem, status};
+pub use problem_details::{Problem, status};
 pub use routes::approvals::status_name as approval_status_name;
 pub use rpc_client::{AdapterMetrics, CallerClient, RpcClient, Rpcs};
 
@@ -52,9 +52,9 @@ pub fn router(client: RpcClient) -> Router {
             OPENAPI_PATH,
             get(async move || ([(CONTENT_TYPE, "application/json")], document.clone())),
         )
-        .route("/problems/{code}", get(problem::explain))
+        .route("/problems/{code}", get(problem_details::explain))
         .merge(adapters::routes())
-        .fallback(problem::not_found)
+        .fallback(problem_details::not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn(extract::json::check_encoding))
         .with_state(client)

@@ -8,7 +8,7 @@
 
 use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId};
 
-use crate::guard::path::GuardPath;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
 use crate::scope::Scope;
 

@@ -2,14 +2,14 @@
 
 use audit::Entry;
 
+use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::command::{Batch, Command};
-use crate::context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::event::Event;
-use crate::overlay::Overlay;
 use crate::refusal::{AccessError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
-use crate::step::{credential, signature};
+use crate::row_overlay::Overlay;
+use crate::step::{command_signature, credential};
 use crate::{op, version};
 
 /// The results of a batch, apart from the row changes, which are left in the overlay.
@@ -53,7 +53,7 @@ pub fn apply<'c, R: Rows>(
         }
         ctx.begin(batch, ordinal);
         let admitted = check_not_revoked(&mut ctx, command);
-        let admitted = admitted.and_then(|()| signature::check_signature(&mut ctx, command));
+        let admitted = admitted.and_then(|()| command_signature::check_signature(&mut ctx, command));
         replies.push(match admitted.and_then(|()| dispatch(&mut ctx, command)) {
             Ok(reply) => reply,
             Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
@@ -99,7 +99,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::Init(init) => op::cluster::init(ctx, init),
         // All other commands require an initialized cluster.
         _ if !ctx.initialized => Err(Refusal::NotInitialized.into()),
-        Command::Register(register) => op::register::apply(ctx, register),
+        Command::Register(register) => op::register_session::apply(ctx, register),
         Command::PreExec(call) => op::pre_exec::apply(ctx, call),
         Command::PostExec(report) => op::post_exec::apply(ctx, report),
         Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),

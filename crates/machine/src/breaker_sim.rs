@@ -13,7 +13,9 @@ use decision::{
 
 use crate::command::{Params, PostExec, PreExec, Principal};
 use crate::row::{Guard, Session};
-use crate::step::counters::{count_allowed_call, record_loop_denial, record_outcome, warnings_exhausted};
+use crate::step::counters_and_breaker::{
+    count_allowed_call, record_loop_denial, record_outcome, warnings_exhausted,
+};
 use crate::step::facts::behavior_facts;
 
 /// Simulates the circuit breakers of one session under one guard.

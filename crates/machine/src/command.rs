@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use audit::Seal;
-use audit::bundle::Bundle;
 use audit::facts::Software;
+use audit::guard_bundle::Bundle;
 use audit::signed_command::TrustStore;
 use decision::policy::{Hits, Matched};
 use decision::{

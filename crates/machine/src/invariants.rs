@@ -4,8 +4,8 @@
 //! simulation check them, for example that the amount held on each account equals the sum of its
 //! open holds, and that every timer belongs to an existing row.
 
+mod guards_and_sessions;
 mod meters;
-mod tree;
 
 use std::collections::BTreeMap;
 

@@ -18,7 +18,7 @@
 //! | [`apply`], [`restore`] | The entry points that change the state. |
 //! | `op` | The command handlers. |
 //! | `step` | Logic that several handlers share, such as settling a hold. |
-//! | `context` | Access to rows, timers and the audit log while a batch is applied. |
+//! | `apply_context` | Access to rows, timers and the audit log while a batch is applied. |
 //! | [`guard`], `active_halts`, [`ticket_check`] | Read-only logic that spans several tables. |
 //! | [`command`], [`signed_command`] | The commands, and the text that users sign for them. |
 //! | [`row`], [`refusal`] | The stored data types, replies and errors. |
@@ -30,21 +30,21 @@
 
 mod active_halts;
 mod apply;
+mod apply_context;
 mod breaker_sim;
 pub mod command;
-mod context;
 mod encoding;
 mod event;
 pub mod guard;
 #[cfg(feature = "invariants")]
 pub mod invariants;
 mod op;
-mod overlay;
 mod principal;
 pub mod query;
 pub mod refusal;
 pub mod restore;
 pub mod row;
+mod row_overlay;
 mod scope;
 pub mod signed_command;
 mod step;
@@ -53,16 +53,16 @@ pub mod version;
 
 pub use active_halts::{ActiveHalts, full_scope};
 pub use apply::{Applied, apply};
+pub use apply_context::{ApplyInput, Entries, Position};
 pub use breaker_sim::BreakerSimulator;
 pub use command::{Batch, Command};
-pub use context::{ApplyInput, Entries, Position};
 pub use event::Event;
 pub use guard::ancestors::lint_warnings;
-pub use guard::path::GuardPath;
-pub use overlay::{Change, Overlay};
+pub use guard::applicable_guards::GuardPath;
 pub use query::is_due;
 pub use refusal::Refusal;
 pub use row::reply::{self, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
+pub use row_overlay::{Change, Overlay};
 pub use scope::{AccountId, GuardScope, InvalidScope, Scope};
 pub use version::VERSION;

@@ -14,7 +14,7 @@ pub(crate) mod post_exec;
 pub(crate) mod pre_exec;
 pub(crate) mod put_guard;
 pub(crate) mod redeem_ticket;
-pub(crate) mod register;
+pub(crate) mod register_session;
 pub(crate) mod session;
 pub(crate) mod set_meter;
 pub(crate) mod set_revocation;

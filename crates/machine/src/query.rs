@@ -5,7 +5,7 @@
 //! their timing reveals anything about those rows.
 
 mod accounts;
-mod credentials;
+mod api_keys;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,12 +13,12 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
-pub use credentials::{CredentialCursor, credential, credentials};
+pub use api_keys::{CredentialCursor, credential, credentials};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
 
 use crate::active_halts::{ActiveHalts, full_scope};
 use crate::command::Register;
-use crate::guard::path::{GuardPath, find_with_fallback};
+use crate::guard::applicable_guards::{GuardPath, find_with_fallback};
 use crate::principal::Principal;
 use crate::row::key::{revocation_range, session_index_range};
 use crate::row::reply::{CommitPosition, Registered};

@@ -10,15 +10,15 @@ use audit::signed_command::TrustStore;
 use audit::{ChainHead, Detail, Entry, KeyRing, Kind};
 use decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Timestamp};
 
+use crate::apply_context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
-use crate::context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::op;
-use crate::overlay::Overlay;
 use crate::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SessionStatus, SharedGuard,
     Unsettled,
 };
+use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
 use crate::step::session::{WORK_PER_COMMAND_MAX, release_session_key, terminate};
 use crate::step::{credential, guard_audit, hold_expiry};

@@ -7,20 +7,20 @@
 
 pub mod account;
 pub mod approval;
+pub mod budget_hold;
 pub mod call;
 pub mod channel_cursor;
 pub mod cluster;
 pub mod credential;
 pub mod guard;
 pub mod halt;
-pub mod hold;
 pub mod idempotency;
 pub mod key;
 pub mod meter;
 pub mod nonces;
 pub mod price;
 pub mod reply;
-pub mod revoked;
+pub mod revocation;
 pub mod scope_state;
 pub mod session;
 pub mod ticket;
@@ -32,6 +32,7 @@ pub use account::Account;
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
 use audit::signed_command::TrustStore;
 use audit::{KeyRing, Seal};
+pub use budget_hold::Hold;
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm};
@@ -45,11 +46,10 @@ pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, SharedGuard, ToolLimit, TripPolicy, Unsettled, Window,
 };
 pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
-pub use hold::Hold;
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
 pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
-pub use revoked::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
+pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
     LastCall, PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session,

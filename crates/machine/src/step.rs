@@ -3,7 +3,8 @@
 
 pub(crate) mod accounts;
 pub(crate) mod approval;
-pub(crate) mod counters;
+pub(crate) mod command_signature;
+pub(crate) mod counters_and_breaker;
 pub(crate) mod credential;
 pub(crate) mod dedup;
 pub(crate) mod facts;
@@ -14,5 +15,4 @@ pub(crate) mod labels;
 pub(crate) mod meters;
 pub(crate) mod retry;
 pub(crate) mod session;
-pub(crate) mod signature;
-pub(crate) mod verdict;
+pub(crate) mod verdict_audit;

@@ -5,7 +5,7 @@
 use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
 
 use crate::active_halts::ActiveHalts;
-use crate::guard::path::GuardPath;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
 
 /// Returns the reason why a ticket cannot be redeemed now, or `None` if it can.

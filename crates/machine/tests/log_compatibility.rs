@@ -18,21 +18,21 @@
 
 #[path = "properties/generator.rs"]
 mod generator;
-#[path = "properties/log.rs"]
-mod log;
-#[path = "properties/lookup.rs"]
-mod lookup;
+#[path = "properties/log_batches.rs"]
+mod log_batches;
 #[path = "properties/rare_commands.rs"]
 mod rare_commands;
 #[path = "properties/sample_values.rs"]
 mod sample_values;
+#[path = "properties/state_lookup.rs"]
+mod state_lookup;
 #[path = "properties/step.rs"]
 mod step;
 
 use std::path::{Path, PathBuf};
 
 use generator::{Generator, Rows};
-use log::{batch, run};
+use log_batches::{batch, run};
 use machine::row::Read as _;
 use machine::{Batch, VERSION};
 use proptest::collection::vec;

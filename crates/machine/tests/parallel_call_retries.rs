@@ -9,13 +9,13 @@
     reason = "a panic fails the test and reports its location"
 )]
 
-#[path = "properties/log.rs"]
-mod log;
+#[path = "properties/log_batches.rs"]
+mod log_batches;
 
 use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
-use log::{batch, run};
+use log_batches::{batch, run};
 use machine::command::{
     AgentPattern, ApprovalDecision, Decide, Init, Params, PreExec, Principal, Register, Request,
 };

@@ -11,10 +11,8 @@
 mod generator;
 #[path = "properties/harness.rs"]
 mod harness;
-#[path = "properties/log.rs"]
-mod log;
-#[path = "properties/lookup.rs"]
-mod lookup;
+#[path = "properties/log_batches.rs"]
+mod log_batches;
 #[path = "properties/oracle.rs"]
 mod oracle;
 #[path = "script_runner/restore.rs"]
@@ -23,6 +21,8 @@ mod restore;
 mod sample_values;
 #[path = "properties/seed.rs"]
 mod seed;
+#[path = "properties/state_lookup.rs"]
+mod state_lookup;
 #[path = "properties/step.rs"]
 mod step;
 

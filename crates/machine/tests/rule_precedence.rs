@@ -14,12 +14,12 @@
 
 #[path = "rule_precedence/fixture.rs"]
 mod fixture;
-#[path = "properties/log.rs"]
-mod log;
+#[path = "properties/log_batches.rs"]
+mod log_batches;
 
 use decision::RuleSet;
-use decision::breaker::limits::Rate;
-use decision::breaker::patterns::{Cycle, Storm};
+use decision::breaker::session_limits::Rate;
+use decision::breaker::settings_and_detectors::{Cycle, Storm};
 use decision::policy::{Denied, Effect, Matched, Rule as PolicyRule};
 use decision::{ApprovalId, DurationNs, HitlRule, NanoUsd, PerBillion, Rule, RuleId, Verdict};
 use fixture::{CALL_NUMBER, World, lenient_guard};

@@ -22,7 +22,6 @@ use decision::{
     AgentId, ApprovalId, CredentialId, Digest, GuardId, Number, OrganizationId, RequestId, SessionId,
     SessionKey, Timestamp, ToolName,
 };
-use format::{format_entry, format_reply};
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
     AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Init, IssueCredential, Params,
@@ -34,6 +33,7 @@ use machine::reply::{Reply, VerdictReply};
 use machine::row::{API_KEY_TTL_MIN, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use machine::{Change, Overlay};
+use output::{format_entry, format_reply};
 use parse::{
     ScriptError, flag, guard, id, number, operator, parse_duration, request, required, root, signer,
 };
@@ -43,10 +43,10 @@ use test_each_file::test_each_path;
 mod approvals;
 #[path = "script_runner/budgets.rs"]
 mod budgets;
-#[path = "script_runner/format.rs"]
-mod format;
 #[path = "script_runner/labels_and_rules.rs"]
 mod labels_and_rules;
+#[path = "script_runner/output.rs"]
+mod output;
 #[path = "script_runner/parse.rs"]
 mod parse;
 #[path = "script_runner/restore.rs"]
@@ -68,7 +68,7 @@ struct Script {
     last_entry_at: Timestamp,
     head: Option<ChainHead>,
     entries: Vec<Entry>,
-    replayer: audit::replay::Replayer,
+    replayer: audit::verdict_replay::Replayer,
     /// The IDs of sessions and approvals, in creation order. Scripts refer to them by number.
     sessions: Vec<SessionId>,
     approvals: Vec<ApprovalId>,

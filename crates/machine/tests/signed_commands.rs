@@ -7,16 +7,16 @@
     reason = "a panic fails the test and reports its location"
 )]
 
-#[path = "signed_commands/authority.rs"]
-mod authority;
+#[path = "signed_commands/certificate_authority.rs"]
+mod certificate_authority;
 #[path = "properties/generator.rs"]
 mod generator;
-#[path = "properties/log.rs"]
-mod log;
-#[path = "properties/lookup.rs"]
-mod lookup;
+#[path = "properties/log_batches.rs"]
+mod log_batches;
 #[path = "properties/sample_values.rs"]
 mod sample_values;
+#[path = "properties/state_lookup.rs"]
+mod state_lookup;
 #[path = "properties/step.rs"]
 mod step;
 
@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, parse_user, revocation_keys};
 use audit::{Entry, Kind};
-use authority::{Authority, User, statement};
+use certificate_authority::{Authority, User, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
 use generator::{Generator, Rows};
 use machine::command::{EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation};
@@ -79,9 +79,9 @@ impl World {
     }
 
     fn send(&mut self, command: Command) -> Reply {
-        let mut batch = log::batch(self.log_index, self.now, vec![command]);
+        let mut batch = log_batches::batch(self.log_index, self.now, vec![command]);
         batch.clock = self.clock.map(Timestamp::from_nanos);
-        let mut applied = log::run(&mut self.rows, &self.chain, self.log_index, &batch);
+        let mut applied = log_batches::run(&mut self.rows, &self.chain, self.log_index, &batch);
         self.log_index += 1;
         self.chain.append(&mut applied.entries);
         applied.replies.remove(0)

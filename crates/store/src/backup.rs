@@ -16,17 +16,17 @@ use machine::{Overlay, Position};
 use sha2::{Digest as _, Sha256};
 
 use crate::data_dir::{DataDir as _, FsDataDir};
+use crate::db_keys;
 use crate::error::{BackupError, SnapshotError, StoreError};
-use crate::keys;
+use crate::fault_injection::fail_point;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::raft::type_config::{Member, Membership, StoredMembership, Vote};
 use crate::snapshot::{self, MAGIC, SnapshotData};
-use crate::state::current::{CurrentState, Progress};
+use crate::state::active_database::{CurrentState, Progress};
 use crate::state::row_cache::StateDb;
 use crate::state::rows::DbRows;
 use crate::store::Options;
-use crate::testing::fail_point;
 
 /// The Raft log position of a restored state. The new cluster starts as if a single log entry had
 /// produced that state and had then been purged.
@@ -172,7 +172,7 @@ impl RestoreTarget {
 /// Converts the old cluster's rows for the new cluster, and starts a new audit log. The conversion
 /// runs in steps, each of which returns the position at which the next one continues.
 fn convert_rows(state: &dyn KvStore, restore: &Restore) -> Result<(), StoreError> {
-    let (first, last) = (keys::number(0), keys::number(u64::MAX));
+    let (first, last) = (db_keys::number(0), db_keys::number(u64::MAX));
     let delete_old_audit_log = Op::DeleteRange(Keyspace::Audit, first.to_vec(), last.to_vec());
     state.write(&[delete_old_audit_log], Durability::Unsynced)?;
     let rows = DbRows(state);

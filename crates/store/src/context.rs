@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::blocking_executor::Executor;
 use crate::data_dir::DataDir;
 use crate::error::StoreError;
-use crate::executor::Executor;
-use crate::state::current::CurrentState;
+use crate::state::active_database::CurrentState;
 
 /// The active state, the data directory and the executor for blocking work.
 ///

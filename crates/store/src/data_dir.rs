@@ -19,7 +19,7 @@ use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
 use crate::error::StoreError;
 use crate::kv::KvStore;
-use crate::pending_params::PendingParams;
+use crate::pending_call_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
 /// The operations on a data directory that span more than one database.

@@ -169,7 +169,9 @@ pub enum BackupError {
 #[derive(Debug, thiserror::Error)]
 pub enum BackfillError {
     /// The seal ends at this entry, which is not the end of the newest gap.
-    #[error("the received entries end at entry {0}, but this node fetches missing entries from newest to oldest, and that is not the newest one that it lacks")]
+    #[error(
+        "the received entries end at entry {0}, but this node fetches missing entries from newest to oldest, and that is not the newest one that it lacks"
+    )]
     NotMissing(u64),
     /// The seal starts at this entry, which the node already has.
     #[error("the received entries start at entry {0}, which this node already has")]

@@ -31,18 +31,18 @@
 
 mod audit;
 mod backup;
+mod blocking_executor;
 mod context;
 mod data_dir;
+mod db_keys;
 mod error;
-mod executor;
-mod keys;
+mod fault_injection;
 mod kv;
-mod pending_params;
+mod pending_call_params;
 mod raft;
 mod snapshot;
 mod state;
 mod store;
-mod testing;
 
 pub use crate::audit::archive::{Archive, Gap, RECENT_ENTRIES};
 pub use crate::backup::{Backup, RestoreTarget};
@@ -51,9 +51,11 @@ pub use crate::data_dir::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
 pub use crate::data_dir::memory::MemoryNode;
 pub use crate::data_dir::metadata::Identity;
 pub use crate::error::{BackfillError, BackupError, SnapshotError, StoreError};
+#[cfg(feature = "fault-injection")]
+pub use crate::fault_injection::injected_bugs::Bug;
 #[cfg(feature = "testing")]
 pub use crate::kv::memory::{CrashSurvival, MemoryDisk};
-pub use crate::pending_params::{PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
+pub use crate::pending_call_params::{PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
 pub use crate::raft::codec::{DecodeError, decode_entry};
 pub use crate::raft::log_store::{LogReader, LogStore};
 pub use crate::raft::state_machine::StateMachine;
@@ -65,9 +67,7 @@ pub use crate::snapshot::InstallStage;
 pub use crate::snapshot::{
     CHUNK_BYTES, Chunk, Snapshot, SnapshotBuilder, SnapshotData, SnapshotInfo, SnapshotReceiver, Snapshots,
 };
-pub use crate::state::current::Progress;
+pub use crate::state::active_database::Progress;
 pub use crate::state::reader::{StateHash, StateReader, StateView};
 pub use crate::state::row_cache::CachedReader;
 pub use crate::store::{IdentityHandle, Options, Store};
-#[cfg(feature = "fault-injection")]
-pub use crate::testing::injected_bugs::Bug;

@@ -6,8 +6,8 @@
 //! field.
 
 pub mod approval;
-pub mod bundle;
 pub mod dry_run;
+pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
 pub mod signed_command;
@@ -342,7 +342,7 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationErro
 // --- Guards ---
 
 /// Parses an unsigned `Guards.Put` request. The server converts a signed one with
-/// [`bundle::from_single_put`] instead, so this function ignores `signature`.
+/// [`guard_bundle::from_single_put`] instead, so this function ignores `signature`.
 pub fn put_guard(message: &proto::GuardsPutRequest, caller: Principal) -> Result<PutGuard, ValidationError> {
     let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;

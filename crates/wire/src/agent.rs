@@ -12,7 +12,7 @@ pub mod ticket;
 use std::collections::HashMap;
 
 use audit::facts::Software;
-use decision::breaker::limits::has_error_signal;
+use decision::breaker::session_limits::has_error_signal;
 use decision::params::json::Value;
 use decision::{
     AgentId, ApprovalId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason, RequestId,
@@ -28,11 +28,11 @@ use crate::error::RpcError;
 use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
+use crate::protocol_version::{Version, negotiate};
 use crate::request_fingerprint::{Fingerprint, optional_request, request_id};
 use crate::validate::{
     ValidationError, bounded, bounded_pairs, id, is_visible, optional, reject, visible_name,
 };
-use crate::version::{Version, negotiate};
 
 /// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
 /// digest.

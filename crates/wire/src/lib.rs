@@ -31,10 +31,10 @@ pub mod guard_config;
 pub mod money;
 pub mod pagination;
 pub mod proto;
+pub mod protocol_version;
 mod request_fingerprint;
 pub mod rpc;
 pub mod validate;
-pub mod version;
 
 pub use error::{Code, Leader, RpcError};
 pub use request_fingerprint::request_id;

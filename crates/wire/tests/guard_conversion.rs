@@ -7,8 +7,8 @@
 )]
 
 use decision::RuleSet;
-use decision::breaker::limits::Rate;
-use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
+use decision::breaker::session_limits::Rate;
+use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use decision::facts::Mode;
 use decision::policy::{Decimal, Effect, Predicate, Rule, Scalar, TagTest, Test};
 use decision::{

@@ -724,14 +724,14 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     );
 
     let request = |message: &_| {
-        wire::admin::bundle::put_bundle(message, caller())
+        wire::admin::guard_bundle::put_bundle(message, caller())
             .unwrap()
             .request
     };
     check_fields(
         unchecked,
         "GuardsPutBundleRequest",
-        &wire::admin::bundle::from_single_put(base),
+        &wire::admin::guard_bundle::from_single_put(base),
         request,
         &[
             ("guards", Changed, |message| {

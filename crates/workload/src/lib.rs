@@ -6,12 +6,12 @@
 
 #![deny(missing_docs)]
 
-mod calls;
+mod call_generator;
 mod measurements;
 
 use std::time::{Duration, Instant};
 
-pub use calls::{Call, Calls, Pool, SharedCounters};
+pub use call_generator::{Call, Calls, Pool, SharedCounters};
 pub use measurements::Measurements;
 
 /// A connection to the system under test.

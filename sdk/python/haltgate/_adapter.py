@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Any
 
-from haltgate._core import Money, Wait
+from haltgate._client_logic import Money, Wait
 from haltgate.aio import AsyncCall, AsyncSession
 from haltgate.client import Call, Session
 from haltgate.verdict import Denied

@@ -5,7 +5,7 @@ stream on a background thread. `BaseCall` takes one call from authorization to i
 `Signature` maps a function's arguments to call parameters for the clients' `guard` decorators.
 
 Methods that need a response from the cluster return `Steps`, which each client executes with its
-own kind of I/O (see `haltgate._core`). Yielding a number from such a method sleeps for that many
+own kind of I/O (see `haltgate._client_logic`). Yielding a number from such a method sleeps for that many
 seconds.
 """
 
@@ -26,7 +26,7 @@ from time import monotonic, sleep
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote
 
-from haltgate._core import (
+from haltgate._client_logic import (
     Money,
     Steps,
     Wait,

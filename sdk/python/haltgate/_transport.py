@@ -15,7 +15,7 @@ import time
 import weakref
 from typing import Any, TypeVar
 
-from haltgate._core import Attempt, Cluster, Steps, fail_closed
+from haltgate._client_logic import Attempt, Cluster, Steps, fail_closed
 from haltgate._http import Connection, Credentials, Endpoint, Request, Response, StrPath
 from haltgate._outbox import Outbox
 

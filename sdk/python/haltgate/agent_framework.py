@@ -12,7 +12,7 @@ from agent_framework import FunctionInvocationContext, FunctionMiddleware
 from pydantic_core import to_jsonable_python
 
 from haltgate._adapter import AnySession, Authorizer, Estimate
-from haltgate._core import Wait
+from haltgate._client_logic import Wait
 from haltgate.verdict import Denied
 
 _ALLOWED_PARAMS_KEY = "haltgate_allowed"

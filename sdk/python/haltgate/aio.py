@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from haltgate._core import Attempt, Money, Steps, Wait, fail_closed
+from haltgate._client_logic import Attempt, Money, Steps, Wait, fail_closed
 from haltgate._http import (
     Credentials,
     Endpoint,

@@ -12,7 +12,7 @@ from claude_agent_sdk import ClaudeAgentOptions, HookCallback, HookContext, Hook
 
 from haltgate import _adapter
 from haltgate._adapter import AnyCall, AnySession, Estimate
-from haltgate._core import Wait, parse_wait
+from haltgate._client_logic import Wait, parse_wait
 from haltgate.verdict import Denied
 
 # Claude Code's timeout for the hook exceeds the approval wait by this many seconds.

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from haltgate._core import Cluster, Money, Wait
+from haltgate._client_logic import Cluster, Money, Wait
 from haltgate._http import Credentials, StrPath
 from haltgate._outbox import log
 from haltgate._session import BaseCall, BaseSession, Signature, call_fields

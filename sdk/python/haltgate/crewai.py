@@ -15,7 +15,7 @@ from crewai.hooks.dispatch import HookAborted, InterceptionPoint, register, unre
 from crewai.hooks.tool_hooks import ToolCallHookContext
 
 from haltgate import _adapter
-from haltgate._core import Wait
+from haltgate._client_logic import Wait
 from haltgate.client import Call, Session
 from haltgate.verdict import Denied
 

@@ -14,7 +14,7 @@ from google.adk.tools.tool_context import ToolContext
 
 from haltgate import _adapter
 from haltgate._adapter import AnyCall, AnySession, Authorizer, Estimate
-from haltgate._core import Wait, copy_params
+from haltgate._client_logic import Wait, copy_params
 from haltgate.verdict import Denied
 
 # The attribute of the tool context that stores a copy of the authorized arguments.

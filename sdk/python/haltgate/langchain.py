@@ -17,7 +17,7 @@ from langgraph.types import Command, interrupt
 from pydantic import PrivateAttr
 
 from haltgate._adapter import AnySession, Authorizer, Estimate
-from haltgate._core import Wait
+from haltgate._client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied
 
 Result = ToolMessage | Command[Any]

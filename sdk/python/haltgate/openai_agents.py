@@ -16,7 +16,7 @@ from agents.tool_context import ToolContext
 
 from haltgate import _adapter
 from haltgate._adapter import AnySession, Estimate
-from haltgate._core import Wait
+from haltgate._client_logic import Wait
 from haltgate.verdict import Denied
 
 AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])

@@ -14,7 +14,7 @@ from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 from pydantic_core import to_jsonable_python
 
 from haltgate._adapter import AnySession, Authorizer, Estimate
-from haltgate._core import Wait
+from haltgate._client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied
 
 

@@ -17,7 +17,7 @@ from fake_node import FakeNode, verdict_response
 from test_session import outcomes, until
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Session, Unavailable
-from haltgate._core import Attempt, Cluster
+from haltgate._client_logic import Attempt, Cluster
 from haltgate._http import Request, Response
 
 

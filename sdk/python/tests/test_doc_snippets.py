@@ -11,7 +11,7 @@ import pytest
 from fake_node import FakeNode
 
 from haltgate import client, testing
-from haltgate._core import Cluster
+from haltgate._client_logic import Cluster
 
 SDK = Path(__file__).parents[1]
 ROOT = SDK.parents[1]

@@ -96,7 +96,7 @@ def render_page() -> Iterator[str]:
                 yield from render_docstring(node)
     yield "## Type aliases"
     yield "These names appear in the signatures above. `StrPath` is a `str` or an `os.PathLike`."
-    yield "\n".join(render_attributes(parse("_core") + parse("_adapter")))
+    yield "\n".join(render_attributes(parse("_client_logic") + parse("_adapter")))
 
 
 def render_class(node: ast.ClassDef, bases: dict[str, ast.ClassDef]) -> Iterator[str]:

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use decision::catalog::{Dialect, Inspect, Kind};
-use decision::fuel::Fuel;
 use decision::inspect::Inspectors;
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Expr};
+use decision::tool_catalog::{Dialect, Inspect, Kind};
+use decision::work_limit::Fuel;
 use decision::{Pattern, Signal, Signals, ToolName, params};
 
 /// The inspections to run, one for each kind of argument and dialect. All of them apply to the

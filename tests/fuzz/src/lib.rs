@@ -10,13 +10,13 @@
 mod call_parameters;
 // The export parser belongs to a binary crate, so it is included by path.
 #[cfg(feature = "node")]
-#[path = "../../../crates/cli/src/export.rs"]
-pub mod export;
+#[path = "../../../crates/cli/src/audit_export_format.rs"]
+pub mod audit_export_format;
 #[cfg(feature = "node")]
 mod node_inputs;
 mod reference_rules;
 
-use decision::catalog::Kind;
+use decision::tool_catalog::Kind;
 
 /// A fuzz target. It panics if it finds a bug, and returns `None` if the parser rejects the input.
 pub type Target = fn(&[u8]) -> Option<()>;

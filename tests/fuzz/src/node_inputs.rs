@@ -21,7 +21,7 @@ use prost::Message as _;
 use store::{Chunk, MemoryNode, Options, SnapshotInfo, Store};
 use wire::proto::shackle::v1::PreExecRequest;
 
-use crate::export::{Line, unhex_array};
+use crate::audit_export_format::{Line, unhex_array};
 
 /// Asserts that a value is unchanged after encoding and decoding. If it changed, a node would
 /// diverge from its peers after a restart.
@@ -74,7 +74,7 @@ fn interpret_entry(entry: &Entry) {
     _ = (
         Detail::from_entry(entry),
         audit::facts::lines(entry),
-        audit::replay::recompute_verdict(entry),
+        audit::verdict_replay::recompute_verdict(entry),
     );
     _ = KeyRing::default().learn(entry);
 }

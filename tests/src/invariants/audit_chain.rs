@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use audit::replay::Replayer;
+use audit::verdict_replay::Replayer;
 use audit::{Entry, KeyRing, Start, Unsealed, Verifier};
 use store::StateReader;
 

@@ -17,7 +17,8 @@ use crate::sim::SimResult;
 pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organization: &str) -> SimResult {
     use machine::row::Read as _;
     let id = format!("org/{organization}").parse()?;
-    let (account, inconsistencies) = reader.at(|view| (view.account(&id), machine::invariants::check(view)))?;
+    let (account, inconsistencies) =
+        reader.at(|view| (view.account(&id), machine::invariants::check(view)))?;
     let inconsistencies = inconsistencies?;
     if !inconsistencies.is_empty() {
         return violated("I2", format!("the rows are inconsistent: {inconsistencies:?}"));

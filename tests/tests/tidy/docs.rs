@@ -7,7 +7,7 @@ use crate::markdown::{
     anchors, code_spans, defined_values, is_path, is_property_id, links, parse_amounts, table_rows, words,
     words_after,
 };
-use crate::source::{
+use crate::source_files::{
     directories, markdown_files, mentions, relative_path, root, rust_files, rust_files_under, strip_comments,
 };
 

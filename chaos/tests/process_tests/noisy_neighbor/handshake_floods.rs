@@ -121,13 +121,17 @@ fn assert_halts_stay_fast(name: &str, flood: Flood) {
     };
     let (slowest_halt_by_round, memory_by_round): (Vec<_>, Vec<_>) = (0..ROUNDS).map(round).unzip();
     let rate = f64::from(flooder.sent.load(Ordering::Relaxed)) / started.elapsed().as_secs_f64();
-    println!("| {name} | {rate:.0} per second | engage {slowest_halt_by_round:.0?} | MiB {memory_by_round:?} |");
+    println!(
+        "| {name} | {rate:.0} per second | engage {slowest_halt_by_round:.0?} | MiB {memory_by_round:?} |"
+    );
     assert!(
         !flooding.is_finished() && rate >= 100.0,
         "the flood stopped or was too slow"
     );
     assert!(
-        slowest_halt_by_round.iter().all(|latency| *latency <= Duration::from_secs(1)),
+        slowest_halt_by_round
+            .iter()
+            .all(|latency| *latency <= Duration::from_secs(1)),
         "engaging a halt took more than a second"
     );
     assert!(

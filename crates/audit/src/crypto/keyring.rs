@@ -10,7 +10,7 @@ use std::fmt;
 use base64ct::{Base64, Encoding as _};
 use minicbor::{Decode, Encode};
 
-use crate::canonical::push_with_length;
+use crate::canonical_encoding::push_with_length;
 use crate::crypto::batch_verify::verify_batch;
 use crate::crypto::signer::{Signer, is_valid_key, key_id, verifies};
 use crate::entry::{Entry, Kind};

@@ -7,7 +7,7 @@ use decision::{
 };
 
 use super::{Bytes, CallMetadata, CostSource, DecisionInputs, Map as _, Software, Usage, lines};
-use crate::canonical::canonical_bytes;
+use crate::canonical_encoding::canonical_bytes;
 use crate::entry::{Entry, Kind};
 
 fn entry(kind: Kind, facts: Bytes) -> Entry {

@@ -9,7 +9,7 @@ use std::fmt;
 
 use base64ct::{Base64, Encoding as _};
 
-use crate::canonical;
+use crate::canonical_encoding;
 use crate::crypto::keyring::{KeyRing, from_base64};
 use crate::crypto::signer::Signer;
 use crate::entry::Entry;
@@ -53,7 +53,7 @@ impl Inclusion {
     /// Returns whether the checkpoint includes `entry`. The caller must verify the checkpoint's
     /// signatures separately.
     pub fn proves(&self, entry: &Entry) -> bool {
-        let leaf = canonical::hash(entry);
+        let leaf = canonical_encoding::hash(entry);
         entry.chain_id == self.checkpoint.chain_id
             && entry.sequence.checked_sub(1) == Some(self.index)
             && includes(self.checkpoint.tree(), self.index, &leaf, &self.hashes)

@@ -7,7 +7,7 @@ use decision::value::time::Timestamp;
 use decision::verdict::Verdict;
 
 use super::{Start, Unsealed, Verified, Verifier};
-use crate::canonical;
+use crate::canonical_encoding;
 use crate::chain::{ChainHead, link};
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::Signer;
@@ -85,11 +85,16 @@ fn chain() -> Chain {
 fn checkpoint_for(entries: &[Entry], signer: &Signer) -> Checkpoint {
     let mut tree = Frontier::default();
     for entry in entries {
-        tree.push(&canonical::hash(entry));
+        tree.push(&canonical_encoding::hash(entry));
     }
     let last = entries.last().unwrap();
-    let mut checkpoint =
-        Checkpoint::new(CHAIN_ID, last.sequence, tree.root(), canonical::hash(last)).unwrap();
+    let mut checkpoint = Checkpoint::new(
+        CHAIN_ID,
+        last.sequence,
+        tree.root(),
+        canonical_encoding::hash(last),
+    )
+    .unwrap();
     checkpoint.sign(signer);
     checkpoint
 }
@@ -134,7 +139,7 @@ fn relink(entries: &mut [Entry]) {
     for (entry, sequence) in entries.iter_mut().zip(1..) {
         entry.sequence = sequence;
         entry.previous_hash = previous;
-        previous = canonical::hash(entry);
+        previous = canonical_encoding::hash(entry);
     }
 }
 
@@ -157,7 +162,7 @@ fn unmodified_chain_verifies_with_only_the_first_key() {
         (verified.entries, verified.first, verified.last, verified.unsealed),
         (12, 1, 12, 2)
     );
-    assert_eq!(verified.head.hash, canonical::hash(&chain.entries[11]));
+    assert_eq!(verified.head.hash, canonical_encoding::hash(&chain.entries[11]));
     assert_eq!(verified.root, chain.checkpoint.map(|checkpoint| checkpoint.root));
     assert_eq!(verified.ring.iter().count(), 3);
 }
@@ -195,12 +200,12 @@ fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
     let ring = verify(&full).unwrap().ring;
     let mut tree = Frontier::default();
     for entry in &full.entries[..5] {
-        tree.push(&canonical::hash(entry));
+        tree.push(&canonical_encoding::hash(entry));
     }
     let head = ChainHead {
         chain_id: CHAIN_ID.into(),
         sequence: 5,
-        hash: canonical::hash(&full.entries[4]),
+        hash: canonical_encoding::hash(&full.entries[4]),
     };
     let mut partial = Chain {
         entries: full.entries[5..].to_vec(),
@@ -256,7 +261,7 @@ fn partial_chain_verifies_from_a_trusted_head_or_sequence() {
     let middle = ChainHead {
         chain_id: CHAIN_ID.into(),
         sequence: 6,
-        hash: canonical::hash(&full.entries[5]),
+        hash: canonical_encoding::hash(&full.entries[5]),
     };
     let after_middle = Start::After {
         head: middle,
@@ -329,6 +334,6 @@ fn empty_input_is_rejected() {
     }
 }
 
-mod anchors;
-pub(crate) mod mutations;
+pub(crate) mod field_mutations;
 mod tampering;
+mod trust_anchors;

@@ -71,7 +71,9 @@ async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, 
     {
         let digest = wire::admin::approval::info_digest(&approval).map_err(CliError::failure)?;
         if digest.as_bytes() != approval.info_digest.as_slice() {
-            let error = CliError::failure("the approval request that the node returned does not match its hash (info_digest)");
+            let error = CliError::failure(
+                "the approval request that the node returned does not match its hash (info_digest)",
+            );
             let hint = "do not approve this request, because the node may be faulty or compromised";
             return Err(error.with_hint(hint));
         }

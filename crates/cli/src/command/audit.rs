@@ -15,15 +15,15 @@ use wire::proto::shackle::v1::AuditEntry;
 
 use crate::args::{Audit, Output, TailAudit};
 use crate::atomic_file::AtomicFile;
+use crate::audit_export_format::{EntryLine, KeyLine, Line, SealLine};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::export::{EntryLine, KeyLine, Line, SealLine};
 use crate::output;
 
 mod checkpoint;
 pub mod explain;
-pub mod key;
-mod proof;
+mod inclusion_proof;
+pub mod signing_keys;
 pub mod verify;
 pub mod witness;
 
@@ -43,9 +43,9 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
             Ok(())
         }
         Audit::Checkpoint(args) => Box::pin(checkpoint::run(&args, output)).await,
-        Audit::Prove(args) => proof::prove(&args, output),
-        Audit::VerifyProof(args) => proof::verify(&args, output),
-        Audit::Key(command) => key::run(command, output).await,
+        Audit::Prove(args) => inclusion_proof::prove(&args, output),
+        Audit::VerifyProof(args) => inclusion_proof::verify(&args, output),
+        Audit::Key(command) => signing_keys::run(command, output).await,
     }
 }
 

@@ -3,6 +3,6 @@
 pub mod bench;
 pub mod conformance;
 pub mod demo;
-pub mod dev;
+pub mod dev_node;
 pub mod local_cluster;
 mod process_cluster;

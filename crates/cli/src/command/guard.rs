@@ -3,7 +3,7 @@
 
 mod bundle;
 pub mod files;
-mod import;
+mod import_tools;
 
 use client::request_id;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     match command {
         Guard::Put(args) => put(args, output).await?,
         Guard::Preset { presets } => output::outln!("{}", files::presets(&presets).trim_end()),
-        Guard::Tools(Tools::Import { file, prefix }) => import::run(&file, &prefix)?,
+        Guard::Tools(Tools::Import { file, prefix }) => import_tools::run(&file, &prefix)?,
         Guard::Bundle(command) => bundle::run(command, output).await?,
         Guard::Show { remote, scope } => {
             let guard = fetch(&remote.connect()?, &scope, true).await?;

@@ -1,9 +1,9 @@
 //! Commands that evaluate policies without recording anything. This file implements `policy check`,
 //! which reports the verdict as the exit status.
 
-pub mod breakers;
-pub mod inspect_text;
-mod test_calls;
+pub mod check_text;
+mod run_test_file;
+pub mod simulate_breakers;
 
 use decision::NanoUsd;
 use serde_json::json;
@@ -20,7 +20,7 @@ use crate::output;
 pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
     match command {
         Policy::Check(args) => check(*args, output).await,
-        Policy::Test { file, guard } => test_calls::run(&file, guard, output),
+        Policy::Test { file, guard } => run_test_file::run(&file, guard, output),
     }
 }
 

@@ -13,15 +13,15 @@ use store::Member;
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
+use crate::audit_signing_key::SigningKey;
 use crate::error::{MemberError, Rejection, Unavailable};
 use crate::membership::change::propose_with_retry;
 use crate::proposal::submit::Submitter;
 use crate::replica::Replica;
-use crate::signing::SigningKey;
 use crate::status::MemberStatus;
-use crate::time::source::Entropy;
+use crate::time::clock_and_entropy::Entropy;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL};
+use crate::transport::peer_client::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL};
 
 /// The initial members and settings of a new cluster.
 #[derive(Debug, Clone)]

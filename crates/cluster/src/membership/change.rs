@@ -28,7 +28,7 @@ use crate::proposal::submit::Submitter;
 use crate::replica::Replica;
 use crate::replica::leadership::Leader;
 use crate::status::{MemberReport, MemberStatus};
-use crate::transport::peers::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL};
+use crate::transport::peer_client::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL};
 
 /// The timeout of one step of a change, such as electing a leader, applying an entry or committing
 /// the previous change.

@@ -25,9 +25,9 @@ use crate::proposal::queue::{
 };
 use crate::proposal::trace::EntrySpans;
 use crate::replica::Replica;
+use crate::time::clock_and_entropy::Entropy;
 use crate::time::cluster_clock::ClusterClock;
 use crate::time::peer_clocks::Voters;
-use crate::time::source::Entropy;
 
 /// The maximum number of commands in one log entry. Larger batches add latency without saving a
 /// significant number of fsyncs.

@@ -18,7 +18,7 @@ use wire::proto::haltgate::peer::v1::forward_response::Outcome;
 use crate::proposal::forward_queue::{Call, ForwardQueue, MAX_CALLS_PER_MESSAGE, millis_until};
 use crate::proposal::submit::Submitter;
 use crate::transport::connection::{PeerConnection, TrafficClass};
-use crate::transport::peers::Peers;
+use crate::transport::peer_client::Peers;
 
 /// How long the leader may take to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);

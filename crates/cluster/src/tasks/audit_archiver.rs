@@ -21,7 +21,7 @@ use crate::peer_auth::PeerIdentity;
 use crate::replica::Replica;
 use crate::status::MemberStatus;
 use crate::transport::connection::TrafficClass;
-use crate::transport::peers::Peers;
+use crate::transport::peer_client::Peers;
 
 /// How often the archiver checks for entries to archive or to fetch.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

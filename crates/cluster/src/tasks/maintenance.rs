@@ -3,7 +3,7 @@
 //! - The leader fires the state machine's expired timers, such as the expiry of an approval
 //!   request.
 //! - The leader seals the audit log, which means that it signs each range of new entries.
-//! - Every node registers its public signing key (see `signing`).
+//! - Every node registers its public signing key (see `audit_signing_key`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use machine::{Command, Refusal, Reply};
 use store::StateReader;
 use tokio::time::Instant;
 
+use crate::audit_signing_key::SigningKey;
 use crate::health::leader_transfer::LeaderTransfer;
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
 use crate::replica::Replica;
-use crate::signing::SigningKey;
 use crate::time::cluster_clock::ClusterClock;
 
 /// How often the tasks check for work. This is a tenth of the shortest timer duration.

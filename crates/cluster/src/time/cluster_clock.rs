@@ -8,9 +8,9 @@ use std::sync::Arc;
 use decision::{DurationNs, Timestamp};
 
 use crate::replica::Replica;
+use crate::time::clock_and_entropy::Clock;
 use crate::time::log_time::{Median, Reading, is_excessive_skew};
 use crate::time::peer_clocks::{Clocks, Voters};
-use crate::time::source::Clock;
 
 /// The cluster's time, as seen from this node.
 pub(crate) struct ClusterClock {

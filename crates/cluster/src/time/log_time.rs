@@ -8,7 +8,7 @@
 use decision::{DurationNs, Timestamp};
 use tokio::time::Instant;
 
-use crate::time::source::nanos;
+use crate::time::clock_and_entropy::nanos;
 
 /// How far log time may run ahead of the median. This is more than the difference between
 /// synchronized clocks, and small compared with the shortest duration that is measured in log time.

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use crate::raft_config::RaftNode;
 use crate::status::MemberStatus;
+use crate::time::clock_and_entropy::{Clock, nanos};
 use crate::time::log_time::{Median, Reading, Slew};
-use crate::time::source::{Clock, nanos};
 
 /// How long a sample remains valid. If one of three voters is briefly offline and the other two
 /// clocks disagree, its last sample still shows which of them is correct. A clock that drifts by
@@ -140,7 +140,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::{ClockSample, Clocks, SAMPLE_TTL, Voters};
-    use crate::time::source::Clock;
+    use crate::time::clock_and_entropy::Clock;
 
     struct FrozenClock;
 

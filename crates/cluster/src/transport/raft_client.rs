@@ -28,7 +28,7 @@ use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::install_snapshot_request::Part;
 
 use crate::transport::connection::{PeerConnection, TrafficClass};
-use crate::transport::peers::Peers;
+use crate::transport::peer_client::Peers;
 
 /// How long a request may take while its connection remains responsive. The peer is then probably
 /// waiting for a slow disk.

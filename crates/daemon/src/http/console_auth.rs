@@ -28,7 +28,7 @@ use crate::config::ConfigError;
 use crate::http::oidc;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
-use crate::identity::api_key::ConsoleToken;
+use crate::identity::bearer_credential::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
 
 /// The timeout for extending a console session. If it expires, the next request tries again.

@@ -42,7 +42,7 @@ use crate::config::{ConfigError, OidcSection};
 use crate::grpc::service::credentials::open_console;
 use crate::http::oidc::id_token::{Claims, IdTokenError};
 use crate::http::state::{HttpState, NO_CALLER};
-use crate::identity::api_key::ConsoleToken;
+use crate::identity::bearer_credential::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::{Identity, IdentityError};
 use crate::tls;

@@ -17,10 +17,10 @@ use wire::RpcError;
 
 use crate::config::ConfigError;
 use crate::http::console_auth;
-use crate::http::slack;
+use crate::http::slack_buttons;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
-use crate::identity::api_key::ApiKey;
+use crate::identity::bearer_credential::ApiKey;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::state::ServerState;
 use crate::telemetry::metrics::Metrics;
@@ -36,7 +36,7 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
         true => console_auth::routes(&http, rpc_client.clone())?,
         false => Router::new(),
     };
-    let slack_routes = slack::routes(&http, rpc_client.clone());
+    let slack_routes = slack_buttons::routes(&http, rpc_client.clone());
     let api_routes = gateway::router(rpc_client)
         .layer(from_fn_with_state(http, authenticate))
         .layer(from_fn(gateway::fail_closed));

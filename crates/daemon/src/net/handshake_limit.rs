@@ -75,7 +75,9 @@ impl HandshakePermit {
     pub async fn run_phases<F: Future>(&self, process_client_hello: impl FnOnce() -> F) -> F::Output {
         let [hello_queue, finish_queue] = self.queues.clone();
         self.progress.hello_received.store(true, Ordering::Relaxed);
-        let finish = hello_queue.run(futures::future::lazy(|_| process_client_hello())).await;
+        let finish = hello_queue
+            .run(futures::future::lazy(|_| process_client_hello()))
+            .await;
         self.progress.responded.get_or_init(Instant::now);
         finish_queue.run(finish).await
     }

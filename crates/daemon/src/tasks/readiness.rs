@@ -13,7 +13,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::state::ServerState;
 use crate::state::emergency_stop;
-use crate::tasks::drill;
+use crate::tasks::kill_switch_drill;
 use crate::tls::unix_now;
 
 /// The number of unapplied log entries up to which a node counts as caught up. It corresponds to
@@ -88,7 +88,7 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
         ));
     }
     if let Ok(Some(row)) = state.node.reader().row::<TrustStore>(&())
-        && crate::auth::signing_cas::differs_from(&state.config, &row)
+        && crate::auth::command_signing_cas::differs_from(&state.config, &row)
     {
         let warning = "the CAs in its tls.ca differ from those in `haltgate command-signing show`; finish the CA rotation (docs/runbooks/replace-ca.md)";
         found.push(warning.to_owned());
@@ -150,7 +150,9 @@ async fn check(state: &ServerState) -> Vec<String> {
     }
     // The linearizable read proves that a leader has a quorum and that this node has caught up with
     // it.
-    let self_test = state.node.read(PROBE_TIMEOUT, |view| drill::self_test(view));
+    let self_test = state
+        .node
+        .read(PROBE_TIMEOUT, |view| kill_switch_drill::self_test(view));
     match self_test.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => found.push(error.to_string()),

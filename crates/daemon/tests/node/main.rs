@@ -2,7 +2,6 @@
 //!
 //! The `fixture` module starts the node, and each of the other modules covers one topic.
 
-mod adapters;
 mod console;
 mod console_escaping;
 mod fixture;
@@ -11,6 +10,7 @@ mod guards;
 mod http_api;
 mod notification_channels;
 mod oidc;
+mod protocol_adapters;
 mod resource_limits;
 mod revocation;
 mod signed_commands;

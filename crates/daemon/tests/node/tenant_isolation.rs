@@ -397,7 +397,7 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             match lookup {
                 "Guards.Put" => guards.put(put).await.map(drop),
                 _ => guards
-                    .put_bundle(wire::admin::bundle::from_single_put(put))
+                    .put_bundle(wire::admin::guard_bundle::from_single_put(put))
                     .await
                     .map(drop),
             }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
 
-use crate::fuel::Fuel;
+use crate::work_limit::Fuel;
 
 /// How a non-ASCII character can be mistaken for ASCII.
 #[derive(Debug, Clone)]

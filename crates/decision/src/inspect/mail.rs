@@ -9,12 +9,12 @@
 //! declare, such as `bcc`. The other is markup, such as an image, that makes the mail client
 //! request a URL.
 
-use super::lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
-use crate::catalog::Inspect;
-use crate::fuel::Fuel;
+use super::list_lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
+use crate::inspector_signal::{Signal, Signals};
 use crate::params::json::{Value, is_key};
-use crate::signal::{Signal, Signals};
-use crate::value::pattern::Pattern;
+use crate::tool_catalog::Inspect;
+use crate::value::wildcard_pattern::Pattern;
+use crate::work_limit::Fuel;
 
 /// The argument names that tools commonly use for the body of an email.
 const BODY_KEYS: &str = "body text html content message htmlbody textbody description";

@@ -3,7 +3,7 @@
 //! Detection relies on the well-known prefixes and markers that issuers put in their secrets. It
 //! does not find passwords or other secrets without such a marker.
 
-use crate::signal::{Signal, Signals};
+use crate::inspector_signal::{Signal, Signals};
 
 /// Known secret formats: their prefixes, their minimum length, and the signal to report.
 const SECRET_FORMATS: [(&[&str], usize, Signal); 5] = [

@@ -18,21 +18,21 @@
 //! total work.
 
 mod expand;
+mod known_programs;
 mod lex;
-mod programs;
 
 use base64ct::{Base64, Encoding as _};
 use expand::{Field, Scope};
+use known_programs::Arguments;
 use lex::{Command, Part, Redirect, Terminator, Word};
-use programs::Arguments;
 
-use super::lookup::{in_word_list, is_allowlisted};
-use super::path::{NormalizedPath, PATH_BYTES_MAX};
+use super::file_path::{NormalizedPath, PATH_BYTES_MAX};
+use super::list_lookup::{in_word_list, is_allowlisted};
 use super::{secrets, url};
-use crate::catalog::Inspect;
-use crate::fuel::Fuel;
-use crate::signal::{Signal, Signals};
-use crate::value::pattern::Pattern;
+use crate::inspector_signal::{Signal, Signals};
+use crate::tool_catalog::Inspect;
+use crate::value::wildcard_pattern::Pattern;
+use crate::work_limit::Fuel;
 
 /// The maximum number of simple commands that are analyzed in one value.
 const SHELL_COMMANDS_MAX: usize = 256;
@@ -205,7 +205,7 @@ impl Shell<'_> {
         if globs().any(|glob| glob.text != "[") {
             self.fuel.take(line.len() * 16)?;
             let are_paths = globs().all(|glob| glob.text == "[" || glob.expands_to_paths());
-            let is_sensitive = |word: &&str| programs::is_glob_sensitive(word, are_paths);
+            let is_sensitive = |word: &&str| known_programs::is_glob_sensitive(word, are_paths);
             self.mark_unresolved_if(line.iter().any(is_sensitive));
         }
         let output = self.analyze_program(&line, input, depth)?;
@@ -217,7 +217,7 @@ impl Shell<'_> {
     /// effect, so later variable expansions make the script unresolved.
     fn assign(&mut self, assignment: &str, scope: &mut Scope, is_certain: bool) -> Option<()> {
         self.fuel.take(64)?;
-        self.mark_unresolved_if(programs::is_sensitive_assignment(assignment));
+        self.mark_unresolved_if(known_programs::is_sensitive_assignment(assignment));
         let (name, value) = assignment.split_once('=')?;
         scope.variables.insert(name.to_owned(), value.to_owned());
         scope.is_uncertain |= !is_certain;
@@ -234,8 +234,8 @@ impl Shell<'_> {
         let is_ssh = matches!(words.first(), Some(&"ssh" | &"scp" | &"sftp"));
         // `ssh -i FILE` uses a private key to log in, but does not disclose it.
         let mut is_identity = false;
-        let search_pattern_index =
-            programs::search_pattern_index(&words).filter(|_| !fields.iter().any(|field| field.has_wildcard));
+        let search_pattern_index = known_programs::search_pattern_index(&words)
+            .filter(|_| !fields.iter().any(|field| field.has_wildcard));
         for (index, Field { text, has_wildcard }) in fields.iter().enumerate() {
             let is_read = !is_identity && search_pattern_index != Some(index);
             self.fuel
@@ -322,11 +322,11 @@ impl Shell<'_> {
         let name = name.to_ascii_lowercase();
         let name = name.strip_suffix(".exe").unwrap_or(&name);
         let args = Arguments(rest);
-        self.found |= programs::risks(name, args, &self.directory);
+        self.found |= known_programs::risks(name, args, &self.directory);
         self.prints_environment |= name == "printenv" || matches!(name, "env" | "set") && rest.is_empty();
         // For a wrapper such as `sudo` or `env`, continue with the command that it runs. `xargs` is
         // always unresolved, because its input can add any arguments.
-        if let Some((inner, is_understood)) = programs::wrapped_command(name, rest) {
+        if let Some((inner, is_understood)) = known_programs::wrapped_command(name, rest) {
             self.mark_unresolved_if(!is_understood || name == "xargs");
             let wrapper_args = rest.strip_suffix(inner)?;
             self.mark_unresolved_if(wrapper_args.iter().any(|word| word.contains(['*', '?', '['])));
@@ -446,7 +446,7 @@ impl Shell<'_> {
                 ["--version" | "-V"] => {}
                 ["-m", module, rest @ ..] => {
                     self.found |=
-                        programs::risks(module, Arguments(rest), &self.directory) | Signal::ShellRunFile
+                        known_programs::risks(module, Arguments(rest), &self.directory) | Signal::ShellRunFile
                 }
                 [] | ["-", ..] if input.is_none() => self.mark_hidden_code(),
                 [file, ..] if !file.starts_with('-') && *file != "eval" => self.mark_script_file(file),
@@ -489,7 +489,7 @@ impl Shell<'_> {
                     // A file name that is substituted into a script can inject code.
                     self.mark_unresolved_if(line.iter().any(|word| *word != "{}" && word.contains("{}")));
                     let mut names = line.iter().filter_map(|word| word.rsplit('/').next());
-                    let deletes = names.any(programs::deletes);
+                    let deletes = names.any(known_programs::deletes);
                     self.found.insert_if(Signal::ShellFindDelete, deletes);
                     self.fuel.take(line.len() * 16)?;
                     self.analyze_program(line, None, depth)?;

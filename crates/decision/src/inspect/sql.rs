@@ -8,11 +8,11 @@
 //! This module adds `sql.read_only` for every statement that starts like a query. The parent module
 //! removes that signal if `sql.write` or `sql.unresolved` is also present.
 
-use super::lookup::{in_word_list, is_allowlisted};
-use crate::catalog::{Dialect, Inspect};
-use crate::fuel::Fuel;
-use crate::signal::{Signal, Signals};
-use crate::value::pattern::Pattern;
+use super::list_lookup::{in_word_list, is_allowlisted};
+use crate::inspector_signal::{Signal, Signals};
+use crate::tool_catalog::{Dialect, Inspect};
+use crate::value::wildcard_pattern::Pattern;
+use crate::work_limit::Fuel;
 
 /// The words that may precede a parenthesis in a read-only query: keywords, types, and functions
 /// without side effects.

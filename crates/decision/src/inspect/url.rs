@@ -7,11 +7,11 @@
 
 use core::net::{Ipv4Addr, Ipv6Addr};
 
-use super::lookup::{is_allowlisted, is_alphanumeric_or};
-use crate::catalog::Inspect;
-use crate::fuel::Fuel;
-use crate::signal::{Signal, Signals};
-use crate::value::pattern::Pattern;
+use super::list_lookup::{is_allowlisted, is_alphanumeric_or};
+use crate::inspector_signal::{Signal, Signals};
+use crate::tool_catalog::Inspect;
+use crate::value::wildcard_pattern::Pattern;
+use crate::work_limit::Fuel;
 
 /// The signals that are reported for a URL that merely appears in a text and might never be opened.
 const MENTION_SIGNALS: Signals =

@@ -6,13 +6,13 @@
 
 mod eval;
 mod parse;
-mod tree;
+mod syntax_tree;
 
 pub use parse::ExprError;
-use tree::Node;
+use syntax_tree::Node;
 
-use crate::fuel::Fuel;
 use crate::policy::input::{CallContext, CallInput};
+use crate::work_limit::Fuel;
 
 crate::stored! {
     /// A parsed Boolean expression.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::inspector_signal::Signals;
 use crate::params::json::Value;
-use crate::signal::Signals;
 use crate::value::id::ToolName;
 use crate::value::money::NanoUsd;
 

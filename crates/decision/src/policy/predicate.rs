@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use crate::params::json::Value;
 use crate::policy::decimal::Decimal;
 use crate::policy::value::{Operand, Scalar};
-use crate::value::pattern::Pattern;
+use crate::value::wildcard_pattern::Pattern;
 
 /// The maximum number of keys in a path.
 pub const PATH_MAX: usize = 8;

@@ -3,8 +3,8 @@
 //! The state machine evaluates them at the call's position in the Raft log, so they see the labels
 //! from all earlier calls.
 
-use crate::catalog::{BlastRadius, Sink, Tool};
-use crate::labels::Labels;
+use crate::session_labels::Labels;
+use crate::tool_catalog::{BlastRadius, Sink, Tool};
 use crate::value::id::Keyword;
 
 crate::stored! {

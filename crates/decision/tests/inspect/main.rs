@@ -7,13 +7,13 @@
     reason = "test helpers should panic on invalid test data"
 )]
 
-mod signals;
+mod run_inspectors;
 
 use std::process::{Command, Stdio};
 
-use decision::catalog::{Dialect, Inspect, Kind};
 use decision::inspect::Inspectors;
 use decision::params::json::Value;
+use decision::tool_catalog::{Dialect, Inspect, Kind};
 use decision::{Signal, Signals};
 
 struct Case {
@@ -33,7 +33,7 @@ fn cases() -> Vec<Case> {
             let dialect;
             (kind, dialect) = head.split_once(' ').unwrap();
             inspect = Kind::from_name(kind).map(|kind| {
-                signals::inspect(
+                run_inspectors::inspect(
                     kind,
                     Dialect::from_name(dialect).unwrap(),
                     allowlist.trim().split(", "),
@@ -62,7 +62,7 @@ fn detect(inspect: Option<&Inspect>, text: &str) -> Signals {
     let json = text
         .strip_prefix("json ")
         .and_then(|json| Value::parse(json.as_bytes(), 8).ok());
-    signals::detect(inspect, json.unwrap_or(Value::String(text.into())))
+    run_inspectors::detect(inspect, json.unwrap_or(Value::String(text.into())))
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn each_case_has_exactly_the_expected_signals() {
 #[test]
 fn input_over_a_limit_is_unresolved() {
     const FOUND: &str = "shell.delete_recursive shell.delete_root";
-    let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["*"]);
+    let shell = run_inspectors::inspect(Kind::Shell, Dialect::Generic, ["*"]);
     let signal_names = |text: String| detect(Some(&shell), &text).to_string();
     let chain = |commands: usize| signal_names("true && ".repeat(commands - 1) + "rm -rf /");
     assert_eq!([51, 256, 257].map(chain), [FOUND, FOUND, "shell.unresolved"]);
@@ -116,7 +116,7 @@ fn input_over_a_limit_is_unresolved() {
     ));
     assert_eq!(padded, format!("{FOUND} url.unresolved"));
 
-    let mail = signals::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
+    let mail = run_inspectors::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
     let signals_for_recipients =
         |count| detect(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
     assert_eq!(
@@ -129,7 +129,7 @@ fn input_over_a_limit_is_unresolved() {
 fn missing_optional_argument_has_no_signals() {
     let path = Inspect {
         optional: true,
-        ..signals::inspect(Kind::Path, Dialect::Generic, ["/srv"])
+        ..run_inspectors::inspect(Kind::Path, Dialect::Generic, ["/srv"])
     };
     let signal_names = |text| detect(Some(&path), text).to_string();
     assert_eq!(
@@ -142,8 +142,8 @@ fn missing_optional_argument_has_no_signals() {
 /// order, so the fourth inspection of a long argument does not finish.
 #[test]
 fn guards_share_one_fuel_budget_in_order() {
-    let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
-    let params = signals::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
+    let shell = run_inspectors::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
+    let params = run_inspectors::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
     let mut inspectors = Inspectors::default();
     let mut inspection = inspectors.begin(&params);
     assert_eq!(
@@ -173,7 +173,7 @@ fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
     const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,<&,>&,-,>/dev/null ,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
     let (shell, mut rng) = (
-        signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
+        run_inspectors::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
         rng(0x5eed_5eed),
     );
     let texts = std::iter::repeat_with(|| {
@@ -220,10 +220,10 @@ fn benchmark_worst_case_64_kib_inputs() {
         "\\", "<a>", "a@b,", "'",
     ];
     for kind in Kind::ALL {
-        let inspect = signals::inspect(*kind, Dialect::Generic, ["a*"]);
+        let inspect = run_inspectors::inspect(*kind, Dialect::Generic, ["a*"]);
         // Simulate the longest guard path, in which every guard inspects this argument.
         let time = |value: Value<'_>, name: String| {
-            let params = signals::params(value);
+            let params = run_inspectors::params(value);
             let once = |_| {
                 let (start, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
                 let mut inspection = inspectors.begin(&params);

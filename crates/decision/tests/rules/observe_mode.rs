@@ -183,7 +183,12 @@ fn observe_mode_allows_and_records_observable_rules() {
             Allow,
             "observe:hitl_all_calls",
         ),
-        ("random denial (X)", with_random_draw(100, 19, 0), Allow, "observe:probabilistic"),
+        (
+            "random denial (X)",
+            with_random_draw(100, 19, 0),
+            Allow,
+            "observe:probabilistic",
+        ),
         (
             "kill switch (K1)",
             Facts {
@@ -238,7 +243,12 @@ fn observe_mode_allows_and_records_observable_rules() {
             Deny,
             "policy_violation:duplicate_nonce",
         ),
-        ("waiting for approval (R4)", paused(true, false), Hitl, "hitl_pending"),
+        (
+            "waiting for approval (R4)",
+            paused(true, false),
+            Hitl,
+            "hitl_pending",
+        ),
         (
             "failed delegation (P1)",
             Facts {

@@ -17,7 +17,7 @@ use super::{
     SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, error_message, halt_message,
 };
 use crate::extract::json::Body;
-use crate::problem::{self, Problem};
+use crate::problem_details::{self, Problem};
 use crate::rpc_client::CallerClient;
 
 const PREFIX: &str = "authzen";
@@ -183,7 +183,8 @@ struct EvaluationResult {
 impl EvaluationResult {
     /// Reports an error for one evaluation without failing the rest of the batch.
     fn failed(failure: &RpcError) -> Self {
-        let error = json!({ "status": problem::status(failure.code).as_u16(), "message": failure.message });
+        let error =
+            json!({ "status": problem_details::status(failure.code).as_u16(), "message": failure.message });
         Self {
             response: json!({ "decision": false, "context": { "error": error } }),
             allowed_session: None,

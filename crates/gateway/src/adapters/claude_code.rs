@@ -18,7 +18,7 @@ use wire::proto::shackle::v1 as proto;
 use super::{SessionChoice, ToolCall, decide_and_count, denial_message, error_message};
 use crate::extract::json::Body;
 use crate::extract::{Query, parse_wait};
-use crate::problem::Problem;
+use crate::problem_details::Problem;
 use crate::routes::calls::Decision;
 use crate::routes::sessions;
 use crate::rpc_client::CallerClient;

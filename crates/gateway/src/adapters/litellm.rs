@@ -14,7 +14,7 @@ use wire::proto::shackle::v1 as proto;
 use super::{SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, halt_message};
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
-use crate::problem::Problem;
+use crate::problem_details::Problem;
 use crate::rpc_client::CallerClient;
 
 const PREFIX: &str = "litellm";

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse as _, Response};
 use serde::de::DeserializeOwned;
 use wire::{Code, RpcError, ValidationError};
 
-use crate::problem::Problem;
+use crate::problem_details::Problem;
 
 /// Extracts a body that must be a JSON object, and reports errors as problem details.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use wire::{Code, RpcError};
 
 use crate::extract::{Query, Wait};
 use crate::json_types::{Uint64String, non_empty, time};
-use crate::problem::{Problem, ProblemDetails};
+use crate::problem_details::{Problem, ProblemDetails};
 use crate::rpc_client::CallerClient;
 
 /// The state of an approval request.

@@ -19,7 +19,7 @@ use wire::{Code, RpcError, ValidationError};
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
 use crate::json_types::{Amount, Count, Price, Uint64String, deserialize_unique_map, non_empty, time};
-use crate::problem::{Problem, ProblemDetails};
+use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
 
 use crate::json_types::non_empty;
-use crate::problem::{Problem, ProblemDetails};
+use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::approvals;
 use crate::rpc_client::CallerClient;
 

@@ -11,7 +11,7 @@ use wire::{RpcError, ValidationError};
 
 use crate::extract::json::Body;
 use crate::json_types::{Amount, Uint64String, deserialize_unique_map, non_empty};
-use crate::problem::{Problem, ProblemDetails};
+use crate::problem_details::{Problem, ProblemDetails};
 use crate::rpc_client::CallerClient;
 
 /// The settings of the session for one run of an agent.

@@ -10,7 +10,7 @@ use wire::proto::shackle::v1 as proto;
 
 use crate::extract::json::Body;
 use crate::json_types::non_empty;
-use crate::problem::{Problem, ProblemDetails};
+use crate::problem_details::{Problem, ProblemDetails};
 use crate::rpc_client::CallerClient;
 
 /// A ticket from an ALLOW decision.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use decision::catalog::Kind;
+use decision::tool_catalog::Kind;
 use decision::{Keyword, Signal, Signals};
 
-use crate::guard::path::{ancestry, find_with_fallback};
+use crate::guard::applicable_guards::{ancestry, find_with_fallback};
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
 use crate::scope::GuardScope;
 

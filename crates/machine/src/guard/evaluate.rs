@@ -17,17 +17,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::catalog::Tool;
 use decision::facts::Mode;
-use decision::fuel::Fuel;
 use decision::inspect::{INSPECTORS_VERSION, Inspectors};
-use decision::labels::Findings;
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Hits, Matched, Rule, evaluate};
+use decision::session_labels::Findings;
+use decision::tool_catalog::Tool;
+use decision::work_limit::Fuel;
 use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
-use crate::guard::path::GuardPath;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
 
 /// Runs the first phase, which evaluates the rules' conditions on the call. Returns `None` if no

@@ -10,9 +10,9 @@
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AllocateBudget, ReturnAllocation};
-use crate::context::{ApplyContext, ApplyResult};
-use crate::guard::path::ancestry;
+use crate::guard::applicable_guards::ancestry;
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::account::Allocation;
 use crate::row::reply::Reply;

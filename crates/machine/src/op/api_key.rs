@@ -3,8 +3,8 @@
 use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssueCredential, Principal, RevokeCredential};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{

@@ -3,8 +3,8 @@
 
 use audit::{Entry, KeyChange, KeyRing, Kind, Seal};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdvanceChannelCursor, RecordAuthFailure, RegisterKey, RetireKey};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{ChannelCursor, Read as _, Record, Requester};

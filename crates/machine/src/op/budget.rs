@@ -3,8 +3,8 @@
 use audit::Kind;
 use decision::{Limit, NanoUsd};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdjustSpend, GrantBudget, SetBudget};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::Account;
 use crate::step::accounts::{AccountCommand, account_command};

@@ -4,8 +4,8 @@
 use audit::signed_command::{CommandKind, TrustStore};
 use audit::{Detail, Entry, Kind};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{ActivateVersion, Init, RecordMembership, SetAuthorities};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, InvalidError, PreconditionError, ProofError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Chain, Cluster, Record, Requester, SharedGuard};
@@ -90,7 +90,7 @@ pub(crate) fn record_membership(ctx: &mut ApplyContext<'_>, members: &RecordMemb
     Ok(Reply::Done(ctx.position(sequence)))
 }
 
-/// Replaces the command-signing CAs. `step::signature` has already verified this command's
+/// Replaces the command-signing CAs. `step::command_signature` has already verified this command's
 /// signature against both the current CAs and the new ones.
 pub(crate) fn set_authorities(ctx: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyResult {
     let new = &set.authorities;

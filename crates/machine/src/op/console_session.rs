@@ -3,8 +3,8 @@
 use audit::{Entry, Kind};
 use decision::{CredentialId, Timestamp};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{EndConsole, OpenConsole, Principal, TouchConsoleSession};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{

@@ -6,8 +6,8 @@
 
 use audit::{Entry, Kind};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{ApprovalDecision, Decide};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::encoding::Canonical;
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError};
 use crate::row::reply::{ApprovalReply, Reply};

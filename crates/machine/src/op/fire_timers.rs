@@ -6,7 +6,7 @@
 
 use decision::Timestamp;
 
-use crate::context::{ApplyContext, ApplyResult};
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, remove, settle_ended};

@@ -7,8 +7,8 @@
 use audit::{Detail, Entry, Kind};
 use decision::HaltMode;
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Engage, Principal, Release};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};

@@ -25,15 +25,15 @@ use decision::policy::Denied;
 use decision::{ApprovalId, Decision, NanoUsd, Reason, Rule, Verdict};
 
 use crate::active_halts::ActiveHalts;
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::PreExec;
-use crate::context::{ApplyContext, ApplyResult};
+use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
-use crate::guard::path::GuardPath;
 use crate::row::guard::not_negative_or_unset;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
 use crate::step::accounts::Accounts;
-use crate::step::counters::{
+use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, retry_after, trip,
     warnings, warnings_exhausted,
 };
@@ -43,7 +43,7 @@ use crate::step::dedup::{
 };
 use crate::step::facts::{CallApproval, CallFacts, has_max_pending, price, rule_results, select_denial};
 use crate::step::retry::answer_retry;
-use crate::step::verdict::{self, blocked_by};
+use crate::step::verdict_audit::{self, blocked_by};
 use crate::step::{approval, labels};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
@@ -102,8 +102,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         (decision, inputs) = facts.decide();
     }
     // A pending call added its labels when it got HITL.
-    let had_labels =
-        approval.is_call_pending() || same_number_call.as_ref().is_some_and(|stored| stored.labels_added);
+    let had_labels = approval.is_call_pending()
+        || same_number_call
+            .as_ref()
+            .is_some_and(|stored| stored.labels_added);
     let unapplied = UnappliedDecision {
         call,
         path: &path,
@@ -205,7 +207,7 @@ impl UnappliedDecision<'_> {
             budget_before,
             budget_after: accounts.own_available().unwrap_or(NanoUsd::ZERO),
             approval_id: approval_id.map_or(String::new(), ToString::to_string),
-            ..verdict::entry(ctx, &session, call, self.path, inputs)
+            ..verdict_audit::entry(ctx, &session, call, self.path, inputs)
         };
         let sequence = ctx.record(entry.decided(&self.decision));
         let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);

@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use audit::Kind;
 use decision::facts::Mode;
-use decision::labels::LABELS_MAX;
+use decision::session_labels::LABELS_MAX;
 
+use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::{PutBundle, PutGuard};
-use crate::context::{ApplyContext, ApplyError, ApplyResult};
 use crate::event::Event;
 use crate::guard::ancestors;
-use crate::guard::path::{GUARD_DEPTH_MAX, ancestry, assigned};
-use crate::overlay::{Overlay, RowsMut as _};
+use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry, assigned};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;
 use crate::row::reply::Reply;
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
+use crate::row_overlay::{Overlay, RowsMut as _};
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
 
@@ -102,7 +102,9 @@ fn check_policy_signature(
         let Some(keys) = &signer.policy_keys else { continue };
         let signer_ancestors = ancestors::on_path(rows, &signer_scope, &signer)?;
         let signer_is_descendant = put.scope.named().is_some()
-            && signer_ancestors.iter().any(|(ancestor, _)| *ancestor == put.scope);
+            && signer_ancestors
+                .iter()
+                .any(|(ancestor, _)| *ancestor == put.scope);
         let is_exempt =
             put.by.name.starts_with("cluster/admin/") && (signer_scope == put.scope || signer_is_descendant);
         if !is_exempt && !keys.iter().any(&mut *has_signed) {

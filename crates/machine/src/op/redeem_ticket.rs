@@ -4,8 +4,8 @@
 
 use audit::{Entry, Kind};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::Redeem;
-use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Redeemed, Reply};
 use crate::row::{Call, Record, Requester, Session};
 use crate::ticket_check::rejection_reason;

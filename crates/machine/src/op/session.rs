@@ -2,11 +2,11 @@
 //! session, and an operator's actions on sessions, their labels and their circuit breakers.
 
 use audit::{Entry, Kind};
-use decision::breaker::limits::RateWindow;
+use decision::breaker::session_limits::RateWindow;
 use decision::{Keyword, NanoUsd, Outcomes, Reason};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{ClearLabels, ControlSession, EndSession, RecordHeartbeats, ResetLatch, SessionAction};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::guard::evaluate;
 use crate::refusal::{AccessError, InvalidError, PreconditionError};
@@ -14,7 +14,7 @@ use crate::row::reply::Reply;
 use crate::row::{Fault, Record, Requester, ScopeState, Session, SessionStatus};
 use crate::scope::AccountId;
 use crate::step::approval::cancel_all;
-use crate::step::counters::{record_activity, update_scopes};
+use crate::step::counters_and_breaker::{record_activity, update_scopes};
 use crate::step::session::{WORK_PER_COMMAND_MAX, release_session_key, terminate};
 use crate::version;
 

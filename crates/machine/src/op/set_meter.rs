@@ -3,8 +3,8 @@
 
 use audit::{Entry, Kind};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{MeterChange, SetMeter};
-use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::meter::{METERS_MAX, Meter, MeterState, PeriodUsage};
 use crate::row::reply::Reply;

@@ -10,8 +10,8 @@
 use audit::{Entry, Kind};
 use decision::OrganizationId;
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::SetRevocation;
-use crate::context::{ApplyContext, ApplyResult};
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::key::revocation_range;
 use crate::row::reply::{CommitPosition, Reply};
@@ -53,7 +53,8 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     // INVARIANT: revoking again never removes the requirement that two users reinstate. Revoking
     // needs no signature, so it must not be able to weaken a protection.
     let was_two_person = existing.as_ref().is_some_and(|revoked| revoked.two_person);
-    let adds_two_person = command.two_person && !was_two_person && !(is_tenant && revoked_by_cluster_operator);
+    let adds_two_person =
+        command.two_person && !was_two_person && !(is_tenant && revoked_by_cluster_operator);
     // Revoking again has no effect, unless it adds the two-person rule or a cluster operator takes
     // over a tenant's revocation. The tenant can then no longer undo it.
     if existing.is_some() && (is_tenant || revoked_by_cluster_operator) && !adds_two_person {

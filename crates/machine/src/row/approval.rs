@@ -3,7 +3,7 @@
 //! A call that needs human approval is pending until an approver decides. The approver can also
 //! edit the call's parameters, and the edited call is called the successor.
 
-use decision::labels::Findings;
+use decision::session_labels::Findings;
 use decision::{
     AgentId, ApprovalId, Digest, HumanDecision, NanoUsd, OrganizationId, Reason, RequestId, SessionId,
     Terminal, Timestamp, ToolName, Transition,

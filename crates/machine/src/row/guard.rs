@@ -5,10 +5,10 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use decision::RuleSet;
-use decision::breaker::limits::Rate;
-use decision::catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
+use decision::breaker::session_limits::Rate;
 use decision::facts::Mode;
 use decision::policy::{Rule, check_rules};
+use decision::tool_catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, NanoUsd, PerBillion, ToolName,
     ToolPattern,

@@ -10,9 +10,9 @@ use crate::scope::{AccountId, GuardScope, Scope};
 decision::stored! {
     /// The key of one row.
     ///
-    /// The derived ordering equals the byte ordering of the keys on disk (`store::keys`), so a scan
-    /// returns the same rows from an in-memory map and from RocksDB. The CBOR encoding is used only
-    /// for the digest of state changes, and is not stored.
+    /// The derived ordering equals the byte ordering of the keys on disk (`store::db_keys`), so a
+    /// scan returns the same rows from an in-memory map and from RocksDB. The CBOR encoding is used
+    /// only for the digest of state changes, and is not stored.
     #[derive(PartialOrd, Ord)]
     pub enum Key {
         /// The cluster-wide settings and counters.

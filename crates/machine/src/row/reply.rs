@@ -1,6 +1,6 @@
 //! The replies to commands. They are among the row types because they are stored for retries.
 
-use decision::labels::Findings;
+use decision::session_labels::Findings;
 use decision::{
     ApprovalId, CredentialId, Digest, DurationNs, HaltMode, NanoUsd, Reason, SessionId, Timestamp, Verdict,
 };

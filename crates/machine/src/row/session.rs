@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use decision::breaker::limits::{self, RateWindow};
 use decision::breaker::loops::LoopState;
+use decision::breaker::session_limits::{self, RateWindow};
 use decision::{
     AgentId, ApprovalId, Digest, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason,
     RecentCall, SessionId, SessionKey, Timestamp, ToolName,
@@ -61,7 +61,7 @@ decision::stored! {
         /// The last allowed call.
         9 last_call: Option<LastCall>,
         /// The calls in the current window of each tool, for at most [`WINDOW_TOOLS_MAX`] tools.
-        10 windows: BTreeMap<ToolName, limits::Window>,
+        10 windows: BTreeMap<ToolName, session_limits::Window>,
         /// Set while the circuit breaker is tripped.
         11 trip: Option<Trip>,
         /// The highest call number so far, or 0 before the first call.

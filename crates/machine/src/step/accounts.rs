@@ -19,11 +19,11 @@ use audit::{Detail, Entry, Kind};
 use decision::facts::{Mode, Shortfall};
 use decision::{GuardId, Limit, NanoUsd, Reason, Timestamp};
 
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{PreExec, Principal, Request};
-use crate::context::{ApplyContext, ApplyResult};
-use crate::guard::path::GuardPath;
+use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
-use crate::row::hold::Metered;
+use crate::row::budget_hold::Metered;
 use crate::row::meter::CALL_TOKENS_MAX;
 use crate::row::reply::Reply;
 use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer};

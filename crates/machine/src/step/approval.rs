@@ -6,14 +6,14 @@
 //! successor, instead of the original.
 
 use audit::{Entry, Kind};
-use decision::labels::Findings;
+use decision::session_labels::Findings;
 use decision::{ApprovalId, Digest, Reason};
 
 use crate::active_halts::ActiveHalts;
+use crate::apply_context::ApplyContext;
 use crate::command::PreExec;
-use crate::context::ApplyContext;
 use crate::event::Event;
-use crate::guard::path::GuardPath;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::approval::Metering;
 use crate::row::{
     Approval, ApprovalStatus, Call, Fault, Key, PauseScope, PendingCall, Phase, Record, SESSION_RETENTION,

@@ -3,8 +3,8 @@
 use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
+use crate::apply_context::ApplyContext;
 use crate::command::Command;
-use crate::context::ApplyContext;
 use crate::principal::Principal;
 use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Record, Timer};
 

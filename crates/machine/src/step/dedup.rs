@@ -8,8 +8,8 @@ use std::borrow::Cow;
 
 use decision::{Digest, RequestId, SessionId};
 
+use crate::apply_context::{ApplyContext, ApplyResult, request_id_reused};
 use crate::command::PreExec;
-use crate::context::{ApplyContext, ApplyResult, request_id_reused};
 use crate::refusal::{ConflictError, InvalidError};
 use crate::row::{
     CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record, Requester,

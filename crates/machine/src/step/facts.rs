@@ -8,7 +8,7 @@
 //! the edited call is called the successor, and has its own nonce and digest.
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
-use decision::breaker::limits::{timed_out, total_calls_reached};
+use decision::breaker::session_limits::{timed_out, total_calls_reached};
 use decision::facts::Mode;
 use decision::policy::{Denied, Matched};
 use decision::{
@@ -17,15 +17,15 @@ use decision::{
 };
 
 use crate::active_halts::ActiveHalts;
+use crate::apply_context::ApplyContext;
 use crate::command::{Params, PreExec};
-use crate::context::ApplyContext;
+use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
-use crate::guard::path::GuardPath;
 use crate::row::{
     Approval, Call, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session, SessionStatus,
 };
 use crate::step::accounts::Accounts;
-use crate::step::counters::{candidate, current_call, identical_last_call, window_exceeded};
+use crate::step::counters_and_breaker::{candidate, current_call, identical_last_call, window_exceeded};
 
 /// A granted approval that is not bound to any nonce or digest, so that it allows no call.
 pub(crate) const UNBOUND_TRANSITION: Transition = Transition {

@@ -6,7 +6,7 @@
 
 use audit::{Detail, Entry, Kind};
 
-use crate::context::ApplyContext;
+use crate::apply_context::ApplyContext;
 use crate::row::{Fault, Guard, Key, Read as _, Row, Timer};
 use crate::scope::GuardScope;
 

@@ -3,7 +3,7 @@
 
 use audit::{Detail, Entry, Kind};
 
-use crate::context::ApplyContext;
+use crate::apply_context::ApplyContext;
 use crate::event::Event;
 use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, Record, Timer};
 use crate::scope::Scope;

@@ -5,12 +5,12 @@ use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
 use decision::{NanoUsd, SessionId};
 
-use crate::context::ApplyContext;
+use crate::apply_context::ApplyContext;
 use crate::event::Event;
-use crate::guard::path::GuardPath;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer, Unsettled};
 use crate::step::accounts::{Settle, own_available, settle};
-use crate::step::counters::trip_if_over_limit;
+use crate::step::counters_and_breaker::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::meters;
 

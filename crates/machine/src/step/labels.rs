@@ -7,8 +7,8 @@
 
 use decision::{AgentId, DurationNs, Keyword, Labels, OrganizationId};
 
-use crate::context::ApplyContext;
-use crate::guard::path::GuardPath;
+use crate::apply_context::ApplyContext;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, ScopeState, Session, Timer};
 use crate::scope::AccountId;
 

@@ -14,9 +14,9 @@ use audit::{Entry, Kind};
 use decision::facts::Shortfall;
 use decision::{MeterName, NanoUsd, Period, Timestamp};
 
+use crate::apply_context::ApplyContext;
 use crate::command::PreExec;
-use crate::context::ApplyContext;
-use crate::row::hold::{MeterCharge, Metered};
+use crate::row::budget_hold::{MeterCharge, Metered};
 use crate::row::meter::{CALL_TOKENS_MAX, METERS_MAX, Meter, MeterState, PeriodUsage, Unit};
 use crate::row::{Account, Fault, Hold, Record, Session, Timer, Unsettled};
 use crate::scope::AccountId;

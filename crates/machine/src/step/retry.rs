@@ -10,14 +10,14 @@ use audit::facts::DecisionInputs;
 use decision::{Facts, Rule, Status, Terminal, Transition, Verdict};
 
 use crate::active_halts::ActiveHalts;
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Params, PreExec};
-use crate::context::{ApplyContext, ApplyResult};
-use crate::guard::path::GuardPath;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::own_available;
 use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, status};
-use crate::step::verdict::{self, blocked_by};
+use crate::step::verdict_audit::{self, blocked_by};
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
 /// gets a denial with its own audit entry. That denial does not trip the circuit breaker or change
@@ -55,7 +55,7 @@ pub(crate) fn answer_retry(
     let entry = Entry {
         budget_before: available.unwrap_or_default(),
         budget_after: available.unwrap_or_default(),
-        ..verdict::entry(ctx, session, call, &path, facts)
+        ..verdict_audit::entry(ctx, session, call, &path, facts)
     };
     let sequence = ctx.record(entry.decided(&decision));
     // Rule R4 denies a call because of its approval. For a canceled call, that denial is final,

@@ -9,15 +9,15 @@ use audit::{Entry, Kind};
 use decision::{GuardId, RequestId, SessionId, Timestamp};
 
 use crate::active_halts;
-use crate::context::ApplyContext;
+use crate::apply_context::ApplyContext;
 use crate::event::Event;
-use crate::guard::path::{GuardPath, ancestry};
+use crate::guard::applicable_guards::{GuardPath, ancestry};
 use crate::row::{
     Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, SESSION_RETENTION,
     SESSION_STALE_AFTER, ScopeState, Session, SessionKeyIndex, SessionStatus, Table, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
-use crate::step::counters::update_scopes;
+use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
 use crate::step::{approval, halts, labels};
 

@@ -10,7 +10,7 @@ use machine::command::{
 use machine::row::{Key, Row};
 use machine::{Command, Guard, Refusal, Reply};
 
-use crate::log::{batch, run};
+use crate::log_batches::{batch, run};
 
 /// A cluster with one session of `acme/bot-1`.
 pub struct World {

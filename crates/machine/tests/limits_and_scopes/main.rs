@@ -8,8 +8,8 @@
 )]
 
 mod fixture;
-#[path = "../properties/log.rs"]
-mod log;
+#[path = "../properties/log_batches.rs"]
+mod log_batches;
 mod scopes;
 mod session_limits;
 mod storage_faults;

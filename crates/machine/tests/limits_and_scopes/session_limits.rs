@@ -7,7 +7,7 @@ use machine::row::{Key, Row};
 use machine::{BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Window};
 
 use crate::fixture::{World, control_session, register, request, root};
-use crate::log::{batch, run};
+use crate::log_batches::{batch, run};
 
 #[test]
 fn call_numbers_are_accepted_only_within_the_window() {

@@ -5,7 +5,7 @@ use machine::row::{Fault, Key, Row};
 use machine::{ApplyInput, Command, Guard, Overlay, Position, Reply, apply};
 
 use crate::fixture::{World, register, request};
-use crate::log::batch;
+use crate::log_batches::batch;
 
 #[test]
 fn retried_register_reports_an_unreadable_session() {

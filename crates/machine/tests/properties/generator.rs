@@ -19,10 +19,12 @@ use machine::row::Approval;
 use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, GuardScope, Scope};
 
-use super::lookup::{amount_in_use, approval_at, decide_approval, halted_scope, hold_at, rule_results, seal};
 use super::sample_values::{
     ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, admin_request, agent_principal, allocation, digest, guard_at,
     guards, request, root, set_meter, user,
+};
+use super::state_lookup::{
+    amount_in_use, approval_at, decide_approval, halted_scope, hold_at, rule_results, seal,
 };
 use super::step::{Call, Report, SESSIONS, Step};
 

@@ -9,7 +9,7 @@ use machine::row::{Key, Row, Session};
 use machine::{AccountId, Applied, Batch, Command, Refusal, Reply, Scope, invariants};
 
 use super::generator::{Generator, Rows};
-use super::log::{batch, run};
+use super::log_batches::{batch, run};
 use super::oracle::{Checked, Oracle, ensure};
 use super::sample_values::{request, root, user};
 use super::step::Step;

@@ -3,11 +3,11 @@
 
 use decision::Keyword;
 use decision::RuleSet;
-use decision::breaker::limits::Rate;
-use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
-use decision::catalog::{Catalog, ToolFact};
+use decision::breaker::session_limits::Rate;
+use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use decision::facts::Mode;
 use decision::policy::{self, Decimal, Effect, Expr, LabelTest, Predicate, Scalar, StateCondition, Test};
+use decision::tool_catalog::{Catalog, ToolFact};
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
     RequestId, Rule, RuleId, ToolPattern,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use decision::breaker::limits::Rate;
+use decision::breaker::session_limits::Rate;
 use decision::{AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId};
 use decision::{GuardId, ToolName};
 use machine::command::{
@@ -14,7 +14,7 @@ use machine::reply::{Reply, VerdictReply};
 use machine::row::{HaltMode, Key, Row, Session};
 use machine::{Command, Guard, GuardPath, GuardScope, PauseScope, TripPolicy, Window};
 
-use crate::log::{batch, run};
+use crate::log_batches::{batch, run};
 
 /// An in-memory state machine and the session that the test uses.
 pub struct World {

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::catalog::{Catalog, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
 use decision::params::json::Value;
 use decision::policy::{Effect, Expr, LabelTest, Rule};
+use decision::tool_catalog::{Catalog, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
 use decision::{GuardId, Keyword, Pattern, RuleId, ToolPattern};
 use goldenscript::ArgumentConsumer;
 use machine::command::{ClearLabels, Params, PostExec, PutBundle};

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use audit::Signer;
-use decision::breaker::limits::Rate;
-use decision::breaker::patterns::ErrorRate;
+use decision::breaker::session_limits::Rate;
+use decision::breaker::settings_and_detectors::ErrorRate;
 use decision::facts::Mode;
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, OrganizationId, Pattern, PerBillion, RequestId,

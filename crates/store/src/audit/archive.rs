@@ -17,12 +17,12 @@ use parking_lot::Mutex;
 
 use crate::audit::reader::{ChainView, first_sequence};
 use crate::context::StoreContext;
+use crate::db_keys;
 use crate::error::{BackfillError, StoreError};
-use crate::keys;
+use crate::fault_injection::fail_point;
 use crate::kv::{Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
 use crate::state::rows::DbRows;
-use crate::testing::fail_point;
 
 /// A handle to a node's archive of old audit entries.
 #[derive(Debug, Clone)]
@@ -67,7 +67,11 @@ const SEALS_PER_WRITE: usize = 16;
 const STEP_BYTES: usize = 64 << 20;
 
 impl Archive {
-    pub(crate) fn open(ctx: StoreContext, db: Arc<dyn KvStore>, recent_entries: u64) -> Result<Self, StoreError> {
+    pub(crate) fn open(
+        ctx: StoreContext,
+        db: Arc<dyn KvStore>,
+        recent_entries: u64,
+    ) -> Result<Self, StoreError> {
         let archive = Self {
             db,
             ctx,
@@ -188,7 +192,7 @@ impl Archive {
         }
         fail_point!(EntriesArchived);
         // INVARIANT: An entry is deleted from the state only after it is durable in the archive.
-        let (from, until) = (keys::number(0), keys::number(copied.next));
+        let (from, until) = (db_keys::number(0), db_keys::number(copied.next));
         let seals = copied
             .seals
             .into_iter()
@@ -207,13 +211,7 @@ impl Archive {
 
     /// Durably copies the sealed entries in `first..=until` from `state` to the archive, stopping
     /// after about `bytes_max` bytes.
-    fn copy(
-        &self,
-        state: &dyn Read,
-        first: u64,
-        until: u64,
-        bytes_max: usize,
-    ) -> Result<Copied, StoreError> {
+    fn copy(&self, state: &dyn Read, first: u64, until: u64, bytes_max: usize) -> Result<Copied, StoreError> {
         let (mut next, mut bytes, mut seals) = (first, 0, Vec::new());
         // Record the gaps with the first write. The gap between the archive and the state is
         // otherwise derived from the archive's last entry, which this copy changes.
@@ -226,7 +224,7 @@ impl Archive {
             let Some((Key::Seal(to), _)) = found.last() else {
                 break;
             };
-            let (from_key, until_key) = (keys::number(next), keys::number(to.saturating_add(1)));
+            let (from_key, until_key) = (db_keys::number(next), db_keys::number(to.saturating_add(1)));
             next = to.saturating_add(1);
             state.visit(Keyspace::Audit, &from_key, Some(&until_key), &mut |key, value| {
                 bytes = value.len().saturating_add(bytes);
@@ -234,7 +232,7 @@ impl Archive {
                 true
             })?;
             for (key, row) in found {
-                let (key, row) = (keys::encode(&key), machine::row::bytes(&row));
+                let (key, row) = (db_keys::encode(&key), machine::row::bytes(&row));
                 bytes = row.len().saturating_add(bytes);
                 ops.push(Op::Put(Keyspace::Rows, key.clone(), row));
                 seals.push(key);
@@ -284,7 +282,7 @@ impl Archive {
             gaps.pop();
         }
         let puts = entries.iter().map(codec::put_audit_entry);
-        let key = keys::encode(&Key::Seal(seal.to));
+        let key = db_keys::encode(&Key::Seal(seal.to));
         let seal = Op::Put(Keyspace::Rows, key, machine::row::bytes(&Row::Seal(seal.clone())));
         self.write(&puts.chain([seal, put_gaps(&gaps)]).collect::<Vec<_>>())
     }
@@ -295,10 +293,12 @@ impl Archive {
         let db = self.db.as_ref();
         let decode = |bytes: &[u8]| codec::decode_exact::<Vec<(u64, u64)>>(bytes);
         let name = "archive's list of gaps";
-        let recorded = codec::read(db, Keyspace::StateMeta, keys::MISSING, name, decode)?;
+        let recorded = codec::read(db, Keyspace::StateMeta, db_keys::MISSING, name, decode)?;
         let recorded = recorded.unwrap_or_default().into_iter();
         let mut gaps: Vec<Gap> = recorded.map(|(from, to)| Gap { from, to }).collect();
-        let newest = db.last(Keyspace::Audit)?.map(|(key, _)| keys::read_number(&key));
+        let newest = db
+            .last(Keyspace::Audit)?
+            .map(|(key, _)| db_keys::read_number(&key));
         let newest = newest.transpose().map_err(StoreError::corrupt)?;
         let from = newest.map_or(1, |newest| newest.saturating_add(1));
         if let Some(to) = first_sequence(state)?.map(|first| first.saturating_sub(1))
@@ -338,5 +338,5 @@ impl Archive {
 /// Returns the operation that records the list of gaps.
 fn put_gaps(gaps: &[Gap]) -> Op {
     let gaps: Vec<(u64, u64)> = gaps.iter().map(|gap| (gap.from, gap.to)).collect();
-    Op::put(Keyspace::StateMeta, keys::MISSING, machine::row::bytes(&gaps))
+    Op::put(Keyspace::StateMeta, db_keys::MISSING, machine::row::bytes(&gaps))
 }

@@ -8,8 +8,8 @@
 use audit::{Entry, Seal};
 use machine::row::{Fault, Key, Row, Rows as _};
 
+use crate::db_keys;
 use crate::error::StoreError;
-use crate::keys;
 use crate::kv::{Keyspace, Read, read_range};
 use crate::raft::codec;
 use crate::state::rows::DbRows;
@@ -24,7 +24,7 @@ pub(crate) struct ChainView<'v> {
 impl ChainView<'_> {
     /// Returns an entry, or `None` if it does not exist yet.
     pub fn entry(&self, sequence: u64) -> Result<Option<Entry>, StoreError> {
-        let key = keys::number(sequence);
+        let key = db_keys::number(sequence);
         let found = match self.recent.get(Keyspace::Audit, &key)? {
             None => self.archive.get(Keyspace::Audit, &key)?,
             found => found,
@@ -99,16 +99,16 @@ impl ChainView<'_> {
 
 /// Returns the sequence number of the first audit entry in a database.
 pub(crate) fn first_sequence(db: &dyn Read) -> Result<Option<u64>, StoreError> {
-    let sequence = |key: &[u8], _: &[u8]| keys::read_number(key).map_err(StoreError::corrupt);
+    let sequence = |key: &[u8], _: &[u8]| db_keys::read_number(key).map_err(StoreError::corrupt);
     Ok(read_range(db, Keyspace::Audit, &[], None, 1, sequence)?.pop())
 }
 
 /// Returns up to `max` entries whose sequence numbers are in `from..until`.
 fn entries(db: &dyn Read, from: u64, until: Option<u64>, max: usize) -> Result<Vec<Entry>, StoreError> {
-    let (from, until) = (keys::number(from), until.map(keys::number));
+    let (from, until) = (db_keys::number(from), until.map(db_keys::number));
     let until = until.as_ref().map(<[u8; 8]>::as_slice);
     read_range(db, Keyspace::Audit, &from, until, max, |key, bytes| {
-        decode(keys::read_number(key).map_err(StoreError::corrupt)?, bytes)
+        decode(db_keys::read_number(key).map_err(StoreError::corrupt)?, bytes)
     })
 }
 
@@ -125,5 +125,6 @@ fn seals(db: &dyn Read, from: u64, until: u64, max: usize) -> Result<Vec<Seal>, 
 }
 
 fn decode(sequence: u64, bytes: &[u8]) -> Result<Entry, StoreError> {
-    codec::decode_exact(bytes).map_err(|error| StoreError::Corrupt(format!("audit entry {sequence}: {error}")))
+    codec::decode_exact(bytes)
+        .map_err(|error| StoreError::Corrupt(format!("audit entry {sequence}: {error}")))
 }

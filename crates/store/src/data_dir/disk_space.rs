@@ -240,9 +240,13 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
 
 fn release_reserve(path: &Path) {
     match fs::remove_file(path) {
-        Ok(()) => tracing::warn!("the disk is almost full; released the disk space that was reserved for emergencies"),
+        Ok(()) => tracing::warn!(
+            "the disk is almost full; released the disk space that was reserved for emergencies"
+        ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(%error, "could not release the disk space that was reserved for emergencies"),
+        Err(error) => {
+            tracing::warn!(%error, "could not release the disk space that was reserved for emergencies")
+        }
     }
 }
 

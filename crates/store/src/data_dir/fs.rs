@@ -16,11 +16,11 @@ use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::{self, Identity, Lock};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::{SnapshotError, StoreError};
+use crate::fault_injection::fail_point;
 use crate::kv::rocks::{Kind, Missing, RocksStore};
 use crate::kv::{Keyspace, KvStore, Read};
-use crate::pending_params::PendingParams;
+use crate::pending_call_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
-use crate::testing::fail_point;
 
 /// A data directory that this process has locked.
 #[derive(Debug)]

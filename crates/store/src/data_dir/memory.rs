@@ -11,7 +11,7 @@ use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
 use crate::kv::KvStore;
 use crate::kv::memory::{CrashSurvival, MemoryDisk};
-use crate::pending_params::PendingParams;
+use crate::pending_call_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
 /// The simulated data directory of one node. Clones share the same data, which outlives the node.

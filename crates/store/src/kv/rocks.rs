@@ -108,8 +108,9 @@ impl RocksStore {
         wal_check::check(path, kind.durability())?;
         let (cache_divisor, buffer_divisor) = kind.memory_divisors();
         let buffer_bytes = u64::try_from(cache_bytes / buffer_divisor).unwrap_or(u64::MAX);
-        let buffer_bytes = usize::try_from(disk_monitor.cap_to_disk_fraction(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
-            .unwrap_or(usize::MAX);
+        let buffer_bytes =
+            usize::try_from(disk_monitor.cap_to_disk_fraction(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
+                .unwrap_or(usize::MAX);
         let mut options = Options::default();
         options.create_if_missing(missing == Missing::Create);
         options.create_missing_column_families(true);

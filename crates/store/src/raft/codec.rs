@@ -11,8 +11,8 @@ use openraft::EntryPayload;
 use openraft::errors::MembershipError;
 use openraft::impls::leader_id_adv::LeaderId;
 
+use crate::db_keys;
 use crate::error::StoreError;
-use crate::keys;
 use crate::kv::{Keyspace, Op, Read};
 use crate::raft::type_config::{Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 
@@ -84,23 +84,27 @@ pub(crate) fn read<T, E: Display>(
 }
 
 pub(crate) fn put_vote(vote: &Vote) -> Op {
-    Op::put(Keyspace::LogMeta, keys::VOTE, encode_vote(vote))
+    Op::put(Keyspace::LogMeta, db_keys::VOTE, encode_vote(vote))
 }
 
 pub(crate) fn put_purged(log_id: &LogId) -> Op {
-    Op::put(Keyspace::LogMeta, keys::PURGED, encode_log_id(log_id))
+    Op::put(Keyspace::LogMeta, db_keys::PURGED, encode_log_id(log_id))
 }
 
 pub(crate) fn put_applied(log_id: &LogId) -> Op {
-    Op::put(Keyspace::StateMeta, keys::APPLIED, encode_log_id(log_id))
+    Op::put(Keyspace::StateMeta, db_keys::APPLIED, encode_log_id(log_id))
 }
 
 pub(crate) fn put_membership(stored: &StoredMembership) -> Op {
-    Op::put(Keyspace::StateMeta, keys::MEMBERSHIP, encode_membership(stored))
+    Op::put(
+        Keyspace::StateMeta,
+        db_keys::MEMBERSHIP,
+        encode_membership(stored),
+    )
 }
 
 pub(crate) fn put_audit_entry(entry: &audit::Entry) -> Op {
-    let key = keys::number(entry.sequence);
+    let key = db_keys::number(entry.sequence);
     Op::put(Keyspace::Audit, &key, machine::row::bytes(entry))
 }
 

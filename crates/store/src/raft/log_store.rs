@@ -21,14 +21,14 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::context::StoreContext;
+use crate::db_keys;
 use crate::error::StoreError;
-use crate::keys;
+use crate::fault_injection::fail_point;
 use crate::kv::{self, DiskError, Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
 use crate::raft::log_cache::{self, LogCache, ReadPlan};
 use crate::raft::log_writer::Writer;
 use crate::raft::type_config::{Entry, LogId, Raft, Vote};
-use crate::testing::fail_point;
 
 /// The write side of the Raft log, which openraft owns.
 #[derive(Debug)]
@@ -88,10 +88,10 @@ impl LogGrowth {
 
     /// Reclaims the disk space of purged entries.
     pub fn compact_purged(&self) -> Result<(), StoreError> {
-        let Some(purged) = read_log_id(self.db.as_ref(), keys::PURGED, "purged log ID")? else {
+        let Some(purged) = read_log_id(self.db.as_ref(), db_keys::PURGED, "purged log ID")? else {
             return Ok(());
         };
-        let until = keys::number(purged.index.saturating_add(1));
+        let until = db_keys::number(purged.index.saturating_add(1));
         Ok(self.db.compact(Keyspace::LogEntries, &until)?)
     }
 }
@@ -121,9 +121,9 @@ impl LogStore {
         cache_bytes: usize,
     ) -> Result<Self, StoreError> {
         let (current, data_dir) = (&ctx.current, &ctx.data_dir);
-        let vote = codec::read(&*db, Keyspace::LogMeta, keys::VOTE, "vote", codec::decode_vote)?;
-        let purged = read_log_id(&*db, keys::PURGED, "purged log ID")?;
-        let committed = read_log_id(&*db, keys::COMMITTED, "committed log ID")?;
+        let vote = codec::read(&*db, Keyspace::LogMeta, db_keys::VOTE, "vote", codec::decode_vote)?;
+        let purged = read_log_id(&*db, db_keys::PURGED, "purged log ID")?;
+        let committed = read_log_id(&*db, db_keys::COMMITTED, "committed log ID")?;
         let last = match db.last(Keyspace::LogEntries)? {
             Some((key, value)) => Some(decode_stored(&key, &value)?.log_id),
             None => None,
@@ -244,8 +244,8 @@ impl RaftLogStorage<Raft> for LogStore {
         }
         self.0.committed_saved.store(index, Ordering::Relaxed);
         let op = match &committed {
-            Some(id) => Op::put(Keyspace::LogMeta, keys::COMMITTED, codec::encode_log_id(id)),
-            None => Op::Delete(Keyspace::LogMeta, keys::COMMITTED.to_vec()),
+            Some(id) => Op::put(Keyspace::LogMeta, db_keys::COMMITTED, codec::encode_log_id(id)),
+            None => Op::Delete(Keyspace::LogMeta, db_keys::COMMITTED.to_vec()),
         };
         // The result can be ignored, because after a failure the writer fails all later writes.
         self.0
@@ -265,7 +265,7 @@ impl RaftLogStorage<Raft> for LogStore {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let put = |entry: &Entry| {
-            let key = keys::number(entry.log_id.index);
+            let key = db_keys::number(entry.log_id.index);
             Op::put(Keyspace::LogEntries, &key, codec::encode_entry(entry))
         };
         let ops: Vec<Op> = entries.iter().map(put).collect();
@@ -414,7 +414,7 @@ fn read_entries(view: &dyn Read, range: std::ops::Range<u64>, bytes_max: usize) 
     let mut failure = None;
     let mut expected = range.start;
     let mut bytes = 0_usize;
-    let (from, until) = (keys::number(range.start), keys::number(range.end));
+    let (from, until) = (db_keys::number(range.start), db_keys::number(range.end));
     view.visit(
         Keyspace::LogEntries,
         &from,
@@ -450,7 +450,7 @@ fn read_entries(view: &dyn Read, range: std::ops::Range<u64>, bytes_max: usize) 
 }
 
 fn index_in_key(key: &[u8]) -> Result<u64, StoreError> {
-    keys::read_number(key).map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))
+    db_keys::read_number(key).map_err(|error| StoreError::Corrupt(format!("log entry: {error}")))
 }
 
 /// Decodes a stored entry and checks that its index matches its key.
@@ -467,7 +467,7 @@ fn decode_stored(key: &[u8], value: &[u8]) -> Result<Entry, StoreError> {
 
 /// Returns the operation that deletes the entries in `from..until`.
 fn delete_entries(from: u64, until: u64) -> Op {
-    let (from, until) = (keys::number(from), keys::number(until));
+    let (from, until) = (db_keys::number(from), db_keys::number(until));
     Op::DeleteRange(Keyspace::LogEntries, from.to_vec(), until.to_vec())
 }
 

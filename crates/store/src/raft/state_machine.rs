@@ -34,16 +34,16 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 
 use crate::audit::archive::Archive;
 use crate::context::StoreContext;
+use crate::db_keys;
 use crate::error::StoreError;
-use crate::keys;
+use crate::fault_injection::fail_point;
 use crate::kv::{Durability, Keyspace, Op, read_range};
 use crate::raft::codec;
 use crate::raft::log_cache;
 use crate::raft::type_config::{ApplyResponse, Entry, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
 use crate::snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData, SnapshotInfo};
-use crate::state::current::{Progress, read_meta};
+use crate::state::active_database::{Progress, read_meta};
 use crate::state::row_cache::StateDb;
-use crate::testing::fail_point;
 
 /// The replicated state machine, which openraft owns.
 #[derive(Debug)]
@@ -168,7 +168,10 @@ impl StateMachine {
             }
             applied = Some(log_id);
             let audit_head = overlay.chain().map_err(io::Error::other)?;
-            fingerprints.push((log_id.index, audit_head.map_or([0; 32], |audit_head| audit_head.fingerprint())));
+            fingerprints.push((
+                log_id.index,
+                audit_head.map_or([0; 32], |audit_head| audit_head.fingerprint()),
+            ));
             responses.extend(responder.map(|responder| (responder, response)));
         }
         let send = |(responder, response): (ApplyResponder<Raft>, ApplyResponse)| {
@@ -196,7 +199,11 @@ impl StateMachine {
         if !crate::injected_bug!(AuditOutsideBatch) {
             ops.append(&mut audit_ops);
         }
-        ops.extend(applied.iter().flat_map(|applied| self.applied_log_id_ops(applied)));
+        ops.extend(
+            applied
+                .iter()
+                .flat_map(|applied| self.applied_log_id_ops(applied)),
+        );
         if let Some(membership) = &membership {
             ops.push(codec::put_membership(membership));
             fail_point!(BeforeMembership);
@@ -229,12 +236,13 @@ impl StateMachine {
     /// ahead-of-log marker.
     fn applied_log_id_ops(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
         let first_unwritten = self.ctx.current.first_unwritten();
-        let may_have_had_marker = std::mem::replace(&mut self.may_have_marker, applied.index >= first_unwritten);
+        let may_have_had_marker =
+            std::mem::replace(&mut self.may_have_marker, applied.index >= first_unwritten);
         let marker_op = if self.may_have_marker {
-            let index = keys::number(first_unwritten).to_vec();
-            Some(Op::put(Keyspace::StateMeta, keys::AHEAD_OF_LOG, index))
+            let index = db_keys::number(first_unwritten).to_vec();
+            Some(Op::put(Keyspace::StateMeta, db_keys::AHEAD_OF_LOG, index))
         } else {
-            may_have_had_marker.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF_LOG.to_vec()))
+            may_have_had_marker.then(|| Op::Delete(Keyspace::StateMeta, db_keys::AHEAD_OF_LOG.to_vec()))
         };
         [codec::put_applied(applied)].into_iter().chain(marker_op)
     }
@@ -257,7 +265,7 @@ impl StateMachine {
         let installed = self.ctx.executor.run("installing a snapshot", install).await?;
         let state = StateDb::new(installed?, self.row_cache_capacity);
         #[cfg(feature = "fault-injection")]
-        crate::testing::injected_bugs::drop_table(state.db.as_ref())?;
+        crate::fault_injection::injected_bugs::drop_table(state.db.as_ref())?;
         self.rows = Arc::clone(&state);
         check_version(&self.rows)?;
         self.applied = info.applied;
@@ -395,7 +403,7 @@ struct GroupAuditEntries {
 
 impl Entries for GroupAuditEntries {
     fn entries(&self, from: u64, to: u64) -> Result<Vec<audit::Entry>, Fault> {
-        let (start, end) = (keys::number(from), keys::number(to.saturating_add(1)));
+        let (start, end) = (db_keys::number(from), db_keys::number(to.saturating_add(1)));
         let view = self.state.db.view();
         let decode = |_: &[u8], value: &[u8]| {
             codec::decode_exact::<audit::Entry>(value).map_err(|error| Fault::Storage(error.to_string()))

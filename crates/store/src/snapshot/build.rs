@@ -7,11 +7,11 @@ use sha2::{Digest as _, Sha256};
 
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
+use crate::fault_injection::fail_point;
 use crate::kv::{Keyspace, Read};
 use crate::raft::type_config::Raft;
 use crate::snapshot::{CHUNK_BYTES, Chunk, Snapshot, SnapshotData, SnapshotInfo};
-use crate::state::current::{CurrentState, read_meta};
-use crate::testing::fail_point;
+use crate::state::active_database::{CurrentState, read_meta};
 
 /// Hands an already built snapshot to openraft.
 ///
@@ -45,7 +45,9 @@ pub(crate) fn build(current: &CurrentState, data_dir: &dyn DataDir) -> Result<Sn
     let (applied, membership) = read_meta(view.as_ref())?;
     // The previous snapshot stays on disk until the new one is complete.
     let previous = data_dir.snapshot().map_or(0, |previous| previous.info().bytes);
-    let fits = data_dir.disk_monitor().check_space_for(state.db.size().max(previous));
+    let fits = data_dir
+        .disk_monitor()
+        .check_space_for(state.db.size().max(previous));
     fits.map_err(StoreError::io("building a snapshot"))?;
     let mut chunks = ChunkWriter {
         writer: data_dir.new_snapshot()?,

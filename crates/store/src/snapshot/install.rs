@@ -10,11 +10,11 @@ use sha2::{Digest as _, Sha256};
 use crate::audit::archive::Archive;
 use crate::data_dir::DataDir;
 use crate::error::{SnapshotError, StoreError};
+use crate::fault_injection::fail_point;
 use crate::kv::{Durability, KvStore, Op};
 use crate::raft::codec;
 use crate::snapshot::build::keyspace_for_tag;
 use crate::snapshot::{Chunk, SnapshotData};
-use crate::testing::fail_point;
 
 /// A stage of a snapshot installation, at which a test can abort it to simulate a crash.
 #[cfg(feature = "testing")]

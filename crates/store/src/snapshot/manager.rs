@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::blocking_executor::Executor;
 use crate::context::StoreContext;
 use crate::data_dir::SnapshotWriter;
 use crate::error::{SnapshotError, StoreError};
-use crate::executor::Executor;
+use crate::fault_injection::fail_point;
 use crate::raft::log_store::LogGrowth;
 use crate::snapshot::{self, Chunk, SnapshotData, SnapshotInfo};
-use crate::testing::fail_point;
 
 /// Builds and receives snapshots, and provides the current one for sending.
 #[derive(Debug, Clone)]

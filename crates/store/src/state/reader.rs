@@ -15,11 +15,11 @@ use tokio::sync::{broadcast, watch};
 
 use crate::audit::reader::ChainView;
 use crate::context::StoreContext;
+use crate::db_keys;
 use crate::error::StoreError;
-use crate::keys;
 use crate::kv::{Backlog, Keyspace, KvStore, Read};
 use crate::raft::type_config::{LogId, StoredMembership};
-use crate::state::current::{Progress, read_meta};
+use crate::state::active_database::{Progress, read_meta};
 use crate::state::row_cache::CachedReader;
 use crate::state::rows::DbRows;
 
@@ -247,7 +247,7 @@ impl StateView<'_> {
             hash.update(bytes);
         };
         self.view.visit(Keyspace::Rows, &[], None, &mut |key, value| {
-            if key.first() != Some(&keys::table::SEAL) {
+            if key.first() != Some(&db_keys::table::SEAL) {
                 update(key);
                 update(value);
             }

@@ -12,9 +12,9 @@ use machine::Change;
 use machine::row::{Fault, Key, Row, Rows};
 use parking_lot::Mutex;
 
-use crate::keys;
+use crate::db_keys;
 use crate::kv::{Keyspace, KvStore, Op};
-use crate::state::key_filter::KeyFilter;
+use crate::state::negative_cache::KeyFilter;
 use crate::state::rows::{DbRows, decode_row, read_row, scan_rows};
 use crate::state::timer_cache::TimerCache;
 
@@ -88,9 +88,9 @@ impl StateDb {
             .iter_mut()
             .map(|change| match change {
                 Change::Put(key, _, bytes) => {
-                    Op::Put(Keyspace::Rows, keys::encode(key), std::mem::take(bytes))
+                    Op::Put(Keyspace::Rows, db_keys::encode(key), std::mem::take(bytes))
                 }
-                Change::Delete(key) => Op::Delete(Keyspace::Rows, keys::encode(key)),
+                Change::Delete(key) => Op::Delete(Keyspace::Rows, db_keys::encode(key)),
             })
             .collect()
     }
@@ -125,11 +125,12 @@ impl Rows for StateDb {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         let db = self.db.as_ref();
         if let Key::Timer(..) = key {
-            return read_row(db, &keys::encode(key));
+            return read_row(db, &db_keys::encode(key));
         }
         #[cfg(feature = "fault-injection")]
         if matches!(key, Key::ScopeState(_)) && crate::injected_bug!(LatchDropped) {
-            return Ok(read_row(db, &keys::encode(key))?.map(crate::testing::injected_bugs::without_latch));
+            return Ok(read_row(db, &db_keys::encode(key))?
+                .map(crate::fault_injection::injected_bugs::without_latch));
         }
         if KeyFilter::covers(key) && self.key_filter.lock().is_absent(db, key)? {
             return Ok(None);
@@ -137,7 +138,7 @@ impl Rows for StateDb {
         // Only the applying task modifies the cache, so it can release the lock while it reads the
         // database. A `CachedReader` then never waits for that read.
         let (rows, transient) = (self.partition(key), is_transient(key));
-        let key = keys::encode(key);
+        let key = db_keys::encode(key);
         if let Some(row) = rows.lock().get(&key) {
             return Ok(row);
         }
@@ -155,7 +156,7 @@ impl Rows for StateDb {
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
         let db = self.db.as_ref();
         let is_timer_scan = matches!(from, Key::Timer(..)) && matches!(until, Key::Timer(..));
-        let (from, until) = (keys::encode(from), keys::encode(until));
+        let (from, until) = (db_keys::encode(from), db_keys::encode(until));
         if is_timer_scan {
             self.timers.lock().scan(db, &from, &until, limit)
         } else {
@@ -177,7 +178,7 @@ impl Rows for CachedReader {
         if KeyFilter::covers(key) && self.0.key_filter.lock().is_known_absent(key) {
             return Ok(None);
         }
-        let (partition, key) = (self.0.partition(key), keys::encode(key));
+        let (partition, key) = (self.0.partition(key), db_keys::encode(key));
         let cached = partition.lock().peek(&key);
         cached.map_or_else(|| read_row(self.0.db.as_ref(), &key), Ok)
     }

@@ -2,7 +2,7 @@
 
 use machine::row::{Fault, Key, Row, Rows};
 
-use crate::keys;
+use crate::db_keys;
 use crate::kv::{Keyspace, Read, read_range};
 use crate::raft::codec;
 
@@ -11,11 +11,11 @@ pub(crate) struct DbRows<'d>(pub &'d dyn Read);
 
 impl Rows for DbRows<'_> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        read_row(self.0, &keys::encode(key))
+        read_row(self.0, &db_keys::encode(key))
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
-        scan_rows(self.0, &keys::encode(from), &keys::encode(until), limit)
+        scan_rows(self.0, &db_keys::encode(from), &db_keys::encode(until), limit)
     }
 }
 
@@ -36,14 +36,14 @@ pub(crate) fn scan_rows(
         return Ok(Vec::new());
     }
     read_range(db, Keyspace::Rows, from, Some(until), limit, |key, value| {
-        let decoded_key = keys::decode(key).map_err(|error| Fault::Storage(error.to_string()))?;
+        let decoded_key = db_keys::decode(key).map_err(|error| Fault::Storage(error.to_string()))?;
         Ok((decoded_key, decode_row(key, value)?))
     })
 }
 
 /// Decodes a row. `key` is used only in the error message.
 pub(crate) fn decode_row(key: &[u8], bytes: &[u8]) -> Result<Row, Fault> {
-    codec::decode_exact(bytes).map_err(|error| match keys::decode(key) {
+    codec::decode_exact(bytes).map_err(|error| match db_keys::decode(key) {
         Ok(key) => Fault::Storage(format!("row {key:?}: {error}")),
         Err(_) => Fault::Storage(format!("row {key:02x?}: {error}")),
     })

@@ -13,7 +13,7 @@ use std::ops::Bound;
 use decision::{DurationNs, Timestamp};
 use machine::row::{Fault, Key, Row};
 
-use crate::keys;
+use crate::db_keys;
 use crate::kv::Read;
 use crate::state::rows::scan_rows;
 
@@ -35,7 +35,7 @@ impl Default for TimerCache {
     fn default() -> Self {
         Self {
             rows: BTreeMap::new(),
-            horizon: vec![keys::table::TIMER],
+            horizon: vec![db_keys::table::TIMER],
         }
     }
 }
@@ -70,7 +70,7 @@ impl TimerCache {
         self.range(from, until)
             .take(limit)
             .map(|(key, row)| {
-                let key = keys::decode(key).map_err(|error| Fault::Storage(error.to_string()))?;
+                let key = db_keys::decode(key).map_err(|error| Fault::Storage(error.to_string()))?;
                 Ok((key, row.clone()))
             })
             .collect()
@@ -78,8 +78,8 @@ impl TimerCache {
 
     /// Returns whether any timer has expired at `now`.
     pub fn is_due(&mut self, db: &dyn Read, now: Timestamp) -> Result<bool, Fault> {
-        let after = keys::timer_bound(now.plus(DurationNs::from_nanos(1)));
-        Ok(!self.scan(db, &[keys::table::TIMER], &after, 1)?.is_empty())
+        let after = db_keys::timer_bound(now.plus(DurationNs::from_nanos(1)));
+        Ok(!self.scan(db, &[db_keys::table::TIMER], &after, 1)?.is_empty())
     }
 
     fn range(&self, from: &[u8], until: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &Row)> {
@@ -89,13 +89,13 @@ impl TimerCache {
 
     /// Moves the horizon beyond `until`, or as far as `ROWS_READ_MAX` rows permit.
     fn move_horizon(&mut self, db: &dyn Read, until: &[u8]) -> Result<(), Fault> {
-        let ahead = keys::timer_expiry(until).map(|time| keys::timer_bound(time.plus(LOOKAHEAD)));
+        let ahead = db_keys::timer_expiry(until).map(|time| db_keys::timer_bound(time.plus(LOOKAHEAD)));
         let horizon = ahead.unwrap_or_default().max(until.to_vec());
         let rows = scan_rows(db, &self.horizon, &horizon, ROWS_READ_MAX)?;
         let is_complete = rows.len() < ROWS_READ_MAX;
         let rows: Vec<_> = rows
             .into_iter()
-            .map(|(key, row)| (keys::encode(&key), row))
+            .map(|(key, row)| (db_keys::encode(&key), row))
             .collect();
         self.horizon = match rows.last() {
             // The row limit ended the read, so the horizon moves only to the smallest key after the

@@ -214,7 +214,14 @@ async fn truncated_last_record_is_discarded() {
     let (vote_offset, end) = (*records(&file).last().unwrap(), fs::read(&file).unwrap().len());
     // Each case gives the remaining bytes of the vote and the number of zeros after them. A crash
     // can extend a file without writing its data.
-    for (remaining, zeros) in [(0, 4_096), (3, 0), (6, 1), (7, 0), (8, 3), (end - vote_offset - 1, 0)] {
+    for (remaining, zeros) in [
+        (0, 4_096),
+        (3, 0),
+        (6, 1),
+        (7, 0),
+        (8, 3),
+        (end - vote_offset - 1, 0),
+    ] {
         let copy = modified_copy(&dir, &file, |bytes| {
             bytes.truncate(vote_offset + remaining);
             bytes.resize(vote + remaining + zeros, 0);

@@ -18,10 +18,8 @@ mod fixture;
 mod format_compat;
 #[path = "../../../machine/tests/properties/generator.rs"]
 mod generator;
-#[path = "../../../machine/tests/properties/log.rs"]
-mod log;
-#[path = "../../../machine/tests/properties/lookup.rs"]
-mod lookup;
+#[path = "../../../machine/tests/properties/log_batches.rs"]
+mod log_batches;
 mod power_loss;
 mod raft_storage;
 mod random_logs;
@@ -32,5 +30,7 @@ mod sample_values;
 mod seed;
 mod sigkill;
 mod snapshots;
+#[path = "../../../machine/tests/properties/state_lookup.rs"]
+mod state_lookup;
 #[path = "../../../machine/tests/properties/step.rs"]
 mod step;

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use crate::fixture::{Backend, Rng, apply, entry, log_id, recover};
 use crate::generator::{Generator, Rows};
-use crate::log::{batch, run};
+use crate::log_batches::{batch, run};
 use crate::seed::seed;
 use crate::step::step;
 

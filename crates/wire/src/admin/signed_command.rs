@@ -13,7 +13,7 @@ use machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::admin::{self, SessionCommand};
-use crate::admin::{approval, bundle};
+use crate::admin::{approval, guard_bundle};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
 use crate::validate::{ValidationError, reject};
@@ -59,8 +59,8 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         BudgetsAdjustRequest: |request| to_signable(admin::adjust_budget(request, caller()).map(Command::AdjustSpend));
         BudgetsAllocateRequest: |request| to_signable(admin::allocate(request, caller()).map(Command::AllocateBudget));
         BudgetsReturnRequest: |request| to_signable(admin::return_allocation(request, caller()).map(Command::ReturnAllocation));
-        GuardsPutRequest: |request| for_request(&bundle::from_single_put(request.clone()));
-        GuardsPutBundleRequest: |request| to_signable(bundle::put_bundle(request, caller()).map(Command::PutBundle));
+        GuardsPutRequest: |request| for_request(&guard_bundle::from_single_put(request.clone()));
+        GuardsPutBundleRequest: |request| to_signable(guard_bundle::put_bundle(request, caller()).map(Command::PutBundle));
         ApprovalsDecideRequest: |request| to_signable(approval::decide(request, caller()).map(Command::Decide));
         SessionsResetCircuitRequest: |request| match request.scope.is_empty() {
             true => for_session(SessionAction::ResetCircuit, &request.request_id, &request.session_id, &request.justification),

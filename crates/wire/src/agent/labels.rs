@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use decision::labels::{Findings, LABELS_MAX};
+use decision::session_labels::{Findings, LABELS_MAX};
 use decision::{Keyword, Labels, Signal};
 
 use crate::validate::{ValidationError, id, max_items};

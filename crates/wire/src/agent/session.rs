@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use decision::breaker::limits::Window;
+use decision::breaker::session_limits::Window;
 use decision::{Timestamp, ToolName};
 use machine::Guard;
 use machine::query::SessionView;

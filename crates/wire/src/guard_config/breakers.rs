@@ -1,6 +1,6 @@
 //! Conversion of a guard's breakers, which detect loops, retry storms and high error rates.
 
-use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
+use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use decision::{Breakers, Loops};
 
 use super::{above_zero, texts, tools};

@@ -4,11 +4,11 @@
 //! This module also converts tool types, and the `given` section of a policy rule, which tests the
 //! catalog and the session's labels.
 
-use decision::catalog::{
+use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
+use decision::tool_catalog::{
     BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink,
     ToolFact,
 };
-use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
 use decision::{Keyword, Pattern};
 
 use super::setting::Setting;

@@ -5,7 +5,7 @@
 //! defines the unit, and the meaning of a zero or absent value.
 
 use decision::RuleSet;
-use decision::breaker::limits::Rate;
+use decision::breaker::session_limits::Rate;
 use decision::{
     AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex,
 };

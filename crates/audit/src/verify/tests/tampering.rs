@@ -14,7 +14,7 @@ use crate::entry::{Entry, Kind};
 use crate::error::{ChainError, Error};
 use crate::seal::seal;
 use crate::transparency::checkpoint::Checkpoint;
-use crate::verify::tests::mutations::MUTATIONS;
+use crate::verify::tests::field_mutations::MUTATIONS;
 
 #[test]
 fn modified_field_is_reported_at_its_entry() {

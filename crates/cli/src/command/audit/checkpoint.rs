@@ -10,7 +10,7 @@
 use audit::transparency::merkle::Prover;
 use audit::transparency::signed_note::NoteSignature;
 use audit::transparency::witness;
-use audit::{Checkpoint, Frontier, WitnessKey, canonical};
+use audit::{Checkpoint, Frontier, WitnessKey, canonical_encoding};
 use decision::hex;
 use futures::future::join_all;
 use hyper::StatusCode;
@@ -21,7 +21,7 @@ use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use crate::args::{Output, RemoteArgs, TakeCheckpoint};
 use crate::atomic_file::AtomicFile;
 use crate::command::audit::witness::{ADD_CHECKPOINT_PATH, send_request};
-use crate::command::audit::{key, next_entry};
+use crate::command::audit::{next_entry, signing_keys};
 use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus, file_error};
 use crate::output;
@@ -43,7 +43,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         (remote, checkpoint)
     };
     let mut keys = audit::KeyRing::default();
-    for key in key::keys(&remote).await? {
+    for key in signing_keys::keys(&remote).await? {
         keys.trust(key.public, key.node)?;
     }
     let signed = checkpoint.signed(&keys)?;
@@ -248,7 +248,7 @@ async fn prove(
                 let item = item.map_err(|_elapsed| incomplete())??;
                 if let Some(Item::Entry(message)) = item.ok_or_else(incomplete)?.item {
                     let entry = next_entry(&message, prover.tree().size())?;
-                    prover.push(&canonical::hash(&entry));
+                    prover.push(&canonical_encoding::hash(&entry));
                 }
             }
         }

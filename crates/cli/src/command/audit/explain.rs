@@ -5,10 +5,10 @@ use std::io::BufReader;
 use std::path::Path;
 
 use audit::facts::{CallMetadata, DecisionInputs};
-use audit::replay::recompute_verdict;
 use audit::signed_command::{Proof, revocation_keys};
+use audit::verdict_replay::recompute_verdict;
 use audit::{Entry, Kind};
-use decision::labels::Findings;
+use decision::session_labels::Findings;
 use decision::{Digest, Rule, hex};
 use machine::Guard;
 use serde_json::{Value, json};
@@ -17,9 +17,9 @@ use wire::proto::haltgate::admin::v1::GuardsListRequest;
 use wire::proto::haltgate::audit::v1::AuditGetEntryRequest;
 
 use crate::args::{Explain, Output};
+use crate::audit_export_format::Line;
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::export::Line;
 use crate::output::{self, Style};
 
 const FIELDS: &str = "sequence kind time actor signed organization agent session tool verdict reason rule \

@@ -11,15 +11,15 @@
 use std::io::{BufRead, BufReader, Read as _};
 use std::path::Path;
 
-use audit::replay::{Replayed, Replayer};
+use audit::verdict_replay::{Replayed, Replayer};
 use audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
 use decision::hex;
 use machine::signed_command::SignedCommandVerifier;
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
+use crate::audit_export_format::{KeyLine, Line, unhex_array};
 use crate::error::{CliError, ExitStatus, file_error};
-use crate::export::{KeyLine, Line, unhex_array};
 use crate::output;
 use crate::trust_anchors::{self, Cosignature};
 

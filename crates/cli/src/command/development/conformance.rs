@@ -15,7 +15,9 @@ pub fn run(path: &Path) -> Result<(), CliError> {
     let failed = outcomes.iter().filter(|outcome| !outcome.passed()).count();
     outln!("{} passed, {failed} failed", total - failed);
     if failed > 0 || total == 0 {
-        return Err(CliError::failure(format!("{failed} of {total} test vectors failed")).context(path.display()));
+        return Err(
+            CliError::failure(format!("{failed} of {total} test vectors failed")).context(path.display()),
+        );
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::command::audit::export;
-use crate::command::audit::key::keys;
+use crate::command::audit::signing_keys::keys;
 use crate::command::audit::verify::{TrustedInputs, verify};
 use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 use crate::connection::{Remote, dollars_to_nanos};
@@ -74,12 +74,18 @@ impl Demo {
                     step(&format!("call {attempt}: ALLOW, but the tool failed: {error}"))
                 }
                 Err(denial) => step(&format!("call {attempt}: {denial}")),
-                Ok(()) => return Err(CliError::failure("the demo failed: a tool that is meant to fail succeeded")),
+                Ok(()) => {
+                    return Err(CliError::failure(
+                        "the demo failed: a tool that is meant to fail succeeded",
+                    ));
+                }
             }
         }
         match run_tool(&agent, search, ToolOutput::new(())).await {
             Err(RunError::Denied { .. }) => Ok(()),
-            _ => Err(CliError::failure("the demo failed: the looping agent was not stopped")),
+            _ => Err(CliError::failure(
+                "the demo failed: the looping agent was not stopped",
+            )),
         }
     }
 
@@ -168,7 +174,11 @@ impl Demo {
         let call = Call::new("web_search", json!({ "query": "still there?" })).estimated(usd("0.01")?);
         match run_tool(&agent, call, ToolOutput::new(())).await {
             Err(denial) => step(&format!("next call from bot-1: {denial}")),
-            Ok(()) => return Err(CliError::failure("the demo failed: a call was allowed although the kill switch was engaged")),
+            Ok(()) => {
+                return Err(CliError::failure(
+                    "the demo failed: a call was allowed although the kill switch was engaged",
+                ));
+            }
         }
         Ok(())
     }
@@ -191,7 +201,9 @@ impl Demo {
         let changed = text.replacen("\"verdict\":\"DENY\"", "\"verdict\":\"ALLOW\"", 1);
         std::fs::write(&tampered, changed).map_err(file_error(&tampered))?;
         let Err(error) = verify(&tampered, &trusted, Unsealed::Refuse) else {
-            return Err(CliError::failure("the demo failed: a deliberately modified audit export passed verification"));
+            return Err(CliError::failure(
+                "the demo failed: a deliberately modified audit export passed verification",
+            ));
         };
         let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));
         let reason = error.trim_start_matches(&prefix);

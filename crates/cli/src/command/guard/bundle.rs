@@ -43,7 +43,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
         } => {
             // Check that the file exists, because `signer` would otherwise generate a new key.
             std::fs::metadata(&key_file).map_err(file_error(&key_file))?;
-            let guards = wire::admin::bundle::guards(&read(guards)?).map_err(CliError::usage)?;
+            let guards = wire::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?;
             let bundle = PutBundle::signed_data(&guards);
             let signature = hex(&bundle.sign(&signer(&key_file)?));
             let value = json!({ "signature": signature, "signed_text": bundle.text() });

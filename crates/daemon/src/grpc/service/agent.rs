@@ -19,9 +19,9 @@ use crate::auth::admission::RequestContext;
 pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
 pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
-pub use crate::pipeline::pre_exec::pre_exec;
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
+pub use crate::verdict_pipeline::pre_exec::pre_exec;
 
 /// How long a heartbeat waits for this node to catch up with the leader if the agent's view of its
 /// session differs from this node's (drift). The timeout is short because heartbeats must also work

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use audit::{Checkpoint, Entry, Frontier, Seal, canonical};
+use audit::{Checkpoint, Entry, Frontier, Seal, canonical_encoding};
 use decision::OrganizationId;
 use machine::row::Read as _;
 use tokio::sync::Mutex;
@@ -97,7 +97,7 @@ pub async fn get_entry(
     }
     let seal = seals.first().filter(|seal| seal.signature(sequence).is_some());
     Ok(proto::AuditGetEntryResponse {
-        hash: canonical::hash(&entry).to_vec(),
+        hash: canonical_encoding::hash(&entry).to_vec(),
         sealed: seal.is_some(),
         entry: Some(wire::audit::entry_message(&entry, seal)),
     })
@@ -161,7 +161,7 @@ async fn earlier_tree(
     let read = tokio::task::spawn_blocking(move || {
         let _guard = guard;
         // Read one entry at a time to bound the memory, because some contain guard bodies.
-        let hash = |sequence| Some(canonical::hash(&reader.entry(sequence).ok()??));
+        let hash = |sequence| Some(canonical_encoding::hash(&reader.entry(sequence).ok()??));
         for sequence in tree.size() + 1..=size {
             tree.push(&hash(sequence)?);
         }

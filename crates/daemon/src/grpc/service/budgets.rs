@@ -18,7 +18,7 @@ use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
 use crate::state::ServerState;
 use crate::state::cluster_access::ClusterAccess;
-use crate::state::proposal::Proposal;
+use crate::state::typed_proposal::Proposal;
 
 pub async fn set(
     state: &Arc<ServerState>,
@@ -136,7 +136,8 @@ pub async fn get(
         let reason = format!("this identity may not access {id}");
         return Err(state.admission.deny(ctx, "organization", reason));
     }
-    let account = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no budget account")))?;
+    let account =
+        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no budget account")))?;
     Ok(proto::BudgetsGetResponse {
         account: Some(account),
         log_index,

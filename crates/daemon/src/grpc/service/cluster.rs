@@ -14,7 +14,7 @@ use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError, ValidationError, admin};
 
 use crate::auth::admission::RequestContext;
-use crate::auth::signing_cas;
+use crate::auth::command_signing_cas;
 use crate::config::{Config, ConfigError};
 use crate::grpc::service::{ResponseStream, Sender};
 use crate::identity::Identity;
@@ -367,7 +367,7 @@ pub fn bootstrap_config(
 ) -> Result<BootstrapConfig, ConfigError> {
     Ok(BootstrapConfig {
         default_guard: config.default_guard()?,
-        authorities: Some(signing_cas::initial(config)?),
+        authorities: Some(command_signing_cas::initial(config)?),
         by,
         members,
         allow_unbudgeted_organizations: config.cluster.allow_unbudgeted_organizations,

@@ -14,7 +14,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
 use crate::identity::Identity;
-use crate::identity::api_key::{ApiKey, ConsoleToken};
+use crate::identity::bearer_credential::{ApiKey, ConsoleToken};
 use crate::identity::caller::PresentedCredential;
 use crate::state::ServerState;
 

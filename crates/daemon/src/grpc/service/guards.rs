@@ -9,7 +9,7 @@ use machine::row::{Read as _, Rows};
 use machine::{Guard, GuardPath, Overlay, Refusal, lint_warnings, query};
 use store::StateView;
 use wire::admin::dry_run::{self, CheckResult, Subject};
-use wire::admin::{self, bundle};
+use wire::admin::{self, guard_bundle};
 use wire::agent::ParsedPreExec;
 use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
@@ -17,9 +17,9 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::rbac::{self, Target};
-use crate::pipeline::evaluate;
 use crate::state::ServerState;
 use crate::state::cluster_access::{log_index, storage_error};
+use crate::verdict_pipeline::evaluate;
 
 pub async fn put(
     state: &Arc<ServerState>,
@@ -28,7 +28,7 @@ pub async fn put(
 ) -> Result<proto::GuardsPutResponse, RpcError> {
     let put = admin::put_guard(&message, ctx.principal())?;
     if !message.signature.is_empty() {
-        let mut response = put_bundle(state, ctx, bundle::from_single_put(message)).await?;
+        let mut response = put_bundle(state, ctx, guard_bundle::from_single_put(message)).await?;
         return Ok(proto::GuardsPutResponse {
             guard: response.guards.pop(),
             log_index: response.log_index,
@@ -50,7 +50,7 @@ pub async fn put_bundle(
     ctx: &RequestContext,
     message: proto::GuardsPutBundleRequest,
 ) -> Result<proto::GuardsPutBundleResponse, RpcError> {
-    let bundle = bundle::put_bundle(&message, ctx.principal())?;
+    let bundle = guard_bundle::put_bundle(&message, ctx.principal())?;
     let guards = bundle.guards.clone();
     for (scope, _) in &guards {
         state.admission.check_role(ctx, rbac::guard_write_target(scope))?;

@@ -17,7 +17,7 @@ use wire::{RpcError, admin};
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
 use crate::state::cluster_access::node_id;
-pub use crate::tasks::drill::drill;
+pub use crate::tasks::kill_switch_drill::drill;
 
 /// The time after a request's arrival at which the node responds, even if some nodes have not
 /// confirmed. Including the network round trip, the operator gets a response within one second.

@@ -23,8 +23,8 @@ use crate::grpc::service::ResponseStream;
 use crate::grpc::subscription::{LIVENESS_INTERVAL, StreamLiveness};
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
-use crate::pipeline::pre_exec;
 use crate::state::ServerState;
+use crate::verdict_pipeline::pre_exec;
 
 /// A request or a response, with its context.
 type WithContext<T> = Result<(T, RequestContext), Status>;

@@ -10,9 +10,9 @@ use wire::RpcError;
 use wire::proto::shackle::v1 as proto;
 
 use crate::auth::admission::RequestContext;
-use crate::pipeline::pre_exec;
 use crate::state::ServerState;
 use crate::state::cluster_access::ClusterAccess;
+use crate::verdict_pipeline::pre_exec;
 
 /// Consumes a ticket. The call may run only if the response has `redeemed` set.
 pub async fn redeem(

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::lex::{Part, Word};
-use crate::fuel::Fuel;
+use crate::work_limit::Fuel;
 
 /// The variables that a script has assigned so far.
 #[derive(Default)]

@@ -11,7 +11,7 @@
 use std::borrow::Cow;
 use std::mem::take;
 
-use crate::inspect::lookup::in_word_list;
+use crate::inspect::list_lookup::in_word_list;
 
 /// The maximum number of word parts and operators in one script.
 const TOKENS_MAX: usize = 4096;
@@ -24,10 +24,7 @@ pub(super) enum Part<'t> {
     /// Text in quotes or after a backslash.
     Quoted(Cow<'t, str>),
     /// `$name` or `${name}`. `is_quoted` is true inside double quotes.
-    Variable {
-        name: &'t str,
-        is_quoted: bool,
-    },
+    Variable { name: &'t str, is_quoted: bool },
     /// A command or process substitution, with the script inside it.
     Substitution(&'t str),
     /// An expansion whose value cannot be determined statically.

@@ -6,13 +6,13 @@
 
 use std::cmp::Ordering;
 
-use super::tree::{Node, Op, Variable};
-use crate::fuel::Fuel;
+use super::syntax_tree::{Node, Op, Variable};
 use crate::params::json::is_key;
 use crate::policy::decimal::Exact;
 use crate::policy::input::{CallContext, CallInput};
 use crate::policy::value::Operand;
-use crate::value::pattern::Pattern;
+use crate::value::wildcard_pattern::Pattern;
+use crate::work_limit::Fuel;
 
 /// Evaluates the tree. If `call` is `None`, reading a variable is an error, so a successful result
 /// is the same for every call.

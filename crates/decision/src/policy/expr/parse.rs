@@ -3,10 +3,10 @@
 //! The parser enforces limits on length, depth and node count as it runs, so untrusted input cannot
 //! overflow the stack.
 
-use super::tree::{EXPR_BYTES_MAX, EXPR_DEPTH_MAX, EXPR_NODES_MAX, Node, Op, Variable};
+use super::syntax_tree::{EXPR_BYTES_MAX, EXPR_DEPTH_MAX, EXPR_NODES_MAX, Node, Op, Variable};
+use crate::inspector_signal::Signal;
 use crate::policy::decimal::Decimal;
 use crate::policy::value::Scalar;
-use crate::signal::Signal;
 
 /// An expression is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -7,8 +7,8 @@ use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 
 use super::READ_BYTES_MAX;
 use crate::data_dir::memory::MemoryNode;
+use crate::db_keys;
 use crate::error::StoreError;
-use crate::keys;
 use crate::kv::memory::CrashSurvival;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
@@ -40,7 +40,7 @@ async fn reopen_with(op: Op) -> Result<Store, StoreError> {
 }
 
 fn key(index: u64) -> Vec<u8> {
-    keys::number(index).to_vec()
+    db_keys::number(index).to_vec()
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn corrupt_or_missing_entry_is_reported_with_its_index() {
             .contains("log entry 9")
     );
     let purged = codec::encode_log_id(&entry(3, 0).log_id);
-    let error = reopen_with(Op::Put(Keyspace::LogMeta, keys::PURGED.to_vec(), purged))
+    let error = reopen_with(Op::Put(Keyspace::LogMeta, db_keys::PURGED.to_vec(), purged))
         .await
         .unwrap_err();
     assert!(

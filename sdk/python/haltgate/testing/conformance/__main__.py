@@ -26,7 +26,7 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import unquote
 
-from haltgate._core import Attempt
+from haltgate._client_logic import Attempt
 from haltgate._http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate

@@ -3,17 +3,17 @@
 
 #[path = "../../../../../machine/tests/properties/generator.rs"]
 mod generator;
-#[path = "../../../../../machine/tests/properties/log.rs"]
-mod log;
-#[path = "../../../../../machine/tests/properties/lookup.rs"]
-mod lookup;
+#[path = "../../../../../machine/tests/properties/log_batches.rs"]
+mod log_batches;
 #[path = "../../../../../machine/tests/properties/sample_values.rs"]
 mod sample_values;
+#[path = "../../../../../machine/tests/properties/state_lookup.rs"]
+mod state_lookup;
 #[path = "../../../../../machine/tests/properties/step.rs"]
 mod step;
 
 use audit::facts::DecisionInputs;
-use audit::replay::Replayed;
+use audit::verdict_replay::Replayed;
 use audit::{ChainHead, Entry, KeyRing, Kind, Signer, Unsealed, link, seal};
 use machine::command::RegisterKey;
 use machine::{Command, Guard};
@@ -22,8 +22,8 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 
 use super::{ExportChecker, TrustedInputs};
+use crate::audit_export_format::{EntryLine, KeyLine, Line, SealLine};
 use crate::error::CliError;
-use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
 fn signer() -> Signer {
     Signer::from_seed(&[9; 32])
@@ -37,8 +37,8 @@ fn chain(count: usize) -> Vec<Entry> {
     let (node, public) = ("exporter".to_owned(), signer().public());
     commands.push(Command::RegisterKey(RegisterKey { node, public }));
     while generated < count {
-        let batch = log::batch(generated, now, commands);
-        let applied = log::run(&mut rows, &chain, generated, &batch);
+        let batch = log_batches::batch(generated, now, commands);
+        let applied = log_batches::run(&mut rows, &chain, generated, &batch);
         generated += batch.commands.len();
         chain.extend(applied.entries);
         let replies = batch.commands.iter().zip(&applied.replies);

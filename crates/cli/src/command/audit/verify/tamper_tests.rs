@@ -5,7 +5,7 @@ use decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
 
 use super::{ExportChecker, TrustedInputs, not_authenticated};
-use crate::export::{EntryLine, KeyLine, Line, SealLine};
+use crate::audit_export_format::{EntryLine, KeyLine, Line, SealLine};
 
 const ENTRIES: u64 = 300;
 /// The number of entries per seal.

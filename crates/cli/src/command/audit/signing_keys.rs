@@ -1,0 +1,103 @@
+//! `haltgate audit key`: lists, rotates and retires the keys that sign the audit log.
+
+use std::time::Duration;
+
+use audit::PublicKey;
+use client::request_id;
+use serde_json::json;
+use tokio::time::Instant;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::audit::v1 as proto;
+
+use crate::args::{AuditKey, Output, RetireKey, RotateKey};
+use crate::audit_export_format::KeyLine;
+use crate::connection::Remote;
+use crate::error::CliError;
+
+/// How long to wait for a node to generate a new key. It checks once per second whether it needs
+/// one.
+const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(10);
+const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
+    match command {
+        AuditKey::List(remote) => {
+            let keys = keys(&remote.connect()?).await?;
+            let rows = Vec::from_iter(keys.iter().map(|key| json!(KeyLine::from(key))));
+            let columns = "key_id node registered_sequence retired_sequence public_key";
+            output.list(&rows, columns);
+        }
+        AuditKey::Retire(args) => {
+            let RetireKey {
+                remote,
+                key_id,
+                justification,
+            } = args;
+            let log_index = retire(&remote.connect()?, &key_id, justification).await?;
+            let message = format!("signing key {key_id} retired (log index {log_index})");
+            let value = json!({ "key_id": key_id, "retired": true, "log_index": log_index });
+            output.summary(value, message);
+        }
+        AuditKey::Rotate(args) => {
+            let RotateKey {
+                remote,
+                node,
+                justification,
+            } = args;
+            let remote = remote.connect()?;
+            rotate(&remote, &node.to_string(), justification, output).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, CliError> {
+    let request = admin::ClusterRetireKeyRequest {
+        request_id: request_id(),
+        key_id: key_id.to_owned(),
+        justification,
+    };
+    Ok(remote.call(request).await?.log_index)
+}
+
+/// Retires all of a node's active keys, including any from a lost disk, and waits for its new key.
+async fn rotate(remote: &Remote, node: &str, justification: String, output: Output) -> Result<(), CliError> {
+    let all_keys = keys(remote).await?;
+    let is_active_key = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
+    if !all_keys.iter().any(|key| key.node == node) {
+        let error = CliError::failure(format!("node {node} has never had a signing key"));
+        return Err(error.with_hint("run `haltgate audit key list` to see the nodes and their keys"));
+    }
+    let mut retired = Vec::new();
+    // There is no active key if it was just retired. The node then generates one anyway.
+    for old in all_keys.iter().filter(is_active_key) {
+        retire(remote, &old.key_id, justification.clone()).await?;
+        retired.push(&old.key_id);
+    }
+    let deadline = Instant::now() + NEW_KEY_TIMEOUT;
+    let new = loop {
+        let new = keys(remote).await?.iter().find(is_active_key).cloned();
+        let sealed_to = remote.status().await?.sealed_to;
+        // Wait until the new key's registration is sealed. After that it is safe to rotate the next
+        // node's key.
+        let is_sealed = new.as_ref().is_some_and(|key| key.registered_at <= sealed_to);
+        if is_sealed || Instant::now() >= deadline {
+            break new.map(|key| key.key_id);
+        }
+        tokio::time::sleep(NEW_KEY_POLL_INTERVAL).await;
+    };
+    let message = match &new {
+        Some(new) => format!("node {node} now signs with key {new}; update your stored copy of the key list"),
+        None => format!("node {node} is unreachable; it will generate a new key when it starts"),
+    };
+    let value = json!({ "node": node, "retired": retired, "key_id": new });
+    output.summary(value, message);
+    Ok(())
+}
+
+/// Returns all current and retired public signing keys.
+pub async fn keys(remote: &Remote) -> Result<Vec<PublicKey>, CliError> {
+    let response = remote.call(proto::AuditListKeysRequest {}).await?;
+    let keys = response.keys.iter().map(wire::audit::key);
+    keys.collect::<Result<_, _>>().map_err(CliError::failure)
+}

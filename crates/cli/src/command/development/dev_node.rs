@@ -1,0 +1,257 @@
+//! `haltgate dev`: runs a single node from a self-contained directory, with a funded organization
+//! and an API key so that an agent can connect immediately.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use client::{Credentials, request_id};
+use daemon::{Config, RunError};
+use serde_json::json;
+use tempfile::TempDir;
+use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::args::{Dev, Output};
+use crate::command::access::pki;
+use crate::command::development::local_cluster::{self, Ports};
+use crate::connection::{Remote, dollars_to_nanos};
+use crate::error::{CliError, file_error};
+use crate::output::{self, outln};
+
+const ORGANIZATION: &str = "acme";
+const AGENT: &str = "bot-1";
+/// The organization's initial budget.
+const INITIAL_BUDGET_USD: &str = "5.00";
+const API_KEY_LIFETIME_DAYS: u32 = 365;
+/// The ports that the documentation and the clients' defaults assume.
+const DEFAULT_PORTS: Ports = Ports {
+    grpc: 9000,
+    peer: 9001,
+    http: 9002,
+    https: 8443,
+};
+/// How long to wait for the node to become ready.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The file that sets the environment variables for an agent.
+const AGENT_ENV_FILE: &str = "agent-env";
+/// The settings that a development node adds to its configuration file. The node logs only
+/// warnings, because its startup messages would bury the instructions for connecting.
+const DEV_SETTINGS: &str = r#"
+[log]
+level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
+
+[cluster]
+bootstrap = true
+"#;
+const API_KEY_VARIABLE: &str = "HALTGATE_API_KEY";
+
+pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
+    let file = args.dir.join("node-1.toml");
+    if !file.exists() {
+        let ports = match args.base_port {
+            None => vec![DEFAULT_PORTS],
+            Some(base) => local_cluster::ports(base, 1)?,
+        };
+        local_cluster::write(&args.dir, &ports, DEV_SETTINGS)?;
+    }
+    let mut config = Config::load(&file)?;
+    let port = config.listen.grpc.port();
+    if args.base_port.is_some_and(|base| base != 0 && base != port) {
+        let message = format!("{} was created with --base-port {port}", args.dir.display());
+        return Err(CliError::usage(message).with_hint("use that port or a different directory"));
+    }
+    let memory = args.memory.then(MemoryDir::new).transpose()?;
+    if let Some(memory) = &memory {
+        let configured = std::mem::replace(&mut config.node.data_dir, memory.dir.path().join("data"));
+        // `haltgate emergency-stop` looks for the node's control socket in the configured
+        // directory.
+        daemon::emergency_stop::redirect_socket(&configured, &config.node.data_dir)
+            .map_err(file_error(&configured))?;
+    }
+    // Resolve the path relative to the working directory, not to the configuration file.
+    if let Some(socket) = args.socket {
+        let socket = std::path::absolute(socket);
+        config.listen.socket =
+            Some(socket.map_err(|error| CliError::usage(format!("invalid --socket path: {error}")))?);
+    }
+    let https = config.listen.https.map(|address| address.to_string());
+    let dev_node = DevNode {
+        dir: args.dir.canonicalize().map_err(file_error(&args.dir))?,
+        grpc: config.member().client,
+        https: https.unwrap_or_default(),
+        http: config.member().http,
+        socket: config.listen.socket.clone(),
+        is_persistent: memory.is_none(),
+    };
+    let node = daemon::run(config, || {});
+    tokio::pin!(node);
+    tokio::select! {
+        result = &mut node => return result.map_err(node_error),
+        result = dev_node.set_up(output) => result?,
+    }
+    node.await.map_err(node_error)
+}
+
+/// Converts the node's error, and adds a hint if one of its ports is already in use.
+fn node_error(error: RunError) -> CliError {
+    match &error {
+        // An existing directory keeps its ports, so the hint must name a new one.
+        RunError::Bind { source, .. } if source.kind() == ErrorKind::AddrInUse => CliError::failure(error)
+            .with_hint("stop the other process, or use free ports with `haltgate dev NEW_DIR --base-port 0`"),
+        _ => CliError::failure(error),
+    }
+}
+
+const MEMORY_DIR_PREFIX: &str = "haltgate-dev-";
+/// A file in a [`MemoryDir`] that is locked while a node is using the directory.
+const LOCK_FILE: &str = "in-use";
+
+/// A temporary data directory, in shared memory if that is available.
+struct MemoryDir {
+    dir: TempDir,
+    _lock: File,
+}
+
+impl MemoryDir {
+    fn new() -> Result<Self, CliError> {
+        let parent = match Path::new("/dev/shm") {
+            shared_memory if shared_memory.is_dir() => shared_memory.to_owned(),
+            _ => std::env::temp_dir(),
+        };
+        // Remove the directories left behind by nodes that were killed.
+        for entry in std::fs::read_dir(&parent).map_err(file_error(&parent))?.flatten() {
+            let is_ours = entry.file_name().to_string_lossy().starts_with(MEMORY_DIR_PREFIX);
+            let is_free = |lock: File| lock.try_lock().is_ok();
+            if is_ours && File::open(entry.path().join(LOCK_FILE)).is_ok_and(is_free) {
+                let _ = std::fs::remove_dir_all(entry.path());
+            }
+        }
+        let dir = pki::private_temp_dir(&parent, MEMORY_DIR_PREFIX)?;
+        // Lock the file before giving it its final name, so that another process never finds it
+        // unlocked.
+        let unlocked = dir.path().join("new");
+        let lock = File::create(&unlocked).map_err(file_error(&unlocked))?;
+        lock.lock()
+            .and_then(|()| std::fs::rename(&unlocked, dir.path().join(LOCK_FILE)))
+            .map_err(file_error(&unlocked))?;
+        Ok(Self { dir, _lock: lock })
+    }
+}
+
+/// The addresses and files through which clients reach the node.
+struct DevNode {
+    dir: PathBuf,
+    grpc: String,
+    https: String,
+    http: String,
+    socket: Option<PathBuf>,
+    /// Whether the node's data survives a restart.
+    is_persistent: bool,
+}
+
+impl DevNode {
+    /// Creates the budget and the API key, and prints instructions for connecting.
+    async fn set_up(&self, output: Output) -> Result<(), CliError> {
+        let admin = |extension| self.dir.join(format!("clients/admin.{extension}"));
+        let credentials = Credentials {
+            ca: self.dir.join("ca.crt"),
+            cert: admin("crt"),
+            key: admin("key"),
+        };
+        let remote = Remote::new(std::slice::from_ref(&self.grpc), &credentials, STARTUP_TIMEOUT)?;
+        let key = self.api_key(&remote).await?;
+        let value = json!({
+            "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
+            "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
+        });
+        match output {
+            Output::Json => output::announce(&value.to_string()),
+            Output::Table => self.print(),
+        }
+        Ok(())
+    }
+
+    /// Returns the API key from an earlier start if it is still valid, and otherwise issues a new
+    /// one. On the first start, this also gives the organization its budget.
+    async fn api_key(&self, remote: &Remote) -> Result<String, CliError> {
+        let path = self.dir.join(AGENT_ENV_FILE);
+        let saved_env = std::fs::read_to_string(&path).ok().filter(|_| self.is_persistent);
+        if let Some(key) = saved_env.as_deref().and_then(parse_api_key) {
+            let valid = remote.list(admin::CredentialsListRequest::default()).await?;
+            if valid.iter().any(|credential| key.contains(&credential.key_id)) {
+                return Ok(key.to_owned());
+            }
+        }
+        if saved_env.is_none() {
+            let (scope, budget) = (
+                format!("org/{ORGANIZATION}"),
+                dollars_to_nanos(INITIAL_BUDGET_USD)?,
+            );
+            remote.set_budget(&scope, budget, "haltgate dev").await?;
+        }
+        let issue = admin::CredentialsIssueRequest {
+            request_id: request_id(),
+            identity: format!("org/{ORGANIZATION}/agent/{AGENT}"),
+            agents: Vec::new(),
+            ttl_seconds: API_KEY_LIFETIME_DAYS * 86_400,
+        };
+        let issued = remote.call(issue).await?;
+        let _ = std::fs::remove_file(&path);
+        let text = format!(
+            "export HALTGATE_URL='https://{}'\nexport HALTGATE_CA='{}'\nexport {API_KEY_VARIABLE}='{}'\n",
+            self.https,
+            self.dir.join("ca.crt").display(),
+            issued.key
+        );
+        pki::write_private_file(&path, &text)?;
+        Ok(issued.key)
+    }
+
+    fn print(&self) {
+        let (dir, https) = (self.dir.display(), &self.https);
+        outln!("Haltgate is running as a single node in {dir}\n");
+        outln!("  HTTP API   https://{https}");
+        if let Some(socket) = &self.socket {
+            outln!("  Socket     unix://{}", socket.display());
+        }
+        outln!("  gRPC       {}", self.grpc);
+        outln!("  Console    https://{https}/console (sign in with `haltgate console`)");
+        outln!("  Metrics    http://{}/metrics\n", self.http);
+        outln!("To run `haltgate` commands as the cluster admin, load its credentials:\n");
+        outln!("  . {dir}/env\n");
+        outln!("The admin cannot approve calls. Add these flags to `haltgate approvals approve`:\n");
+        outln!("  --cert {dir}/clients/approver.crt --key {dir}/clients/approver.key\n");
+        outln!("The organization {ORGANIZATION} starts with a budget of ${INITIAL_BUDGET_USD}.");
+        outln!("To act as its agent {AGENT}, load the agent's API key:\n");
+        outln!("  . {dir}/{AGENT_ENV_FILE}\n");
+        outln!("Run this request twice. The first call is allowed, and the second exceeds the budget:\n");
+        outln!("{CURL}\n");
+        outln!("In Python, after `pip install ./sdk/python`:\n");
+        outln!("{PYTHON}\n");
+        outln!("Claude Code needs NODE_EXTRA_CA_CERTS=$HALTGATE_CA and this in .claude/settings.json:\n");
+        outln!("{}", CLAUDE_CODE.replace("HOST", &self.https));
+    }
+}
+
+/// Extracts the API key from the contents of the agent's environment file.
+fn parse_api_key(environment: &str) -> Option<&str> {
+    let (_, rest) = environment.split_once(&format!("{API_KEY_VARIABLE}='"))?;
+    rest.split_once('\'').map(|(key, _)| key)
+}
+
+const CURL: &str = r#"  curl --cacert "$HALTGATE_CA" "$HALTGATE_URL/v1/calls" -H "Authorization: Bearer $HALTGATE_API_KEY" \
+    -H "Idempotency-Key: call-$RANDOM" -d '{"session_key":"first","tool":"pay","params":{"amount":3},"estimate":"3.00"}'"#;
+
+const PYTHON: &str = r#"  from haltgate import Haltgate
+  with Haltgate.from_env().session(key="first-run") as session:
+      with session.call("web_search", {"query": "rust raft"}, estimate="0.01") as call:
+          print("allowed:", call.params)    # the tool runs here"#;
+
+const CLAUDE_CODE: &str = r#"  {"hooks": {
+    "PreToolUse": [{"matcher": "*", "hooks": [{"type": "http", "url": "https://HOST/v1/hooks/claude-code", "timeout": 30,
+      "onFailure": "block", "headers": {"Authorization": "Bearer $HALTGATE_API_KEY"}, "allowedEnvVars": ["HALTGATE_API_KEY"]}]}],
+    "PostToolUse": [{"matcher": "*", "hooks": [{"type": "http", "url": "https://HOST/v1/hooks/claude-code", "timeout": 30,
+      "headers": {"Authorization": "Bearer $HALTGATE_API_KEY"}, "allowedEnvVars": ["HALTGATE_API_KEY"]}]}],
+    "PostToolUseFailure": [{"matcher": "*", "hooks": [{"type": "http", "url": "https://HOST/v1/hooks/claude-code", "timeout": 30,
+      "headers": {"Authorization": "Bearer $HALTGATE_API_KEY"}, "allowedEnvVars": ["HALTGATE_API_KEY"]}]}]}}"#;

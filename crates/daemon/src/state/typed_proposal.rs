@@ -1,0 +1,116 @@
+//! Associates each Raft command with its authorization target and its reply type.
+//!
+//! Handlers can propose only types that implement [`Proposal`], so they cannot skip the access
+//! check or misinterpret a reply.
+
+use machine::command::{
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, EndConsole, EndSession, Engage,
+    GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register,
+    Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, SetAuthorities, SetBudget, SetMeter,
+    SetRevocation,
+};
+use machine::reply::{
+    ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
+};
+use machine::row::{Account, SessionStatus};
+use machine::{AccountId, Command, Guard, Reply};
+use wire::RpcError;
+
+use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
+
+/// A command that is proposed on behalf of a caller.
+pub trait Proposal: Sized {
+    type Output;
+
+    /// Returns the resource that the caller must be allowed to access.
+    fn target(&self) -> Target<'_>;
+
+    fn command(self) -> Command;
+
+    /// Extracts the result. Returns `None` if the reply belongs to another kind of command.
+    fn output(reply: Reply) -> Option<Self::Output>;
+}
+
+/// Converts the state machine's reply to the result of proposal `P`.
+pub fn parse_reply<P: Proposal>(reply: Option<Reply>) -> Result<P::Output, RpcError> {
+    if let Some(Reply::Refused(refusal)) = reply {
+        return Err(refusal.into());
+    }
+    // A mismatched reply is a bug. Fail closed.
+    let mismatch =
+        || RpcError::internal("internal error: the state machine's reply does not match the command");
+    reply.and_then(P::output).ok_or_else(mismatch)
+}
+
+/// Implements [`Proposal`]. Each row has the form `Type => Variant { pattern => result } -> Output,
+/// target FUNCTION`.
+///
+/// `Variant` is the `Command` variant that wraps the type. The patterns extract the output from the
+/// expected replies, and the function returns the resource that the caller must be allowed to
+/// access.
+macro_rules! proposals {
+    ($($proposal:ident => $command:ident { $($reply:pat => $value:expr),+ } -> $output:ty, target $target:expr;)*) => {
+        $(impl Proposal for $proposal {
+            type Output = $output;
+
+            fn target(&self) -> Target<'_> {
+                let target: fn(&Self) -> Target<'_> = $target;
+                target(self)
+            }
+
+            fn command(self) -> Command {
+                Command::$command(self)
+            }
+
+            fn output(reply: Reply) -> Option<$output> {
+                match reply {
+                    $($reply => Some($value),)+
+                    _ => None,
+                }
+            }
+        })*
+    };
+}
+
+// If a command names only a session or an approval, the state machine checks its organization
+// (`Target::CheckedLater`).
+proposals! {
+    Register    => Register    { Reply::Registered(value) => *value } -> Registered, target |_| Target::CheckedLater;
+    PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome,
+                                                                               target |_| Target::CheckedLater;
+    PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled,        target |_| Target::CheckedLater;
+    EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus, target |_| Target::CheckedLater;
+    Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed,      target |_| Target::CheckedLater;
+    Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply, target |_| Target::CheckedLater;
+    ControlSession  => Session     { Reply::Session(value, at) => (value, at) } -> (SessionStatus, CommitPosition),
+                                                                               target |_| Target::CheckedLater;
+    Engage      => Engage      { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);
+    Release     => Release     { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);
+    SetBudget   => SetBudget   { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    GrantBudget => GrantBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    AdjustSpend     => AdjustSpend     { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    SetMeter    => SetMeter    { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    AllocateBudget       => AllocateBudget       { Reply::Allocated(source, value, at) => (source, value, at) } -> (Account, Account, CommitPosition),
+        target |command| account_target(&command.account);
+    ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (AccountId, Account, CommitPosition),
+        target |command| account_target(&command.account);
+    ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition,             target |command| account_target(&command.scope);
+    ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::CheckedLater;
+    PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition), target |_| Target::CheckedLater;
+    RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::Cluster;
+    SetAuthorities => SetAuthorities { Reply::Done(value) => value } -> CommitPosition,       target |_| Target::Cluster;
+    SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool),
+                                                                               target |_| Target::CheckedLater;
+    IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued, target |command| holder_target(&command.holder);
+    RevokeCredential => RevokeCredential { Reply::Done(value) => value } -> CommitPosition,    target |_| Target::CheckedLater;
+    OpenConsole => OpenConsole { Reply::Issued(value) => value } -> Issued,          target |_| Target::CheckedLater;
+    // Users may always end their own console sessions. The state machine checks access to those of
+    // other users.
+    EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::CheckedLater;
+    PutGuard    => PutGuard    { Reply::Guard(value, at) => (*value, at) } -> (Guard, CommitPosition),
+                                                                               target |command| guard_write_target(&command.scope);
+}
+
+/// The verdict of a call, or the commit position at which its policy rules turned out to be stale.
+/// In that case nothing was decided, and the call must be evaluated again.
+pub type PreExecOutcome = Result<VerdictReply, CommitPosition>;

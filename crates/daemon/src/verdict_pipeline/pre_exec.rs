@@ -1,0 +1,279 @@
+//! Handles a PreExec request, from admission to the response.
+//!
+//! Unary calls, streamed calls and the HTTP API all use [`pre_exec`]. It parses the request,
+//! applies the rate limits, evaluates the policy rules and commits the call through Raft. A halt
+//! can be engaged between the commit and the response, which is a time-of-check to time-of-use
+//! (TOCTOU) race, so the kill switch is checked again immediately before an ALLOW is sent.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use cluster::{Node, Unavailable};
+use decision::{SessionId, Verdict};
+use machine::command::PreExec;
+use machine::query;
+use machine::reply::VerdictReply;
+use machine::row::Read as _;
+use prost::Message as _;
+use store::ParamsKind;
+use wire::agent::ParsedPreExec;
+use wire::proto::shackle::v1 as proto;
+use wire::rpc::Rpc;
+use wire::{Code, RpcError};
+
+use crate::auth::admission::RequestContext;
+use crate::limits::load_shed::InFlightGuard;
+use crate::state::ServerState;
+use crate::state::cluster_access::ClusterAccess;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::otlp;
+use crate::verdict_pipeline::evaluate;
+
+/// How many times a call is evaluated again because its policy rules changed concurrently. Guards
+/// change rarely, so a few attempts are enough.
+const MAX_REEVALUATIONS: usize = 4;
+
+/// Decides whether one tool call may run. Every failure is returned as an error, never as a
+/// verdict.
+pub async fn pre_exec(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::PreExecRequest,
+) -> Result<proto::PreExecResponse, RpcError> {
+    state.emergency.check()?;
+    let max = state.config.limits.pre_exec_bytes;
+    if message.encoded_len() > max {
+        let reason =
+            format!("the PreExec request exceeds {max} bytes; send the digest of the parameters instead");
+        return Err(RpcError::new(Code::MessageTooLarge, reason));
+    }
+    // The parameters stay on this node. The parsed command contains only data that may be written
+    // to the log.
+    let request = wire::agent::pre_exec(&message, ctx.principal())?;
+    state.limits.check_session(ctx, &request.call.session)?;
+    state.check_session_owner(ctx, &request.call.session).await?;
+    let reply = if request.dry_run {
+        evaluate::dry_run(state, ctx, &request).await?
+    } else {
+        let in_flight = shed(state, ctx)?;
+        let reply = decide(state, ctx, &request).await?;
+        in_flight.into_iter().for_each(InFlightGuard::mark_decided);
+        let reply = recheck_halts(state, ctx, &request, reply).await?;
+        store_pending_params(&state.node, ctx, &reply, &message.params_json).await;
+        reply
+    };
+    let response = proto::PreExecResponse {
+        request_id: message.request_id,
+        approval_expires_at_ns: approval_expiry(&state.cluster, ctx, &reply).await?,
+        ..signed_response(&state.cluster, &reply)?
+    };
+    count(&state.metrics, &reply);
+    otlp::record_verdict(&response);
+    Ok(response)
+}
+
+/// Applies load shedding to a unary call, and returns the guard that counts it as in flight. Fails
+/// if the call is shed. Returns `None` for a streamed call, because streams are slowed by
+/// backpressure instead.
+fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
+    if ctx.rpc == Rpc::PreExecStream {
+        return Ok(None);
+    }
+    let (organization, identity) = (ctx.identity.organization(), ctx.caller.quota_key.name());
+    match state.limits.shedder.enter(organization, identity, Instant::now()) {
+        None => Err(state.cluster.unavailable(&Unavailable::Overloaded)),
+        admitted => Ok(admitted),
+    }
+}
+
+/// Evaluates the policy rules and commits the call, retrying if the rules changed in between.
+///
+/// INVARIANT: stale rules never decide a call. The evaluation results identify the rules from which
+/// they were computed. If those rules are no longer current, the state machine makes no decision
+/// and asks this node to evaluate the call again.
+async fn decide(
+    state: &ServerState,
+    ctx: &RequestContext,
+    request: &ParsedPreExec<'_>,
+) -> Result<VerdictReply, RpcError> {
+    // Until this node has seen a call to which rules apply, it assumes that there are none. If that
+    // is wrong, the state machine asks for an evaluation, as it does for stale rules.
+    let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
+        // This cached read is not a consistent snapshot. That is safe, because the state machine
+        // rejects results that do not match the current rules.
+        evaluate::evaluate_rules(&state.metrics, &state.node.reader().cached(), request).unwrap_or_default()
+    } else {
+        None
+    };
+    for _ in 0..=MAX_REEVALUATIONS {
+        let call = PreExec {
+            rules,
+            ..request.call.clone()
+        };
+        // The inner `Err` is the request to evaluate the call again. It contains the log position
+        // that this node must apply in order to see the current rules.
+        let position = match state.propose(ctx, call).await? {
+            Ok(reply) => return Ok(reply),
+            Err(position) => position,
+        };
+        state.rules_in_use.store(true, Ordering::Relaxed);
+        if !state.cluster.wait_applied(ctx, position.log_index).await {
+            break;
+        }
+        rules = state
+            .cluster
+            .read_local(|view| evaluate::evaluate_rules(&state.metrics, view, request))?;
+    }
+    let reason =
+        "the policy rules of this session kept changing while the call was evaluated; retry the call";
+    Err(RpcError::unavailable(reason))
+}
+
+/// Withholds an ALLOW if a halt was engaged after it was committed.
+///
+/// INVARIANT: a node never sends an ALLOW for a scope that it knows to be halted.
+async fn recheck_halts(
+    state: &ServerState,
+    ctx: &RequestContext,
+    request: &ParsedPreExec<'_>,
+    mut reply: VerdictReply,
+) -> Result<VerdictReply, RpcError> {
+    // If the ALLOW is withheld and the call has a request ID, the call is proposed once more. It
+    // then gets a DENY, which is recorded in the audit log. The loop runs at most twice, because
+    // that second verdict must be checked too. Any other withheld ALLOW becomes an error.
+    for may_retry in [request.call.request.is_some(), false] {
+        if reply.verdict != Verdict::Allow {
+            return Ok(reply);
+        }
+        state.emergency.check()?;
+        if !halted_since(state, ctx, &reply.session, reply.position.halt_epoch).await? {
+            return Ok(reply);
+        }
+        state.metrics.withheld_allows_total.inc();
+        if !may_retry {
+            break;
+        }
+        reply = decide(state, ctx, request).await?;
+    }
+    Err(halted_in_flight())
+}
+
+/// Revalidates a buffered ALLOW immediately before it is sent. Other verdicts always pass.
+///
+/// # Errors
+/// Fails if the emergency stop is engaged, if the caller's credential has expired or been revoked,
+/// or if the session was halted after the verdict was committed.
+pub async fn revalidate(
+    state: &ServerState,
+    ctx: &RequestContext,
+    response: &proto::PreExecResponse,
+) -> Result<(), RpcError> {
+    if response.verdict() != proto::Verdict::Allow {
+        return Ok(());
+    }
+    state.emergency.check()?;
+    state.admission.authenticate(&ctx.caller)?;
+    let session = SessionId::parse(&response.session_id)
+        .map_err(|_| RpcError::internal("the response has an invalid session ID"))?;
+    if halted_since(state, ctx, &session, response.halt_epoch).await? {
+        state.metrics.withheld_allows_total.inc();
+        return Err(halted_in_flight());
+    }
+    Ok(())
+}
+
+/// How long after a request's arrival the node trusts its local state for the final halt check.
+/// After that time, it must catch up with the leader first.
+///
+/// This protects against a node that is suspended between committing an ALLOW and sending it. The
+/// handler that engages a halt waits longer than this for unresponsive nodes
+/// (`halts::CONFIRM_TIMEOUT_MIN`). By the time the operator gets a response, every earlier request
+/// on such a node is therefore too old to use the local state, and its check finds the halt.
+pub const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
+
+/// Returns whether the session is stopped by a halt that was engaged after `epoch`, which is a
+/// value of the cluster's counter of kill switch changes.
+///
+/// If the request is older than [`LOCAL_STATE_MAX_AGE`], this process may have been suspended and
+/// missed a halt, so it first catches up with the leader.
+pub async fn halted_since(
+    state: &ServerState,
+    ctx: &RequestContext,
+    id: &SessionId,
+    epoch: u64,
+) -> Result<bool, RpcError> {
+    if ctx.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
+        // An empty linearizable read returns once this node has caught up.
+        state.cluster.read(ctx, |_| Ok(())).await?;
+    }
+    if state.node.progress().halt_epoch <= epoch {
+        return Ok(false);
+    }
+    state.cluster.read_local(|view| match view.session(id)? {
+        Some(session) => Ok(query::halted(view, id, &session)?.is_some()),
+        // The session no longer exists, so the call would run unmonitored.
+        None => Ok(true),
+    })
+}
+
+/// Returns the error that replaces a withheld ALLOW.
+pub fn halted_in_flight() -> RpcError {
+    RpcError::unavailable("a halt was engaged while the response was in flight; the call must not run")
+}
+
+/// Stores the parameters of a call that is waiting for approval outside the Raft log, so that
+/// approvers can see them. A retry of the call (`reply.replayed`) stores them again only if this
+/// node does not have them.
+async fn store_pending_params(node: &Node, ctx: &RequestContext, reply: &VerdictReply, params: &[u8]) {
+    if let (Verdict::Hitl, Some(approval)) = (reply.verdict, &reply.approval_id)
+        && let Some(organization) = ctx.identity.organization()
+        && !params.is_empty()
+        && !(reply.replayed && node.pending_params().contains(approval))
+    {
+        node.pending_params()
+            .put(
+                organization.clone(),
+                approval.clone(),
+                ParamsKind::Call,
+                params.to_vec(),
+            )
+            .await;
+    }
+}
+
+/// Returns the expiry time of the call's approval request in Unix nanoseconds, or 0 if there is
+/// none.
+async fn approval_expiry(
+    cluster: &ClusterAccess,
+    ctx: &RequestContext,
+    reply: &VerdictReply,
+) -> Result<i64, RpcError> {
+    let (Verdict::Hitl, Some(id)) = (reply.verdict, &reply.approval_id) else {
+        return Ok(0);
+    };
+    cluster.wait_applied(ctx, reply.position.log_index).await;
+    let approval = cluster.read_local(|view| view.approval(id))?;
+    Ok(approval.map_or(0, |approval| wire::agent::nanoseconds(approval.expires_at)))
+}
+
+/// Builds the response. If the ALLOW includes a ticket, which is a single-use authorization to
+/// execute the call, this also signs the ticket.
+fn signed_response(access: &ClusterAccess, reply: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
+    let mut response = wire::agent::pre_exec_response(reply);
+    if let Some(allowed) = &reply.authorization {
+        let cluster = access.read_local(|view| view.cluster())?;
+        let chain_id = cluster.map(|cluster| cluster.chain_id).unwrap_or_default();
+        response.authorization =
+            wire::agent::ticket::authorization(allowed, &chain_id, &access.node.signing_key().signer());
+    }
+    Ok(response)
+}
+
+fn count(metrics: &Metrics, reply: &VerdictReply) {
+    if reply.replayed {
+        metrics.replays_total.inc();
+    }
+    let labels = [reply.verdict.as_str(), reply.reason.kind()];
+    metrics.verdicts_total.with_label_values(&labels).inc();
+}

@@ -1,0 +1,105 @@
+//! Session labels, which implement taint tracking.
+//!
+//! A guard can label a session when it calls a tool, for example with `untrusted` after it fetches
+//! a web page. Policy rules can then restrict what a labeled session does. Each label has a count,
+//! which the session's own calls can only increase.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use minicbor::{Decode, Encode};
+
+use crate::inspector_signal::{Signal, Signals};
+use crate::value::id::Keyword;
+
+/// The maximum number of distinct labels that are tracked individually.
+pub const LABELS_MAX: usize = 32;
+
+/// A set of labels with their counts.
+///
+/// Once the set has [`LABELS_MAX`] labels, new labels are counted under `overflow`. That count
+/// applies to every label that is not in the set, so an agent cannot avoid a label by filling the
+/// set first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct Labels(#[n(0)] pub BTreeMap<Keyword, u32>);
+
+impl Labels {
+    /// Returns the count of `label`, or the overflow count if the label is not in the set.
+    pub fn count(&self, label: &Keyword) -> u32 {
+        let count = self.0.get(label).or_else(|| self.0.get(Keyword::OVERFLOW));
+        count.copied().unwrap_or(0)
+    }
+
+    /// Increments the count of `label`, and returns the label under which it is counted.
+    pub fn add(&mut self, label: &Keyword) -> Keyword {
+        self.raise(label, self.count(label).saturating_add(1))
+    }
+
+    /// Raises the count of `label` to at least `count`, and returns the label under which it is
+    /// counted.
+    pub fn raise(&mut self, label: &Keyword, count: u32) -> Keyword {
+        let has_capacity = self.0.len() < LABELS_MAX || self.0.contains_key(label);
+        let counted_as = if has_capacity {
+            label.clone()
+        } else {
+            Keyword::overflow()
+        };
+        self.0.insert(counted_as.clone(), count.max(self.count(label)));
+        counted_as
+    }
+
+    /// Merges `other` into this set, keeping the higher count of each label.
+    pub fn merge(&mut self, other: &Labels) {
+        for (label, count) in &mut self.0 {
+            *count = other.count(label).max(*count);
+        }
+        for (label, count) in &other.0 {
+            self.raise(label, *count);
+        }
+    }
+
+    /// Returns whether the set has no labels.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// Formats the labels as `blocked=3 untrusted=1`.
+impl fmt::Display for Labels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = self.0.iter().map(|(label, count)| format!("{label}={count}"));
+        f.write_str(&counts.collect::<Vec<_>>().join(" "))
+    }
+}
+
+crate::stored! {
+    /// The signals and labels that explain a verdict to users and models.
+    #[derive(Default)]
+    pub struct Findings {
+        /// The signals that inspectors found in the call.
+        0 signals: Signals,
+        /// The labels of the session.
+        1 labels: Labels,
+    }
+}
+
+impl Findings {
+    /// Returns `None` if there are no signals and no labels.
+    pub fn if_any(self) -> Option<Self> {
+        (self != Self::default()).then_some(self)
+    }
+}
+
+/// Formats one sentence for each signal and each label.
+impl fmt::Display for Findings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let describe = |signal: Signal| format!("The call {} ({signal}).", signal.text());
+        let signals = self.signals.iter().map(describe);
+        let labels = self.labels.0.iter().map(|(label, count)| match count {
+            1 => format!("The session is labeled {label}."),
+            _ => format!("The session is labeled {label} ({count} times)."),
+        });
+        f.write_str(&signals.chain(labels).collect::<Vec<_>>().join(" "))
+    }
+}

@@ -1,0 +1,43 @@
+//! Helpers that run the inspectors on a single argument.
+
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers should panic on invalid test data"
+)]
+
+use decision::inspect::Inspectors;
+use decision::params::json::Value;
+use decision::tool_catalog::{Dialect, Inspect, Kind};
+use decision::{Pattern, Signals};
+
+/// Returns the settings for inspecting an argument that is named `it`.
+pub fn inspect<'a>(kind: Kind, dialect: Dialect, allowlist: impl IntoIterator<Item = &'a str>) -> Inspect {
+    let allowlist = allowlist
+        .into_iter()
+        .map(|pattern| Pattern::parse(pattern).unwrap())
+        .collect();
+    Inspect {
+        path: vec!["it".to_owned()],
+        kind,
+        allowlist,
+        dialect,
+        optional: false,
+    }
+}
+
+/// Returns an object unchanged, and wraps any other value as `{"it": value}`.
+pub fn params(value: Value<'_>) -> Value<'_> {
+    match value {
+        Value::Object(_) => value,
+        _ => Value::Object(vec![("it".into(), value)]),
+    }
+}
+
+/// Returns the signals for `value`, and asserts that no inspector panicked.
+pub fn detect(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
+    let params = params(value);
+    let mut inspectors = Inspectors::default();
+    let found = inspectors.begin(&params).run(inspect);
+    assert_eq!(inspectors.panics, 0, "{params:?}");
+    found
+}

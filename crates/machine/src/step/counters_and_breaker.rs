@@ -1,0 +1,304 @@
+//! A session's counters and its circuit breaker (section 12 of the specification).
+//!
+//! Allowed calls and reports update the counters. The counters determine the warnings on an ALLOW
+//! and whether the circuit breaker trips. A session that has tripped denies all calls until an
+//! operator resets it.
+//!
+//! Two mechanisms detect loops. The pattern detectors compare a call with the list
+//! `session.recent`. Result-aware loop detection, which also considers what the calls returned, has
+//! its own state in `session.loop_state`.
+
+use audit::{Entry, Kind};
+use decision::breaker::loops::CurrentCall;
+use decision::breaker::settings_and_detectors::{Candidate, Outcome};
+use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp};
+
+use crate::apply_context::ApplyContext;
+use crate::command::{PostExec, PreExec};
+use crate::event::Event;
+use crate::row::reply::Warning;
+use crate::row::{
+    Account, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOW_TOOLS_MAX,
+};
+use crate::scope::AccountId;
+
+/// Returns the view of a call that the pattern detectors compare.
+pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
+    Candidate {
+        tool: &call.tool,
+        digest: call.digest,
+        numbers: &call.numbers,
+    }
+}
+
+/// Returns the view of a call that result-aware loop detection uses.
+pub(crate) fn current_call(session: &Session, call: &PreExec, breakers: &Breakers) -> CurrentCall {
+    let same_tool = session
+        .last_call
+        .as_ref()
+        .is_some_and(|last| candidate(call).uses_tool(&last.tool));
+    CurrentCall::new(
+        &call.lowercase_tool(),
+        call.digest,
+        breakers.is_polling(&call.tool),
+        same_tool,
+    )
+}
+
+/// Returns the last allowed call if it has the same tool and parameters as this one.
+pub(crate) fn identical_last_call<'s>(session: &'s Session, call: &PreExec) -> Option<&'s LastCall> {
+    let last = session.last_call.as_ref();
+    last.filter(|last| last.tool == call.tool && last.digest == call.digest)
+}
+
+/// Updates the counters for an allowed call.
+pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
+    session.total_calls = session.total_calls.saturating_add(1);
+    session.first_call_at = session.first_call_at.or(Some(now));
+    let repeats = identical_last_call(session, call).map_or(0, |last| last.repeats);
+    let breakers = &guard.breakers;
+    if breakers.loops.is_some() {
+        let current_call = current_call(session, call, breakers);
+        session
+            .loop_state
+            .get_or_insert_default()
+            .record_allowed(call.call_number, current_call);
+    }
+    let repeats = breakers.repeats(repeats, &session.recent, &candidate(call));
+    session.last_call = Some(LastCall {
+        call_number: call.call_number,
+        tool: call.tool.clone(),
+        digest: call.digest,
+        repeats: repeats.saturating_add(1),
+        failed: false,
+    });
+    session.denials = 0;
+    count_in_window(session, call, guard, now);
+    if let Some(rate) = guard.rate {
+        session.rate.record_call(now, rate);
+    }
+    remember_recent(session, call, breakers.recent_needed());
+}
+
+/// Counts the call in its tool's time window. If too many tools have windows, the windows that have
+/// ended are dropped first.
+fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
+    let Some(window) = guard.window_for(&call.tool) else {
+        return;
+    };
+    if session.windows.len() >= WINDOW_TOOLS_MAX {
+        session.windows.retain(|tool, tool_window| {
+            guard
+                .window_for(tool)
+                .is_some_and(|window| now.since(tool_window.start) < window.duration)
+        });
+    }
+    let tool_window = session.windows.entry(call.lowercase_tool()).or_default();
+    *tool_window = tool_window.at(now, window.duration).with_call();
+}
+
+/// Appends a call to the recent calls, and retains only the last `needed`.
+fn remember_recent(session: &mut Session, call: &PreExec, needed: usize) {
+    session.recent.push(RecentCall {
+        tool: call.tool.clone(),
+        digest: call.digest,
+        outcome: Outcome::Pending,
+        result: None,
+        numbers: call.numbers.clone(),
+    });
+    session.recent_numbers.push(call.call_number);
+    let excess = session.recent.len().saturating_sub(needed);
+    session.recent.drain(..excess);
+    session.recent_numbers.drain(..excess);
+}
+
+/// Returns whether the tool's window is full, or too many tools already have open windows.
+pub(crate) fn window_exceeded(session: &Session, call: &PreExec, guard: &Guard, now: Timestamp) -> bool {
+    let Some(window) = guard.window_for(&call.tool) else {
+        return false;
+    };
+    if let Some(tool_window) = session.windows.get(&call.lowercase_tool()) {
+        return tool_window.at(now, window.duration).is_full(window.max_calls);
+    }
+    let windows = session.windows.values();
+    let open = windows.filter(|other| now.since(other.start) < window.duration);
+    window.max_calls == 0 || open.count() >= WINDOW_TOOLS_MAX
+}
+
+/// Returns the time until a full rate or window accepts another call.
+pub(crate) fn retry_after(
+    guard: &Guard,
+    session: &Session,
+    call: &PreExec,
+    reason: &Reason,
+    now: Timestamp,
+) -> Option<DurationNs> {
+    match reason {
+        Reason::RateExceeded => guard.rate.map(|rate| session.rate.retry_after(now, rate)),
+        Reason::WindowExceeded => {
+            let tool_window = session.windows.get(&call.lowercase_tool())?;
+            Some(tool_window.retry_after(now, guard.window_for(&call.tool)?.duration))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the limits whose use has reached the guard's `warn_at` fraction.
+pub(crate) fn warnings(
+    guard: &Guard,
+    session: &Session,
+    account: Option<&Account>,
+    repeats: u32,
+    now: Timestamp,
+) -> Vec<Warning> {
+    let Some(warn_at) = guard.warn_at else {
+        return Vec::new();
+    };
+    let scaled = |amount: u64, ratio: PerBillion| u128::from(amount).saturating_mul(ratio.parts().into());
+    let mut warnings = Vec::new();
+    let mut check = |warning: Warning, used: u64, limit: Option<u64>| {
+        if limit.is_some_and(|limit| scaled(used, PerBillion::ONE) >= scaled(limit, warn_at)) {
+            warnings.push(warning);
+        }
+    };
+    let nanos = |amount: NanoUsd| u64::try_from(amount.nanos()).unwrap_or(0);
+    if let Some(account) = account {
+        let used = account.spent.saturating_add(account.held);
+        check(Warning::Budget, nanos(used), account.granted().map(nanos));
+    }
+    let calls = session.total_calls.saturating_sub(session.total_calls_base);
+    check(Warning::TotalCalls, calls, guard.max_total_calls.map(u64::from));
+    let max_repeats = guard.max_repeat_calls.map(u64::from);
+    check(Warning::Repeats, repeats.into(), max_repeats);
+    check(Warning::Tokens, session.tokens, guard.max_tokens);
+    check(Warning::Cost, nanos(session.cost), guard.max_cost.map(nanos));
+    if let Some(first_call_at) = session.first_call_at {
+        let elapsed = now.since(first_call_at).nanos();
+        check(Warning::Timeout, elapsed, guard.timeout.map(DurationNs::nanos));
+    }
+    warnings
+}
+
+/// Records a call's outcome and result, which the breakers use for later calls.
+pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
+    let failed = !report.success || report.error_signal;
+    let outcome = if failed {
+        Outcome::Failed
+    } else {
+        Outcome::Succeeded
+    };
+    session.outcomes = session.outcomes.with(outcome);
+    let number = report.call_number;
+    if let Some(loops) = &mut session.loop_state {
+        loops.record_outcome(number, failed, report.result);
+    }
+    let index = session.recent_numbers.iter().position(|recent| *recent == number);
+    if let Some(recent) = index.and_then(|index| session.recent.get_mut(index)) {
+        recent.outcome = outcome;
+        recent.result = report.result;
+    }
+    let last = session.last_call.as_mut();
+    if let Some(last) = last.filter(|last| last.call_number == number) {
+        last.failed |= failed;
+    }
+}
+
+/// Trips the session if it has reached its token, cost or error rate limit, so that its next call
+/// is denied.
+pub(crate) fn trip_if_over_limit(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Record<Session>,
+    guard: &Guard,
+    call_number: u64,
+) -> Result<(), Fault> {
+    let reason = if session.status == SessionStatus::Terminated {
+        return Ok(());
+    } else if guard.max_tokens.is_some_and(|max| session.tokens >= max) {
+        Reason::TokenCeiling
+    } else if guard.max_cost.is_some_and(|max| session.cost >= max) {
+        Reason::CostCeiling
+    } else if guard.breakers.error_rate_exceeded(&session.outcomes) {
+        Reason::ErrorRateExceeded
+    } else {
+        return Ok(());
+    };
+    trip(ctx, session, reason, call_number)
+}
+
+/// Records that loop detection denied a call. The first few such denials are only warnings, and do
+/// not trip the circuit breaker.
+pub(crate) fn record_loop_denial(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
+    let current_call = current_call(session, call, &guard.breakers);
+    if let Some(loops) = &mut session.loop_state {
+        loops.record_denial(current_call, *reason == Reason::LoopDetected);
+        // Clear the recent calls, so that the agent starts afresh after the warning.
+        if guard.breakers.has_pattern_detectors() {
+            session.recent.clear();
+            session.recent_numbers.clear();
+        }
+    }
+}
+
+/// Returns whether loop detection has denied more calls than the guard tolerates as warnings, so
+/// that the circuit breaker must trip. Call this after `record_loop_denial`. A session without loop
+/// detection state gets no warnings.
+pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
+    let loops = session.loop_state.as_ref();
+    loops.map_or(u32::MAX, |loops| loops.denials) > guard.breakers.warnings()
+}
+
+/// Trips the circuit breaker. If it is already tripped, the first reason is retained.
+pub(crate) fn trip(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Record<Session>,
+    reason: Reason,
+    call_number: u64,
+) -> Result<(), Fault> {
+    if session.trip.is_some() {
+        return Ok(());
+    }
+    ctx.record_after(Entry {
+        call_number,
+        reason: reason.to_string(),
+        ..ctx.session_entry(Kind::CircuitTripped, session)
+    });
+    // Invalidate all tickets that have been issued so far.
+    session.tickets_void_to = ctx.next_sequence();
+    session.trip = Some(Trip {
+        reason,
+        at: ctx.now(),
+        call_number,
+    });
+    update_scopes(ctx, session, |_, state| {
+        state.tripped = state.tripped.saturating_add(1)
+    })?;
+    ctx.emit(Event::Tripped {
+        session: session.id.clone(),
+    });
+    Ok(())
+}
+
+/// Applies a change to the state of each scope that counts the session.
+pub(crate) fn update_scopes(
+    ctx: &mut ApplyContext<'_>,
+    session: &Session,
+    change: impl Fn(&AccountId, &mut ScopeState),
+) -> Result<(), Fault> {
+    for scope in session.scopes() {
+        let mut state = ctx.find_or_default::<ScopeState>(&scope)?;
+        change(&scope, &mut state);
+        ctx.save_unless_empty(state);
+    }
+    Ok(())
+}
+
+/// Records activity in a session. This does not revive a stale session, which must register again,
+/// or one that has ended.
+pub(crate) fn record_activity(session: &mut Session, now: Timestamp) {
+    match session.status {
+        SessionStatus::Active | SessionStatus::Paused => {
+            session.last_activity = session.last_activity.max(now);
+        }
+        SessionStatus::Stale | SessionStatus::Terminated => {}
+    }
+}

@@ -1,0 +1,50 @@
+//! Builds the audit entry of a verdict, and names the scope that blocked a call.
+
+use audit::facts::Bytes;
+use audit::{Entry, Kind};
+use decision::Reason;
+
+use crate::active_halts::full_scope;
+use crate::apply_context::ApplyContext;
+use crate::command::PreExec;
+use crate::guard::applicable_guards::GuardPath;
+use crate::row::{Record, Session};
+
+/// Returns the audit entry for a call's verdict. `facts` are the encoded inputs of the decision.
+/// The caller adds the decision, the balances and the approval.
+pub(crate) fn entry(
+    ctx: &ApplyContext<'_>,
+    session: &Record<Session>,
+    call: &PreExec,
+    path: &GuardPath,
+    facts: Bytes,
+) -> Entry {
+    let digest = call.digest.map(|digest| digest.as_bytes().to_vec());
+    let request = call.request.as_ref();
+    Entry {
+        call_number: call.call_number,
+        tool_name: call.tool.as_str().to_owned(),
+        tool_params_hash: digest.unwrap_or_default(),
+        facts: Some(facts),
+        nonce: Some(call.nonce),
+        request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
+        policy_digest: path.digest().as_bytes().to_vec(),
+        ..ctx.session_entry(Kind::Verdict, session)
+    }
+}
+
+/// Returns the scope that blocked the call, in the notation of the CLI.
+pub(crate) fn blocked_by(reason: &Reason, session: &Record<Session>) -> Option<String> {
+    let organization = &session.organization;
+    match reason {
+        Reason::RunHalted(kind) => Some(
+            full_scope(kind, session, Some(&session.id))
+                .map_or_else(|| kind.to_string(), |scope| scope.to_string()),
+        ),
+        Reason::OrganizationQuotaExceeded => Some(format!("org/{organization}")),
+        // The reason has only the ID for a guard, but the full scope for other accounts.
+        Reason::ParentGuardDenied(name) if name.contains('/') => Some(name.clone()),
+        Reason::ParentGuardDenied(name) => Some(format!("org/{organization}/guard/{name}")),
+        _ => None,
+    }
+}
