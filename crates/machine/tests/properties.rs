@@ -101,7 +101,7 @@ proptest! {
 
 /// The verdict reasons and audit entry kinds that the random steps must produce. An entry kind is
 /// followed by a space and, for a settlement, by its reason.
-const EXPECTED_OUTCOMES: [&str; 52] = [
+const EXPECTED_OUTCOMES: [&str; 51] = [
     "within_thresholds",
     "run_halted",
     "session_terminated",
@@ -126,7 +126,6 @@ const EXPECTED_OUTCOMES: [&str; 52] = [
     "session_ended ",
     "circuit_reset ",
     "access_denied ",
-    "session_ended ",
     "session_unpaused ",
     "fail_closed",
     "budget_threshold",

@@ -110,7 +110,7 @@ pub enum Pki {
         "haltgate pki issue org/acme/approver/ada --dir ./pki --name ada --ttl 12h",
     ])]
     Issue(PkiIssue),
-    /// Show a certificate's identities, validity period and the values by which it can be revoked.
+    /// Show a certificate's identities, validity period and how to revoke it.
     #[command(after_help = examples!["haltgate pki inspect ./pki/node-1.crt"])]
     Inspect {
         /// Certificate file (PEM).

@@ -80,7 +80,7 @@ pub(crate) fn activate_version(ctx: &mut ApplyContext<'_>, activate: &ActivateVe
     Ok(Reply::Done(ctx.position(sequence)))
 }
 
-/// Records a completed Raft membership change in the audit log.
+/// Records a Raft membership change in the audit log, before Raft carries it out.
 pub(crate) fn record_membership(ctx: &mut ApplyContext<'_>, members: &RecordMembership) -> ApplyResult {
     let sequence = ctx.record(Entry {
         operator_id: members.by.name.clone(),

@@ -224,7 +224,7 @@ async fn truncated_last_record_is_discarded() {
     ] {
         let copy = modified_copy(&dir, &file, |bytes| {
             bytes.truncate(vote_offset + remaining);
-            bytes.resize(vote + remaining + zeros, 0);
+            bytes.resize(vote_offset + remaining + zeros, 0);
         });
         let mut store = open(&copy).unwrap();
         assert_eq!(
