@@ -1,4 +1,8 @@
 //! Tests that CLI output is accurate and safe to display on a terminal.
+//!
+//! The last tests also cover certificate handling in the client, and `haltgate doctor`, which
+//! diagnoses configuration problems. A halt is an engaged kill switch, which stops the agents in
+//! its scope.
 
 #![expect(
     clippy::unwrap_used,
@@ -22,6 +26,25 @@ fn combined_output(output: &Output) -> String {
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr)
     )
+}
+
+#[test]
+fn command_fails_if_its_output_cannot_be_written() {
+    let run = |stdout: Stdio| {
+        let mut command = haltgate();
+        command
+            .args(["guard", "preset", "team"])
+            .stdout(stdout)
+            .output()
+            .unwrap()
+    };
+    let disk_full = run(std::fs::File::create("/dev/full").unwrap().into());
+    assert_eq!(disk_full.status.code(), Some(1));
+    assert!(combined_output(&disk_full).contains("cannot write to standard output"));
+
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    assert_eq!(run(writer.into()).status.code(), Some(141));
 }
 
 #[test]
@@ -228,6 +251,7 @@ fn verify_without_trust_anchor_exits_with_status_5() {
     let file = cluster.dir().join("audit.jsonl");
     let path = file.to_str().unwrap();
     cluster.cli_json("cluster_auditor", &["audit", "export", "--to", path]);
+    // A checkpoint is a signed summary of the audit log.
     let note = cluster.cli("cluster_auditor", &["audit", "checkpoint"]);
     let checkpoint = cluster.dir().join("checkpoint");
     std::fs::write(&checkpoint, note.stdout).unwrap();
@@ -255,6 +279,7 @@ fn verify_without_trust_anchor_exits_with_status_5() {
     let verified: serde_json::Value = serde_json::from_str(&text).expect("the output should be JSON");
     assert_eq!((code, &verified["verified"]), (0, &true.into()), "{text}");
     assert!(verified["authenticated_to"].as_u64() > Some(0), "{text}");
+    // An incorrect hash for the first (genesis) entry fails the verification.
     let (code, text) = verify(&["--genesis", &"0".repeat(64)]);
     assert_eq!(code, 1, "{text}");
 }
@@ -315,6 +340,8 @@ async fn client_reloads_renewed_certificate() {
     }
 }
 
+/// A server that presents an agent's certificate must not be accepted as a node, even though the
+/// cluster's CA issued it. Exit status 4 means that the cluster is unavailable.
 #[test]
 fn client_rejects_tenant_certificate_as_server() {
     let cluster = Cluster::configure(1, "");
@@ -348,6 +375,8 @@ fn client_rejects_tenant_certificate_as_server() {
 fn doctor_prints_only_problems() {
     let mut cluster = Cluster::launch(3, "");
     let settings = cluster.dir().join("settings.json");
+    // Returns Claude Code settings with a hook that calls Haltgate. `extra` adds JSON fields to the
+    // hook.
     let hook = |extra: &str| {
         format!(
             r#"{{"hooks":{{"PreToolUse":[{{"hooks":[{{"type":"http","url":"https://a/v1/hooks/claude-code"{extra}}}]}}]}}}}"#
@@ -366,6 +395,9 @@ fn doctor_prints_only_problems() {
         (run_doctor(&cluster, &[]) == (Some(0), String::new())).then_some(())
     });
 
+    // Create the problems that `expected` lists. Without `onFailure`, the hook lets a tool run when
+    // Haltgate is unreachable. A guard (a set of limits) in observe mode does not enforce its
+    // limits.
     std::fs::write(&settings, hook("")).unwrap();
     let guard = cluster.dir().join("guard.toml");
     std::fs::write(&guard, "mode = \"observe\"").unwrap();

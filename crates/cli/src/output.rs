@@ -30,11 +30,23 @@ pub fn print_line(line: std::fmt::Arguments<'_>) {
     write(&sanitize(&line.to_string()));
 }
 
-/// Writes a line, and exits successfully if the reader has closed the pipe, as `head` does.
+/// Writes a line, and ends the process if that fails. The exit status is then never 0, because
+/// scripts take 0 to mean that a call was allowed or that a verification passed.
 fn write(line: &str) {
+    /// The status that a shell reports for a process that `SIGPIPE` has ended.
+    const CLOSED_PIPE_STATUS: i32 = 141;
+
     let mut out = std::io::stdout().lock();
-    if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
-        std::process::exit(0);
+    match writeln!(out, "{line}").and_then(|()| out.flush()) {
+        Ok(()) => {}
+        // A reader such as `head` closes the pipe on purpose, so this needs no message.
+        Err(cause) if cause.kind() == std::io::ErrorKind::BrokenPipe => {
+            std::process::exit(CLOSED_PIPE_STATUS)
+        }
+        Err(cause) => {
+            diagnostic("error", &format!("cannot write to standard output: {cause}"));
+            std::process::exit(1);
+        }
     }
 }
 
@@ -88,6 +100,7 @@ pub fn headline(style: Style, line: &str) {
 }
 
 fn styled(style: Style, line: &str, use_color: bool) -> String {
+    // These are the ANSI codes for bold, green and bold red.
     let code = match style {
         Style::Heading => "1",
         Style::Good => "32",

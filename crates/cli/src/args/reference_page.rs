@@ -67,6 +67,7 @@ fn render() -> String {
         page += &format!("| {status} | {meaning}. |\n");
     }
     page += "\n`haltgate hook` is an exception: it exits with status 2 whenever the tool must not run.\n";
+    page += "A command exits with status 141 if the reader of its output closes the pipe early.\n";
     page += CONNECTION_INTRODUCTION;
     page += &argument_table(
         find("status")
@@ -82,7 +83,10 @@ fn render() -> String {
     page
 }
 
+/// Returns the Markdown section for one command. `path` is its full name, such as
+/// `haltgate audit tail`.
 fn section(path: &str, command: &Command) -> String {
+    // A top-level command has a path of two words. Its subcommands get a lower heading level.
     let level = if path.split(' ').count() == 2 {
         "###"
     } else {
@@ -126,6 +130,7 @@ fn argument_table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     }
 }
 
+/// Returns an argument's help text, followed by its values, default and environment variable.
 fn describe(argument: &Arg) -> String {
     let mut parts = vec![sentence(&argument.get_help().unwrap().to_string())];
     if argument.get_action().takes_values() {
